@@ -6,6 +6,7 @@ has it, and the shard's record requires that checkpoint, so that retention keeps
 """
 
 import bisect
+import enum
 import itertools
 import os
 import stat
@@ -56,6 +57,26 @@ def read_version(path: Path | str) -> FileVersion | None:
     return FileVersion(status.st_size, status.st_mtime_ns) if stat.S_ISREG(status.st_mode) else None
 
 
+class SeriesEvidence(enum.IntEnum):
+    """What is known about files whose names differ in a growing number. Each level includes the ones before it."""
+
+    NONE = 0
+    PAUSE = 1
+    """They were written at different times. They may be results that add up, such as the shards of a dataset."""
+    TRAINING = 2
+    """The script trained in between, so each replaces the previous one in a checkpoint."""
+    CHECKPOINT = 3
+    """The number is the step, or they were declared to be checkpoints. They are therefore no outputs."""
+
+
+class SeriesRule(NamedTuple):
+    """Says which numbers in a name change from one save to the next. Positions count the numbers of that name from 0."""
+
+    counter: int
+    varying: tuple[int, ...]
+    evidence: SeriesEvidence
+
+
 class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The files of one checkpoint that are on one volume. In an archive, it lists only one pod's share of them.
 
@@ -71,6 +92,14 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     files: dict[str, FileVersion]
     carried: frozenset[str] = frozenset()
     """The files that are older than the save, such as a configuration or the best checkpoint."""
+    kept: tuple[str, ...] = ()
+    """The older checkpoints among the carried files that a resume needs too."""
+    series: dict[str, SeriesRule] = {}
+    """What has been learned about the numbers in names, by template."""
+    is_training_state: bool = False
+    """Whether the script was seen to train, or the save was declared to be a checkpoint. Otherwise it may be any result."""
+    interval_seconds: float = 0.0
+    """The time that the script took to get to this save, which tells when the next one is overdue."""
     world_size: int
     has_moving_workers: bool = False
     """Whether a worker may be in another pod after a restart, as Ray's actors are. No file then belongs to one pod."""

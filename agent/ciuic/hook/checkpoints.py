@@ -20,7 +20,6 @@ Invariants
 from __future__ import annotations
 
 import os
-import re
 import threading
 import time
 import zlib
@@ -48,8 +47,7 @@ SAVE_TIMEOUT_SECONDS = 10.0
 """The agent secures a save before the next one can overwrite or delete it. Usually it has done so long before."""
 FETCH_TIMEOUT_SECONDS = 6 * 3600.0
 MAX_ENTRIES = 64
-_NUMBERED_NAME = re.compile(r"(.*(step|epoch|iter|checkpoint|ckpt)[a-z]*[-_=]?)?\d{1,9}")
-"""Matches a directory that holds one save, such as `step-100`. The next save goes beside it."""
+MAX_CLAIMS = 256
 
 
 class CheckpointEvents:
@@ -245,18 +243,19 @@ class CheckpointEvents:
     def begin_save(self, path: PathLike, *, names_directory: bool = True) -> None:
         """Record that files at or below `path` are about to be written.
 
-        Unless the job already has a checkpoint directory, the parent of `path` becomes one. Pass `names_directory=False`
-        for a function that scripts also use for other files.
+        This claims `path`. Unless the job already has a checkpoint directory, one is discovered around it. Pass
+        `names_directory=False` for a function that scripts also use for other files.
         """
-        if self._briefing is None or (not names_directory and self._is_reporting_stage):
-            return
-        if self.is_follower and Fact.REPORTING_STAGE.read(self._attempt_dir):
+        if self._briefing is None:
             return
         path, observations = str(Path(path).resolve()), self._observations
+        is_other_role = self.is_follower and Fact.REPORTING_STAGE.read(self._attempt_dir)
+        if is_other_role or (not names_directory and self._is_reporting_stage):
+            self.claim(path)
+            return
         if not self._is_watched(path):
             if names_directory:
-                parent = Path(path).parent
-                self.name_directory(parent.parent if _NUMBERED_NAME.fullmatch(parent.name) else parent)
+                self._name_directory(_choose_directory(Path(path)))
             if not self._is_watched(path):
                 return
         elif self._has_unsecured_save and not observations.open_saves and self._has_previous_save_ended():
@@ -264,7 +263,7 @@ class CheckpointEvents:
             self._has_unsecured_save = False
         with self._lock:
             open_saves = (*self._observations.open_saves, path)[-MAX_ENTRIES:]
-            self._update(open_saves=open_saves)
+            self._update(open_saves=open_saves, claims=self._add_claims([path]))
             self._step_at_last_save = self._job_step
 
     def has_saved_step(self, job_step: int) -> bool:
@@ -276,7 +275,45 @@ class CheckpointEvents:
         return save is not None and save.scope is not Scope.FILES and save.step == job_step
 
     @guarded
-    def name_directory(self, directory: PathLike) -> None:
+    def claim(self, *paths: PathLike) -> None:
+        """Declare that the job writes these files or directories, such as a pointer file or an exported model.
+
+        In a discovered directory, only claimed paths are uploaded and restored. Claim a file that belongs to a save before
+        `finish_save`. Paths outside the job's checkpoint directories are ignored.
+        """
+        absolute = (
+            str(Path(path).absolute().parent.resolve() / Path(path).name) for path in paths
+        )  # It may be a link.
+        with self._lock:
+            claims = self._add_claims(list(filter(self._is_watched, absolute)))
+            if self._briefing is not None and claims != self._observations.claims:
+                self._update(claims=claims)
+
+    def _add_claims(self, paths: Sequence[str]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((*self._observations.claims, *paths)))[-MAX_CLAIMS:]
+
+    @contextmanager
+    def claiming(self, directory: object) -> Iterator[None]:
+        """Claim the files that change directly in `directory` during a block that exports a model there."""
+        before = self._list_times(directory) or {}
+        yield
+        after = self._list_times(directory) or {}
+        self.claim(*(path for path, modified_ns in after.items() if before.get(path) != modified_ns))
+
+    @guarded
+    def _list_times(self, directory: object) -> dict[str, int]:
+        if self._briefing is None or not isinstance(directory, (str, os.PathLike)):
+            return {}
+        with suppress(OSError):
+            if self._is_watched(str(Path(directory).resolve())):
+                return {
+                    entry.path: entry.stat().st_mtime_ns
+                    for entry in os.scandir(str(Path(directory)))
+                    if entry.is_file()
+                }
+        return {}
+
+    def _name_directory(self, directory: PathLike) -> None:
         """Make `directory` a checkpoint directory, unless the job or the running stage already has one."""
         directory, known = str(Path(directory).resolve()), self._observations.directories
         if self._briefing is None or os.environ.get(records.DIRECTORY_ENV) or self.stage_directory:
@@ -422,7 +459,7 @@ class CheckpointEvents:
         self.warn(
             f"This version of {framework} has no function {getattr(owner, '__name__', owner)}.{name}, so its saves or"
             " steps are inferred instead of observed.",
-            "Set checkpoint.completionMarker to the file that is written last, or use another version.",
+            "Set checkpoint.directory, and checkpoint.completionMarker to the file that is written last, or use another version.",
         )
         return False
 
@@ -439,6 +476,19 @@ class CheckpointEvents:
     def _wait_for_agent(self, timeout_seconds: float) -> None:
         if self._briefing is not None:
             processes.ask(self._attempt_dir, timeout_seconds)
+
+
+def _choose_directory(save: Path) -> Path:
+    """Return the directory in which the later saves are expected too. The job owns only what it claims there."""
+    directory = save
+    # The number in a directory's name may be a step, as in step-100/model.
+    for parent in list(save.parents)[:2]:
+        may_change = directory == save or any(map(str.isdecimal, directory.name))
+        is_usable = parent != parent.parent and (not parent.exists() or os.access(parent, os.W_OK))
+        if not may_change or not is_usable or os.path.ismount(directory):
+            break
+        directory = parent
+    return directory
 
 
 def _read_local_rank() -> int | None:

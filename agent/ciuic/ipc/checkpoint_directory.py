@@ -84,6 +84,8 @@ class Observations:
     """Whether an adapter reports each save of the running stage, so that no other change of files is a save."""
     directories: tuple[str, ...] = ()
     """The directories in which the process has saved without a stage directory."""
+    claims: tuple[str, ...] = ()
+    """The latest paths that the process has written. In a discovered directory, the job owns nothing else."""
     open_saves: tuple[str, ...] = ()
     """The paths of the saves that have begun and have not finished. A save that failed stays open."""
     save: Save | None = None

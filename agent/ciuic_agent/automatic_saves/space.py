@@ -148,7 +148,7 @@ class Gauge:
         if self._disk_scanned_at is None or now - self._disk_scanned_at > DISK_SCAN_SECONDS:
             sizes = {
                 (status.st_dev, status.st_ino): status.st_blocks * 512
-                for path in self._config.disk_paths
+                for path in self._config.volume_limits
                 for status in _stat_files(Path(path))
                 if path != "/" or status.st_ctime_ns >= self._started_ns
             }

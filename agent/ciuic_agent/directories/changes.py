@@ -1,44 +1,99 @@
-"""Follows what a script changes in its directories, and composes checkpoints from that. It does no I/O.
+"""Follows what a script changes in its directories, and composes checkpoints from that.
 
-A *save* is the set of files that changed since the previous one. A *checkpoint* is the save together with the newest
-version of all else that the run has written, except for logs and the older entries of a numbered series. Pointer files,
-a best model and the outputs of earlier stages are therefore restored without any knowledge of the layout.
+A *save* is the set of files that the script has changed and closed since the previous one. Its *main* files are the large
+ones, and its *shape* is the set of their names and those of the files that follow them, without the step. A script usually
+repeats the shape with each save.
 
-The *shape* of a save is the set of its file names without the step. A script usually repeats it with each save.
+A *checkpoint* is the save together with the newest version of all else that the run has written. Pointer files, a best model
+and the outputs of earlier stages are therefore restored without any knowledge of the layout.
+
+A *passive* file never makes or delays a save: one that grows by appending, a database, an image, or one that stays open.
 """
 
 import math
 import os
+from collections import Counter
 from collections.abc import Iterable, Mapping, Set
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from ciuic.ipc.checkpoint_directory import mask_timestamps
-from ciuic_agent.directories.names import Name, Numbering, Role, is_pointer, is_within, parse_name
-from ciuic_store.archive import FileVersion
+from ciuic_agent.directories.contents import Content, FileReader, Kind
+from ciuic_agent.directories.names import find_match, is_pointer, is_within
+from ciuic_agent.directories.series import Name, SeriesCatalog, get_template
+from ciuic_store.archive import FileVersion, SeriesEvidence
 
 SAVE_LEAD_NS = 2 * 10**9
-"""Files that were written this long before the first state file are not part of the save."""
+"""Files that were written this long before the first main file are not part of the save."""
+MAIN_FILE_FRACTION = 0.1
+"""A main file has at least this fraction of the size of the save's largest file."""
 NOISY_SCANS = 4
 SMALL_FILE_BYTES = 1 << 20
 """A small file that has changed in NOISY_SCANS scans in a row is a progress report, and does not delay a save."""
+STREAM_SECONDS = 10.0
+STREAM_SECONDS_AFTER_STEP = 2.0
+STREAM_BYTES_PER_SECOND = 1 << 20
+"""A file that has been open or growing for one of these times, and at a lower rate, is a log and no save in progress."""
 
 Listing = Mapping[str, FileVersion]
 """The version of each file by absolute path."""
 
 
+class Writers(NamedTuple):
+    """What the processes on a volume were doing right after its files were listed."""
+
+    open_files: Set[str] = frozenset()
+    is_probed: bool = True
+    """Whether all pods have looked for open files since the last change."""
+    steps: tuple[int, int] | None = None
+    has_ended: bool = False
+    was_killed: bool = False
+
+
+class _BusyStart(NamedTuple):
+    at: float
+    size_bytes: int
+    step: int
+
+
+@dataclass
+class _History:
+    """How the script has treated one file in this attempt."""
+
+    version: FileVersion
+    content: Content
+    sample: int | None
+    has_rested: bool = False
+    """Whether this version was seen closed and unchanged."""
+    is_appended: bool = False
+    is_rewritten: bool = False
+    busy_since: _BusyStart | None = None
+    """The scan since which the file has been open or growing."""
+    is_stream: bool = False
+    streak: int = 1
+    """The number of scans in a row that have found the file changed."""
+
+
 class ChangeTracker:
     """The changes of one attempt on one volume. Pass each scan to `observe`, and each secured save to `accept`."""
 
-    def __init__(self, world_size: int) -> None:
-        self._world_size = world_size
+    def __init__(self, reader: FileReader, pattern: str | None = None) -> None:
+        """`pattern` is `checkpoint.pattern`. Only the files that it matches can then be main files."""
+        self.reader, self.pattern = reader, pattern
+        self.catalog = SeriesCatalog()
         self._roots: list[str] = []
         self._known: dict[str, FileVersion] = {}
         """The files that need no further attention."""
+        self._histories: dict[str, _History] = {}
+        self._earlier: dict[str, set[str]] = {}
+        """The relative paths of the previous save, by template. New files are compared with them."""
+        self._rewritten_templates: set[str] = set()
         self._shape: set[str] | None = None
-        self._streaks: dict[str, int] = {}
-        self._unnumbered_series: set[str] = set()
+        """The files of the previous save that the next one is expected to repeat."""
         self._open_files: Set[str] = frozenset()
         self.listing: Listing = {}
         self.changes: dict[str, FileVersion] = {}
+        self.passive: dict[str, FileVersion] = {}
         self.closed: dict[str, FileVersion] = {}
         """The changed files that were seen closed while the ranks ran. A kill closes unfinished files too."""
         self.superseded: dict[str, FileVersion] = {}
@@ -51,23 +106,28 @@ class ChangeTracker:
         """The files that the next checkpoint carries unless they are replaced."""
         self.saved: frozenset[str] = frozenset()
         """The files of the previous save, which may be the restored one."""
-        self.saved_series: set[str] = set()
-        """The numbered series that have been part of a save."""
+        self.main: dict[str, FileVersion] = {}
+        """The main files of that save."""
 
-    def add_root(self, root: str, existing: Listing) -> None:
-        """Watch a directory. Its `existing` files are not changes."""
+    def add_root(self, root: str) -> None:
         self._roots.append(root)
-        self._known = {**existing, **self._known}
 
-    # --- Names ---
+    def add_existing(self, files: Listing) -> None:
+        """Take note of files that are older than the attempt, and are therefore no changes."""
+        self._known = {**files, **self._known}
+
+    def add_restored(self, files: Listing, saved: Set[str]) -> None:
+        """Continue from a restored checkpoint. Call this before reads of its files are monitored."""
+        for path in saved:
+            self._record_version(path, files[path], None)
+        self.accept(self.files | files, saved, {})
+
+    # --- Names and contents ---
 
     def parse(self, path: str) -> Name:
         """Interpret an absolute path. The entry, series and pattern of the result are absolute too."""
         root, relative = self._split(path)
-        name = parse_name(relative, self._world_size)
-        prefix = mask_timestamps(root)
-        if f"{prefix}/{name.series}" in self._unnumbered_series:
-            name = parse_name(relative, self._world_size, is_numbered=False)
+        name, prefix = self.catalog.parse(relative), mask_timestamps(root)
         return name._replace(
             entry=f"{root}/{name.entry}", series=f"{prefix}/{name.series}", pattern=f"{prefix}/{name.pattern}"
         )
@@ -80,63 +140,163 @@ class ChangeTracker:
         return self._split(path)[1]
 
     def is_numbered(self, path: str) -> bool:
-        """Return whether a file is in an entry whose number certainly increases with each save."""
-        return self.parse(path).numbering >= Numbering.SEQUENCE
+        """Return whether a file is in an entry of a series."""
+        return self.catalog.parse(self.relativize(path)).evidence > SeriesEvidence.NONE
 
-    def is_best(self, path: str) -> bool:
-        """Return whether a file is only written by some saves, because it holds the best model."""
-        return "best" in self.relativize(path).lower()
+    def find_named_entry(self, path: str) -> str | None:
+        """Return the file or directory around a path that `checkpoint.pattern` matches."""
+        root, relative = self._split(path)
+        match = find_match(relative, [self.pattern]) if self.pattern else None
+        return f"{root}/{match}" if match else None
+
+    def get_kind(self, path: str) -> Kind:
+        """Return what a file holds. One that this attempt has not written counts as binary."""
+        history = self._histories.get(path)
+        return history.content.kind if history else Kind.BINARY
+
+    def is_recurring(self, path: str) -> bool:
+        """Return whether a file has replaced an earlier version of itself, or follows one in a series."""
+        history = self._histories.get(path)
+        return (history is not None and history.is_rewritten) or self.is_numbered(path)
+
+    def list_patterns(self, paths: Iterable[str]) -> set[str]:
+        return {self.parse(path).pattern for path in paths}
 
     # --- Scans ---
 
-    def observe(self, listing: Listing, open_files: Set[str], now: float, *, was_killed: bool) -> None:
-        """Record a scan. `open_files` were open for writing after it."""
-        changes = {
-            path: version
-            for path, version in listing.items()
-            if self._known.get(path) != version and self.parse(path).role is not Role.LOG
-        }
-        moved = {path for path in changes.keys() | self.changes.keys() if changes.get(path) != self.changes.get(path)}
-        appeared = changes.keys() - self.changes.keys()
-        self._streaks = {path: self._streaks.get(path, 0) + 1 for path in moved}
-        self.listing, self.changes, self._open_files = listing, changes, open_files
-        self._detect_unnumbered_series(moved)
-        if self._has_next_save_begun(moved, appeared):
+    def observe(self, listing: Listing, writers: Writers, now: float) -> None:
+        """Record a scan."""
+        touched = {path: version for path, version in listing.items() if self._known.get(path) != version}
+        created = {path for path in touched if path not in self._known and path not in self._histories}
+        self._histories = {path: history for path, history in self._histories.items() if path in listing}
+        self._learn_series(created, SeriesEvidence.PAUSE if writers.steps is None else SeriesEvidence.TRAINING)
+        for path, version in touched.items():
+            self._follow_file(path, version, writers, now)
+        self.passive = {path: version for path, version in touched.items() if self._is_passive(path)}
+        changes = {path: version for path, version in touched.items() if path not in self.passive}
+        candidates = (changes.keys() | self.changes.keys()) - self.passive.keys()
+        moved = {path for path in candidates if changes.get(path) != self.changes.get(path)}
+        self.listing, self.changes, self._open_files = listing, changes, writers.open_files
+        self.closed = {path: version for path, version in self.closed.items() if path not in self.passive}
+        if self._has_next_save_begun(moved, created & changes.keys()):
             self._learn_from_closed_files()
-        self.is_settled = all(map(self._is_noisy, moved))
+        self.is_settled = moved <= self._list_noisy()
         if not self.is_settled:
             self.changed_at = now
-        if not was_killed:
-            self.closed = {path: version for path, version in self.changes.items() if path not in open_files}
+        if not writers.was_killed:
+            self.closed = {path: version for path, version in self.changes.items() if path not in writers.open_files}
 
-    def _detect_unnumbered_series(self, moved: Set[str]) -> None:
-        """A file such as `block_12.pt` that is written again has a number that does not count saves."""
-        for path in moved & self.changes.keys() & (self.saved | self.closed.keys()):
-            name = self.parse(path)
-            if name.numbering is Numbering.UNKNOWN:
-                self._unnumbered_series.add(name.series)
-                self._shape = self._measure_shape(self.saved) if self.saved else None
+    def _learn_series(self, created: Set[str], evidence: SeriesEvidence) -> None:
+        # One file of each template is enough, however many ranks there are.
+        examples = {
+            get_template(relative): relative for relative in sorted(map(self.relativize, created), reverse=True)
+        }
+        for template, relative in examples.items():
+            if template not in self._rewritten_templates:
+                self.catalog.compare(relative, self._earlier.get(template, ()), evidence)
 
-    def _has_next_save_begun(self, moved: Set[str], appeared: Set[str]) -> bool:
-        earlier = {path: name for path in self.closed if (name := self.parse(path)).role is Role.STATE}
-        entries, series = {name.entry for name in earlier.values()}, {name.series for name in earlier.values()}
-        # A pointer is rewritten at the end of a save, so it says nothing about where the save begins.
-        main = {path for path, name in earlier.items() if not name.is_text and not is_pointer(path)} or earlier.keys()
-        if any(map(self.is_numbered, earlier)) or all(earlier[path].numbering for path in main):
-            return any((name := self.parse(path)).series in series and name.entry not in entries for path in appeared)
-        return any(self._streaks[path] == 1 and path in self.changes for path in moved & main)
+    def _follow_file(self, path: str, version: FileVersion, writers: Writers, now: float) -> None:
+        history, is_open = self._histories.get(path), path in writers.open_files
+        has_grown = False
+        if history is not None and history.version == version:
+            history.streak = 0
+            history.has_rested |= writers.is_probed and not is_open
+        else:
+            history, has_grown = self._record_version(path, version, history)
+        if writers.has_ended:
+            history.is_stream |= has_grown and history.content.kind is Kind.LINES
+        elif is_open or has_grown:
+            history.busy_since = history.busy_since or _BusyStart(now, version.size_bytes, (writers.steps or (0, 0))[1])
+            history.is_stream = self._is_stream(path, history, writers, now)
+        elif writers.is_probed:
+            history.busy_since, history.is_stream = None, False
+
+    def _record_version(self, path: str, version: FileVersion, before: _History | None) -> tuple[_History, bool]:
+        """Read a file that has changed. Returns its history, and whether it has only grown since the last scan."""
+        if version.link:
+            self._histories[path] = _History(version, Content(Kind.VALUE), None)
+            return self._histories[path], False
+        history = _History(version, self.reader.read_content(path), self.reader.read_sample(path, version.size_bytes))
+        self._histories[path] = history
+        if before is None:
+            return history, False
+        old_bytes = before.version.size_bytes
+        has_grown = version.size_bytes > old_bytes and self.reader.read_sample(path, old_bytes) == before.sample
+        was_finished = old_bytes > 0 and (before.has_rested or self._known.get(path) == before.version)
+        history.streak = 1 if was_finished else before.streak + 1
+        history.is_rewritten = before.is_rewritten
+        history.busy_since, history.is_stream = before.busy_since, before.is_stream
+        if has_grown:
+            history.is_appended = before.is_appended or (was_finished and not before.is_rewritten)
+        elif was_finished or before.is_appended:
+            self._note_rewrite(path, history)
+        return history, has_grown
+
+    def _note_rewrite(self, path: str, history: _History) -> None:
+        history.is_rewritten = True
+        relative = self.relativize(path)
+        is_side_file = self.parse(path).entry != path and history.version.size_bytes and path not in self.main
+        if not (is_side_file and history.content.kind in (Kind.JSON, Kind.LINES)):  # Such as a metric in an old save.
+            self._rewritten_templates.add(get_template(relative))
+            self.catalog.forget(relative)
+
+    def _is_stream(self, path: str, history: _History, writers: Writers, now: float) -> bool:
+        start = history.busy_since
+        if start is None or self.find_named_entry(path) or self.parse(path).pattern in self.list_patterns(self.main):
+            return False
+        if history.content.kind is Kind.LINES:
+            return True
+        has_stepped = writers.steps is not None and writers.steps[0] > start.step
+        busy_seconds = now - start.at
+        is_slow = history.version.size_bytes - start.size_bytes < STREAM_BYTES_PER_SECOND * busy_seconds
+        return is_slow and busy_seconds >= (STREAM_SECONDS_AFTER_STEP if has_stepped else STREAM_SECONDS)
+
+    def _is_passive(self, path: str) -> bool:
+        history = self._histories[path]
+        return history.is_appended or history.is_stream or history.content.kind in (Kind.DATABASE, Kind.MEDIA)
+
+    def _list_noisy(self) -> set[str]:
+        """Return the small files that the script rewrites too often for a save, such as its latest metrics."""
+        sizes = [version.size_bytes for version in (*self.main.values(), *self.changes.values())]
+        minor_bytes = MAIN_FILE_FRACTION * max(sizes, default=0)
+        noisy = set()
+        for path, version in self.changes.items():
+            history = self._histories[path]
+            is_text = history.content.kind in (Kind.JSON, Kind.LINES)
+            is_report = is_text and history.is_rewritten and version.size_bytes < minor_bytes
+            is_frequent = history.streak >= NOISY_SCANS and history.busy_since is None
+            if version.size_bytes < SMALL_FILE_BYTES and (is_report or is_frequent) and not self.is_numbered(path):
+                noisy.add(path)
+        return noisy
+
+    def mark_boundary(self, paths: Iterable[str]) -> None:
+        """Record that files belong to an earlier save than any that the script creates from now on."""
+        by_template: dict[str, set[str]] = {}
+        for relative in map(self.relativize, paths):
+            by_template.setdefault(get_template(relative), set()).add(relative)
+        self._earlier |= by_template
+
+    def _has_next_save_begun(self, moved: Set[str], created: Set[str]) -> bool:
+        main = self.select_main(self.closed) if moved else {}
+        names = [self.parse(path) for path in main if self.is_numbered(path)]
+        if names:
+            numbers = {(name.series, name.number) for name in names}
+            series = {name.series for name in names}
+            return any(
+                name.series in series and (name.series, name.number) not in numbers for name in map(self.parse, created)
+            )
+        rewritten = (self._histories[path] for path in moved & main.keys() & self.changes.keys())
+        return any(history.is_rewritten and history.streak == 1 for history in rewritten)
 
     def _learn_from_closed_files(self) -> None:
         """Take the shape from a save that has ended before anything showed that it was complete."""
-        ended = self.select_save(self.closed)
-        self._shape, self.is_repeated = self._measure_shape(ended), True
+        ended = {path: self.closed[path] for path in self.select_save(self.closed)}
+        if not self.main or self.list_patterns(self.main) & self.list_patterns(ended):
+            self._shape, self.is_repeated = self._measure_shape(ended), True
         intact = {path: version for path, version in self.closed.items() if self.changes.get(path) == version}
-        if ended <= intact.keys() and any(map(self.is_numbered, ended)):
+        if ended.keys() <= intact.keys() and any(map(self.is_numbered, ended)):
             self.superseded = intact
-        # Files whose numbers may be those of layers stay together.
-        self.absorb(
-            {path: item for path, item in intact.items() if self.parse(path).numbering is not Numbering.UNKNOWN}
-        )
+        self.absorb(intact)
         self.closed = {}
 
     def absorb(self, files: Listing) -> None:
@@ -144,25 +304,16 @@ class ChangeTracker:
         self._known |= files
         self.files |= files
         self.changes = {path: version for path, version in self.changes.items() if path not in files}
-
-    def _is_noisy(self, path: str) -> bool:
-        name, version = self.parse(path), self.changes.get(path)
-        if path in self._open_files and not name.suggests_state and name.role is not Role.TEMPORARY:
-            return True
-        is_small = version is not None and version.size_bytes < SMALL_FILE_BYTES
-        return is_small and not name.numbering and self._streaks.get(path, 0) >= NOISY_SCANS
+        self.closed = {path: version for path, version in self.closed.items() if path in self.changes}
+        self.mark_boundary(files)
 
     def list_state(self) -> set[str]:
         """Return the changed files that may be a save."""
-        return {path for path in self.changes if self.parse(path).role is Role.STATE and not self._is_noisy(path)}
+        return self.changes.keys() - self._list_noisy()
 
     def list_finished(self) -> dict[str, FileVersion]:
-        """Return the changed files that are neither open nor temporary."""
-        return {
-            path: version
-            for path, version in self.changes.items()
-            if self.parse(path).role is not Role.TEMPORARY and path not in self._open_files
-        }
+        """Return the changed files that are not open."""
+        return {path: version for path, version in self.changes.items() if path not in self._open_files}
 
     def list_newer(self, number: int | None) -> set[str]:
         """Return the changed files that belong to a later save than the one with this number."""
@@ -170,60 +321,107 @@ class ChangeTracker:
             return set()
         return {path for path in self.changes if self.is_numbered(path) and self.parse(path).number > number}
 
-    def has_temporary_files(self) -> bool:
-        return any(self.parse(path).role is Role.TEMPORARY for path in self.changes)
-
     def is_emptied(self, path: str) -> bool:
         """Return whether a file has been truncated for a write that has not happened."""
         version, before = self.listing[path], self._known.get(path)
         had_content = is_pointer(path) if before is None else before.size_bytes > 0
         return had_content and version.size_bytes == 0 and not version.link
 
+    def has_usual_size(self, path: str) -> bool:
+        """Return whether a file is at least as large as those of the same pattern in the previous save."""
+        pattern = self.parse(path).pattern
+        earlier = (
+            version
+            for item, version in self.files.items()
+            if item in self.saved and self.parse(item).pattern == pattern
+        )
+        return self.listing[path].size_bytes >= max((version.size_bytes for version in earlier), default=math.inf)
+
     # --- Saves and checkpoints ---
+
+    def select_main(self, files: Listing) -> dict[str, FileVersion]:
+        """Return the files that hold the state, as opposed to pointers, markers, metadata and the best model."""
+        data = {path for path, version in files.items() if version.size_bytes and not is_pointer(path)}
+        if self.pattern is not None:
+            data = set(filter(self.find_named_entry, data))
+        data = {path for path in data if self.get_kind(path) is Kind.BINARY} or data
+        data = {path for path in data if self.get_kind(path) is not Kind.LINES} or data
+        data = {path for path in data if not _is_best(path)} or data
+        largest_bytes = max((files[path].size_bytes for path in data), default=0)
+        return {path: files[path] for path in data if files[path].size_bytes >= MAIN_FILE_FRACTION * largest_bytes}
 
     def select_save(self, changes: Listing) -> set[str]:
         """Separate the newest save from what was written before it, such as a configuration or prepared data."""
-        paths = self._drop_older_entries(changes)
-        state = [path for path in paths if self.parse(path).role is Role.STATE and not changes[path].link]
-        main = [path for path in state if self.parse(path).suggests_state] or state
+        newest = self._drop_older_entries(changes, SeriesEvidence.PAUSE)
+        main = self.select_main(newest)
         if not main:
             return set()
-        began_ns = min(changes[path].modified_ns for path in main) - SAVE_LEAD_NS
-        return {path for path in paths if changes[path].link or changes[path].modified_ns >= began_ns}
+        leading = list(filter(self.is_numbered, main)) or list(main)
+        began_ns = min(main[path].modified_ns for path in leading) - SAVE_LEAD_NS
+        folders = {self.parse(path).entry for path in leading}
+        return {
+            path
+            for path, version in newest.items()
+            if version.link or version.modified_ns >= began_ns or self.parse(path).entry in folders
+        }
 
-    def _drop_older_entries(self, files: Listing) -> set[str]:
-        """Keep only the most recently written entry of each numbered series."""
-        newest: dict[str, tuple[int, int, str]] = {}
-        for path, version in files.items():
-            name = self.parse(path)
-            candidate = version.modified_ns // SAVE_LEAD_NS, name.number, name.entry
+    def _drop_older_entries(self, files: Listing, evidence: SeriesEvidence) -> dict[str, FileVersion]:
+        """Keep only the most recently written number of each series for which there is this much evidence."""
+        names = {path: self.parse(path) for path in files}
+        newest: dict[str, tuple[int, int]] = {}
+        for path, name in names.items():
+            candidate = files[path].modified_ns // SAVE_LEAD_NS, name.number
             newest[name.series] = max(candidate, newest.get(name.series, candidate))
-        entries = {entry for _, _, entry in newest.values()}
-        return {path for path in files if not self.is_numbered(path) or self.parse(path).entry in entries}
+        return {
+            path: files[path]
+            for path, name in names.items()
+            if name.evidence < evidence or name.number == newest[name.series][1]
+        }
 
-    def _measure_shape(self, paths: Iterable[str]) -> set[str]:
-        steady = (path for path in paths if self._streaks.get(path, 0) < NOISY_SCANS and not self.is_best(path))
-        return {self.parse(path).pattern for path in steady}
+    def _measure_shape(self, files: Listing) -> set[str]:
+        """Return the main files and those that came after them, which a save in progress may lack."""
+        main = self.select_main(files)
+        began_ns = min((version.modified_ns for version in main.values()), default=0)
+        trailing = {path for path, version in files.items() if version.link or version.modified_ns >= began_ns}
+        shape = set(main)
+        for path in trailing - self.passive.keys() - self._list_noisy():
+            may_be_log = self.get_kind(path) is Kind.LINES and not (is_pointer(path) or self.is_numbered(path))
+            if not (may_be_log or _is_best(path)):
+                shape.add(path)
+        return shape
 
     def compare_shape(self, selected: Set[str]) -> bool | None:
         """Return whether a save has all files of the previous one, or None if it is the first of its kind."""
         if self._shape is None:
             return None
-        if self._shape <= self._measure_shape(selected):
+        names = [self.parse(path) for path in selected]
+        expected = Counter(self.parse(path).pattern for path in self._shape)
+        missing = expected - Counter(name.pattern for name in names)
+        if missing.keys() <= self.list_patterns(self.passive if missing else ()) - self.list_patterns(self.main):
             return True
-        series = {self.parse(path).series for path in selected}
-        is_related = any(is_within(pattern, item) for pattern in self._shape for item in series)
+        series = {name.series for name in names}
+        is_related = any(is_within(pattern, item) for pattern in expected for item in series)
         return False if is_related or not selected else None
 
-    def compose(self, saved: Set[str], consumed: Listing, kept: Iterable[str]) -> dict[str, FileVersion]:
+    def compose(
+        self, saved: Set[str], consumed: Listing, kept: Iterable[str], *, is_training_state: bool
+    ) -> dict[str, FileVersion]:
         """Return the files of the checkpoint that a save completes.
 
-        `consumed` are all changes that it accounts for. `kept` are older checkpoints that it must include too.
+        `consumed` are all changes that it accounts for. `kept` are older checkpoints that it must include too. Training
+        state does without logs. Other state may refer to them, as an offset refers to a file of results.
         """
         candidates = {path: version for path, version in self.files.items() if self.listing.get(path) == version}
         candidates |= consumed
-        current = self._drop_older_entries({path: candidates[path] for path in candidates.keys() - saved})
-        replaced = {self.parse(path).series for path in saved}
+        if not is_training_state:
+            candidates |= self.passive
+        others = {path: candidates[path] for path in candidates.keys() - saved}
+        current = self._drop_older_entries(others, SeriesEvidence.TRAINING)
+        replaced = set()
+        for name in map(self.parse, saved):
+            # Without a number, the same series means the same path except for a timestamp.
+            if name.evidence >= SeriesEvidence.TRAINING or (is_training_state and not name.evidence):
+                replaced.add(name.series)
         kept = tuple(kept)
 
         def is_kept(path: str, version: FileVersion) -> bool:
@@ -239,25 +437,37 @@ class ChangeTracker:
             if path in saved or (path in current and self.parse(path).series not in replaced) or is_kept(path, version)
         }
 
-    def choose_name(self, saved: Set[str]) -> tuple[str, Name | None]:
-        """Return the path that a script must load to resume from a save, and its name if it has a number."""
-        state = {path: name for path in saved if (name := self.parse(path)).role is Role.STATE}
-        state = {path: name for path, name in state.items() if not self.is_best(path)} or state
-        if numbered := [name for name in state.values() if name.numbering]:
-            sizes = dict.fromkeys((name.entry for name in numbered), 0)
-            for path, name in state.items():
-                sizes[name.entry] = sizes.get(name.entry, 0) + self.listing[path].size_bytes
-            main = max(numbered, key=lambda name: (name.numbering, name.number, sizes[name.entry], name.entry))
-            return main.entry, main
-        data = [path for path, name in state.items() if not name.is_text and not is_pointer(path)]
-        visible = [path for path in data or state if not path.rpartition("/")[2].startswith(".")]
-        return os.path.commonpath(visible or self._roots[-1:]), None
+    def choose_name(self, main: Listing, saved: Set[str]) -> str:
+        """Return the path that a script must load to resume from a save with these main files."""
+        sizes: Counter[str] = Counter()
+        for path, version in main.items():
+            entry = self.find_named_entry(path) or (self.parse(path).entry if self.is_numbered(path) else None)
+            if entry is not None:
+                sizes[entry] += version.size_bytes
+        if sizes:
+            return max(sizes, key=lambda entry: (self.parse(entry).evidence, sizes[entry], entry))
+        folders = {path.rpartition("/")[0] for path in main}
+        distinct = {}
+        for path in sorted(saved, key=len, reverse=True):  # Of several hard links, the shortest name stays.
+            folder, _, name = path.rpartition("/")
+            is_sibling = folder in folders and self.get_kind(path) is Kind.BINARY and not _is_best(path)
+            if (path in main or is_sibling) and not name.startswith("."):
+                history = self._histories.get(path)
+                distinct[(history.content.inode if history else 0) or path] = path
+        return os.path.commonpath(list(distinct.values()) or self._roots[-1:])
 
     def accept(self, files: Listing, saved: Set[str], consumed: Listing) -> None:
         """Continue from a checkpoint that was secured or restored."""
+        saved_files = {path: files[path] for path in saved if path in files}
+        self.main = self.select_main(saved_files)
+        self._shape = self._measure_shape(saved_files)
         self.absorb(consumed)
         self._known = {path: version for path, version in self._known.items() if path in self.listing or not consumed}
-        self.closed = {path: version for path, version in self.closed.items() if path in self.changes}
-        self.files, self.saved, self.superseded = dict(files), frozenset(saved), {}
-        self._shape = self._measure_shape(saved)
-        self.saved_series |= {name.series for name in map(self.parse, saved) if name.numbering}
+        self.files = {path: version for path, version in files.items() if path in saved or path not in self.passive}
+        self.saved, self.superseded = frozenset(saved), {}
+        self.mark_boundary(saved)
+
+
+def _is_best(path: str) -> bool:
+    """Return whether a file's own name marks it as a copy that only some saves write. This only ranks the files of a save."""
+    return "best" in path.rpartition("/")[2].lower()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from ciuic_agent.directories.volume import StagedPart, Volume
+from ciuic_agent.directories.volume import StagedPart, Volume, count_saved_bytes
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.archive import FileVersion, Part, read_version
 
@@ -75,6 +75,24 @@ class PartInventory:
                 volume.discard(checkpoint)
             elif self.is_uploaded(checkpoint):
                 volume.release(checkpoint)
+
+    def make_room(self) -> None:
+        """Give up staged files, oldest first, while the script's next save would not fit on the volume."""
+        if not self.complete:
+            return
+        newest_volume, newest = self._parts[self.complete[0]]
+        for checkpoint in reversed(self.complete):
+            volume, record = self._parts[checkpoint]
+            if newest_volume.measure_free_bytes() >= count_saved_bytes(newest.part):
+                return
+            if not volume.holds_space(record):
+                continue
+            if self.is_uploaded(checkpoint) or (checkpoint == self.complete[0] and not self._has_store):
+                volume.release(checkpoint)
+            elif checkpoint != self.complete[0]:
+                volume.discard(checkpoint)
+            elif not any((volume.root / name).exists() for name in record.part.files.keys() - record.part.carried):
+                volume.discard(checkpoint)  # The script deletes a save before it writes the next one.
 
     def find_copy(self, path: str, version: FileVersion, *, is_independent: bool = False) -> Path | None:
         """Return an intact staged file with this version. With `is_independent`, it is not a link to the original."""

@@ -79,6 +79,9 @@ class ProcessObserver:
         staged = [stage.directory for stage in self.list_stages() if stage.directory]
         return [directory for directory in dict.fromkeys(staged or named) if directory.startswith("/")]
 
+    def list_claims(self) -> frozenset[str]:
+        return frozenset(path for record in self.observations for path in record.claims)
+
     def list_latest(self) -> list[Observations]:
         """Return the record of each rank's latest process that has trained or saved, and those of other processes."""
         by_rank = {record.local_rank: record for record in self.observations if record.save or record.stages}
@@ -140,7 +143,15 @@ class ReadMonitor:
     The watches are on the files' directories, so the agent's own reads through staged hard links do not count.
     """
 
-    _EVENTS = flags.OPEN | flags.ACCESS | flags.CLOSE_NOWRITE | flags.CLOSE_WRITE | flags.MODIFY | flags.MOVED_FROM
+    _EVENTS = (
+        flags.OPEN
+        | flags.ACCESS
+        | flags.CLOSE_NOWRITE
+        | flags.CLOSE_WRITE
+        | flags.MODIFY
+        | flags.MOVED_FROM
+        | flags.MOVED_TO
+    )
 
     def __init__(self, paths: Iterable[str]) -> None:
         self._unmodified = set(paths)
@@ -168,7 +179,7 @@ class ReadMonitor:
                 self.is_exhaustive = False
             elif path not in self._unmodified:
                 continue
-            elif event.mask & (flags.MODIFY | flags.CLOSE_WRITE):
+            elif event.mask & (flags.MODIFY | flags.CLOSE_WRITE | flags.MOVED_TO):
                 self._unmodified.discard(path)
             elif event.mask & flags.OPEN:
                 self._open[path] += 1

@@ -1,8 +1,12 @@
-"""Makes the script's directories look as they did at a checkpoint, while no rank is running.
+"""Puts a checkpoint into the script's directories, while no rank is running.
 
 A restore takes each file from the first place that has it: the directory itself, the staged copy on the volume, or the
 store. With an unchanged topology, a pod skips the files that only other ranks read, and fetches parts of those for which
-an adapter can tell what it needs. Whatever the run has saved after the checkpoint is moved aside, never deleted.
+an adapter can tell what it needs.
+
+Only two kinds of files are moved aside: those of a save that was seen unfinished, and those of a newer save in the
+checkpoint's own series. Every other file stays as the crash has left it, as it would in a plain Job. The files of a program
+that was not seen to train may be results, so they are rolled back only if one of them is torn.
 
 A plan has the paths that the store has named. It must pass `confinement.confine_plan` before anything is written.
 """
@@ -11,7 +15,7 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,22 +24,15 @@ from pathlib import Path
 from ciuic.ipc import processes
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.checkpoints.source import RestoreDelayedError
-from ciuic_agent.directories.names import (
-    Name,
-    Numbering,
-    Role,
-    is_pointer,
-    is_private,
-    is_read_by_range,
-    is_within,
-    parse_name,
-)
-from ciuic_agent.directories.volume import StagedPart, Volume, check_end, copy_file
+from ciuic_agent.directories.contents import FileReader, Kind
+from ciuic_agent.directories.names import is_pointer, is_private, is_read_by_range, is_within
+from ciuic_agent.directories.series import SeriesCatalog, get_template
+from ciuic_agent.directories.volume import StagedPart, Volume, copy_file
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
-from ciuic_store.archive import FileVersion, Index, Part, Reference, read_index, read_version
+from ciuic_store.archive import FileVersion, Index, Part, Reference, SeriesEvidence, read_index, read_version
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
@@ -46,6 +43,7 @@ from ciuic_store.volume_watch import watch_volume
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.1
+_reader = FileReader()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,6 +72,11 @@ class RestorePlan:
 
     def list_saved(self) -> list[str]:
         return [path for path, file in self.files.items() if not file.is_carried]
+
+    def is_required(self, path: str) -> bool:
+        """Return whether a resume needs a file exactly as it was, unlike one that the checkpoint merely carries."""
+        is_kept = any(is_within(path, str(Path(self.root, name))) for name in self.part.kept)
+        return not self.files[path].is_carried or is_kept or is_pointer(path)
 
     def list_remote(self) -> list[str]:
         """Return the files of which ranks fetch only the parts that they need."""
@@ -240,8 +243,6 @@ class DirectoryPreparer:
     """Prepares the directories of one attempt. Its methods raise the errors of `CheckpointSource.prepare`."""
 
     directive: Directive
-    nodes: int
-    world_size: int
     plan: RestorePlan | None
     downloader: Downloader | None
     is_needed: Callable[[], bool]
@@ -251,6 +252,8 @@ class DirectoryPreparer:
         """Prepare each volume, or wait for the pod that was elected to prepare a shared one."""
         attempt, plan = self.directive.attempt, self.plan
         for volume in volumes:
+            if plan is not None:
+                volume.claim([plan.name, *plan.files] if plan.name != str(volume.root) else plan.files)
             if volume.join(attempt, self.directive.slot):
                 with suppress(
                     OSError
@@ -266,82 +269,173 @@ class DirectoryPreparer:
                 if not self.is_needed():
                     raise TransferCanceledError
                 time.sleep(POLL_SECONDS)
-            self._write_files(volume, lambda path: read_version(path) is None)  # These are this pod's private files.
+            if plan is not None:  # The preparer has skipped this pod's private files.
+                missing = (path for path in self._list_needed(volume) if read_version(path) is None)
+                self._write_files(volume, [path for path in missing if plan.is_required(path)])
 
     def roll_back(self, volume: Volume) -> None:
-        """Put the checkpoint's files in place and move newer ones aside. Without a checkpoint, move all new files aside."""
+        """Move unfinished and newer saves aside, and put the checkpoint's files in place."""
         if self.keeps_files:
             return
-        listing = volume.list_files()
-        own, plan = volume.find_own_files(listing), self.plan
-        if plan is None:
-            if self._has_restorable_saves(volume):
-                created = own - volume.read_initial_paths()
-                volume.move_aside(self.directive.attempt, created, step=self._find_highest_step(volume, created))
-                volume.remove_new_directories(lambda _: True)
-            return
-        newer = self._find_newer_saves(volume, plan, {path: listing[path] for path in own - plan.files.keys()})
-        volume.move_aside(self.directive.attempt, newer, step=self._find_highest_step(volume, newer))
-        volume.remove_new_directories(
-            lambda path: (
-                self._parse(volume, f"{path}/file").numbering >= Numbering.SEQUENCE and not is_within(path, plan.name)
-            )
+        plan, listing, open_saves = self.plan, volume.list_files(), volume.read_unfinished()
+        files = plan.files if plan else {}
+        others = {path: listing[path] for path in volume.find_own_files(listing) - files.keys()}
+        if plan is not None:  # A save that overwrites the checkpoint is undone by restoring that.
+            open_saves = {item for item in open_saves if not any(is_within(path, item) for path in files)}
+        unfinished = self._find_unfinished(others, open_saves)
+        newer = _NewerSaves(volume, plan, others)
+        torn = {path for path in files.keys() & listing.keys() if _is_torn(path, listing[path], files[path].version)}
+        is_rewound = plan is not None and bool(
+            plan.part.is_training_state
+            or torn
+            or unfinished & newer.files
+            or any(checkpoint > plan.part.checkpoint for checkpoint in volume.list_parts())
         )
-        self._write_files(volume, lambda path: read_version(path) != plan.files[path].version)
+        save_bytes = sum(files[path].version.size_bytes for path in self._list_needed(volume))
+        useless_bytes = sum(listing[path].size_bytes for path in unfinished)
+        if not volume.has_room(0, max(save_bytes, useless_bytes)):
+            for path in filter(_is_truncated, unfinished | torn):  # The script would have overwritten these.
+                Path(path).unlink()
+        volume.move_aside(self.directive.attempt, unfinished)
+        volume.remove_empty_directories(lambda path: any(is_within(path, item) for item in open_saves), unfinished)
+        if is_rewound:
+            volume.move_aside(self.directive.attempt, newer.files, step=newer.highest_step)
+            volume.remove_empty_directories(newer.is_in_newer_entry, newer.files)
+        self._write_files(volume, self._list_outdated(volume, listing, torn, is_rewound=is_rewound))
+        volume.record_unfinished(frozenset())
 
-    def _has_restorable_saves(self, volume: Volume) -> bool:
-        """Return whether a save would have been restored. Otherwise the script's own files are all that it has."""
-        return self.downloader is not None or len(volume.list_slots(self.directive.parent or 0)) == self.nodes
-
-    def _parse(self, volume: Volume, path: str) -> Name:
-        return parse_name(path.removeprefix(f"{volume.root}/"), self.world_size)
-
-    def _find_highest_step(self, volume: Volume, paths: Iterable[str]) -> int:
-        names = (self._parse(volume, path) for path in paths)
-        return max((name.number for name in names if name.numbering is Numbering.STEP), default=-1)
-
-    def _find_newer_saves(self, volume: Volume, plan: RestorePlan, others: Mapping[str, FileVersion]) -> set[str]:
-        """Return the files that a script might load instead of the checkpoint. Its other outputs stay."""
-        saved = {path: self._parse(volume, path) for path in plan.list_saved() if is_within(path, str(volume.root))}
-        numbers = {name.series: name.number for name in saved.values() if name.numbering}
-        saved_ns = max((plan.files[path].version.modified_ns for path in plan.list_saved()), default=0)
-        entries = {name.entry for name in saved.values()}
-        newer = set()
+    def _find_unfinished(self, others: Mapping[str, FileVersion], open_saves: Set[str]) -> set[str]:
+        """Return the files of reported saves that never finished, and those that lack their end."""
+        saved_ns = _get_saved_ns(self.plan)
+        unfinished = set()
         for path, version in others.items():
-            name = self._parse(volume, path)
-            is_later = version.modified_ns > saved_ns
-            if name.role is Role.LOG or name.entry in entries:
-                continue
-            if name.series in numbers:
-                is_newer = is_later or (name.number > numbers[name.series] and name.numbering >= Numbering.SEQUENCE)
-            else:
-                is_save = name.numbering >= Numbering.SEQUENCE or is_pointer(path)
-                is_newer = name.role is Role.TEMPORARY or (is_later and (is_save or check_end(path) is False))
-            if is_newer:
-                newer.add(path)
-        return newer
+            is_open = any(is_within(path, item) for item in open_saves)
+            if is_open or (version.modified_ns > saved_ns and _is_truncated(path)):
+                unfinished.add(path)
+        return unfinished
 
-    def _write_files(self, volume: Volume, is_missing: Callable[[str], bool]) -> None:
+    def _list_needed(self, volume: Volume) -> list[str]:
         files = self.plan.files if self.plan else {}
-        paths = [path for path, file in files.items() if file.is_needed and is_within(path, str(volume.root))]
+        return [path for path, file in files.items() if file.is_needed and is_within(path, str(volume.root))]
+
+    def _list_outdated(
+        self, volume: Volume, listing: Mapping[str, FileVersion], torn: Set[str], *, is_rewound: bool
+    ) -> list[str]:
+        """Return the files of the checkpoint that must be written."""
+        needed, plan = self._list_needed(volume), self.plan
+        if plan is None:
+            return []
+        is_volume_new = listing.keys().isdisjoint(needed)
+        outdated = []
+        for path in needed:
+            file, present = plan.files[path], read_version(path)
+            if present is None:  # Otherwise the script has deleted it on purpose.
+                is_outdated = plan.is_required(path) or is_volume_new or not file.is_own
+            else:
+                is_older = not present.link and present.modified_ns < file.version.modified_ns
+                is_undone = is_rewound and plan.is_required(path)
+                is_outdated = present != file.version and (is_older or is_undone or path in torn)
+            if is_outdated:
+                outdated.append(path)
+        return outdated
+
+    def _write_files(self, volume: Volume, paths: Sequence[str]) -> None:
+        files = self.plan.files if self.plan else {}
+        size_bytes = sum(files[path].version.size_bytes for path in paths)
+        may_link = bool(paths) and not volume.has_room(size_bytes, size_bytes)
         written: dict[str, Path] = {}
 
         def write(path: str) -> None:
             written[path] = volume.create_temporary_path(self.directive.attempt)
             with watch_volume(volume.root):
-                _write_file(files[path], written[path], self.downloader)
+                _write_file(files[path], written[path], self.downloader, may_link=may_link)
 
         try:
-            run_concurrently(write, [path for path in paths if is_missing(path)])
+            run_concurrently(write, paths)
+            replaced = [path for path, temporary in written.items() if not _was_appended_to(path, temporary)]
             # The links come first, because a path that leads through one is not a file of this directory.
-            volume.move_aside(self.directive.attempt, _find_links_above(written, volume.root))
-            volume.move_aside(self.directive.attempt, written)
-            for path, temporary in written.items():
+            volume.move_aside(self.directive.attempt, _find_links_above(replaced, volume.root))
+            volume.move_aside(self.directive.attempt, replaced)
+            for path in replaced:
                 Path(path).parent.mkdir(parents=True, exist_ok=True)
-                shutil.move(temporary, path)
+                shutil.move(written[path], path)
         finally:
             for temporary in written.values():
                 temporary.unlink(missing_ok=True)
+
+
+class _NewerSaves:
+    """Finds the files on a volume that a script might load instead of a checkpoint."""
+
+    def __init__(self, volume: Volume, plan: RestorePlan | None, others: Mapping[str, FileVersion]) -> None:
+        self._prefix = f"{volume.root}/"
+        self._catalog = SeriesCatalog(plan.part.series if plan else None)
+        saved = [
+            path.removeprefix(self._prefix)
+            for path in (plan.list_saved() if plan else ())
+            if path.startswith(self._prefix)
+        ]
+        saved_ns = _get_saved_ns(plan)
+        later = {path for path, version in others.items() if version.modified_ns > saved_ns}
+        self._learn_series(saved, later)
+        self._numbers = {name.series: name.number for name in map(self._catalog.parse, saved) if name.evidence}
+        self.files = {path for path in later if plan is not None and is_pointer(path)}
+        self.highest_step = -1
+        for path in others:
+            name = self._catalog.parse(path.removeprefix(self._prefix))
+            number = self._numbers.get(name.series, name.number)
+            if name.number > number or (
+                name.number < number and path in later and name.evidence > SeriesEvidence.PAUSE
+            ):
+                self.files.add(path)
+                self.highest_step = max(self.highest_step, name.number)
+
+    def _learn_series(self, saved: Sequence[str], later: Set[str]) -> None:
+        """The second save of a run may be the unfinished one, and then nothing has compared it with the first."""
+        by_template: dict[str, list[str]] = {}
+        for path in saved:
+            if (
+                not self._catalog.parse(path).evidence
+                and _reader.read_content(self._prefix + path).kind is not Kind.LINES
+            ):
+                by_template.setdefault(get_template(path), []).append(path)
+        for path in sorted(later):
+            relative = path.removeprefix(self._prefix)
+            self._catalog.compare(relative, by_template.pop(get_template(relative), ()), SeriesEvidence.PAUSE)
+
+    def is_in_newer_entry(self, path: str) -> bool:
+        name = self._catalog.parse(path.removeprefix(self._prefix))
+        return name.number > self._numbers.get(name.series, name.number)
+
+
+def _get_saved_ns(plan: RestorePlan | None) -> int:
+    return max((plan.files[path].version.modified_ns for path in plan.list_saved()), default=0) if plan else 0
+
+
+def _is_truncated(path: str) -> bool:
+    """Return whether a file is useless, because its format needs an end that it lacks."""
+    return _reader.read_content(path).kind is Kind.BINARY and _reader.check_end(path) is False
+
+
+def _is_torn(path: str, present: FileVersion, saved: FileVersion) -> bool:
+    """Return whether the script has begun to overwrite a file of a checkpoint, and has not finished."""
+    if present == saved or present.link or saved.link:
+        return False
+    has_end = _reader.check_end(path)
+    if has_end is not None:
+        return not has_end
+    return present.size_bytes < saved.size_bytes and _reader.read_content(path).kind in (Kind.BINARY, Kind.VALUE)
+
+
+def _was_appended_to(path: str, saved: Path) -> bool:
+    """Return whether a file is a longer version of its `saved` copy. A pointer from 10 to 100 only looks like one."""
+    present, version = read_version(path), read_version(saved)
+    if present is None or version is None or present.link or version.link or present.size_bytes <= version.size_bytes:
+        return False
+    has_same_start = _reader.read_sample(path, version.size_bytes) == _reader.read_sample(
+        str(saved), version.size_bytes
+    )
+    return has_same_start and _reader.read_content(path).kind is not Kind.VALUE
 
 
 def _find_links_above(paths: Iterable[str], root: Path) -> set[str]:
@@ -354,12 +448,12 @@ def _find_links_above(paths: Iterable[str], root: Path) -> set[str]:
     return links
 
 
-def _write_file(file: RestoredFile, target: Path, downloader: Downloader | None) -> None:
+def _write_file(file: RestoredFile, target: Path, downloader: Downloader | None, *, may_link: bool = False) -> None:
     if file.version.link:
         target.symlink_to(file.version.link)
         return
     if file.copy is not None:
-        copy_file(file.copy, target, may_link=False)
+        copy_file(file.copy, target, may_link=may_link)
     elif file.stored is not None and downloader is not None:
         with target.open("wb") as stream:
             stream.writelines(downloader.read(file.stored, 0, file.version.size_bytes))

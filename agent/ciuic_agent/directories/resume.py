@@ -4,8 +4,7 @@ from collections.abc import Sequence
 
 from ciuic.ipc.checkpoint_directory import Observations
 from ciuic.ipc.progress import Progress, Source
-from ciuic_agent.directories.changes import ChangeTracker
-from ciuic_agent.directories.names import Role, is_pointer, is_within
+from ciuic_agent.directories.names import is_pointer, is_within
 from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
 from ciuic_agent.directories.restore import RestorePlan
 from ciuic_api.wire.messages import ResumeEvidence
@@ -17,14 +16,13 @@ MIN_TRAINING_SECONDS = 3.0
 class ResumeObserver:
     """Watches one attempt that has restored a checkpoint. Create it before the ranks start."""
 
-    def __init__(self, plan: RestorePlan, tracker: ChangeTracker, first_rank: int) -> None:
+    def __init__(self, plan: RestorePlan, first_rank: int) -> None:
         self._plan = plan
         self._first_rank = first_rank
         state = {
             path: file
             for path, file in plan.files.items()
             if file.is_needed and not file.version.link and not is_pointer(path)
-            if tracker.parse(path).role is Role.STATE
         }
         self._saved = {path for path, file in state.items() if not file.is_carried}
         self._reads = ReadMonitor(state)

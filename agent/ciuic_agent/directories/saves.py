@@ -8,14 +8,16 @@ A save is complete on the first of these kinds of evidence. The first three *con
 4. No file is open or truncated, and nothing has changed for a while. The wait is shortest if the save has the shape of
    the previous one, and longest if it lacks some of its files.
 
-A file that arrives after its save was taken to be complete produces another checkpoint that includes it.
+A file that arrives after its save was taken to be complete produces another checkpoint that includes it. Changes that lack
+the main files of the previous save, such as samples, produce none. They are carried by the next checkpoint, so they can
+neither evict a model from the store nor be passed to the script as its checkpoint.
 
 Only the volume of slot 0 has all the evidence, because rank 0 writes the last file of most layouts. On other volumes,
 `follow` matches the local changes to the save that slot 0 has announced.
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
@@ -23,8 +25,10 @@ import msgspec
 
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic_agent.checkpoints.source import Ending
-from ciuic_agent.directories.changes import ChangeTracker, Listing
-from ciuic_agent.directories.names import Numbering, Role, is_pointer, is_unfinished, is_within
+from ciuic_agent.directories.changes import MAIN_FILE_FRACTION, ChangeTracker, Listing, Writers
+from ciuic_agent.directories.contents import Kind
+from ciuic_agent.directories.names import is_pointer, is_unfinished, is_within
+from ciuic_store.archive import Part, SeriesEvidence
 
 DEFAULT_MARKER = ".complete"
 STEP_QUIET_SECONDS = 1.0
@@ -35,6 +39,9 @@ LONG_QUIET_SECONDS = 120.0
 """The quiet time for a save that lacks files of the previous one, or whose script should have made another step."""
 SHORT_QUIET_SECONDS = 2.0
 """The quiet time for a new shape if the ranks were then killed, or if slot 0 has already waited."""
+LARGER_SAVE_FACTOR = 1.5
+OVERDUE_INTERVALS = 3
+"""Other files take the place of the main ones if they are this much larger, or if this many saves were left out."""
 MAX_SKEW_NS = 60 * 10**9
 """Pods write their parts of an unnumbered save within this time of each other."""
 
@@ -113,6 +120,10 @@ class CompleteSave:
     is_repeated: bool
     is_amendment: bool
     """Whether this adds late files to the previous save."""
+    is_training_state: bool
+    kept: tuple[str, ...]
+    """The older checkpoints that a resume needs too."""
+    interval_seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,6 +143,8 @@ class Scan:
     """The job's step at which the workers began to count."""
     explicit_step: int | None = None
     """The job's step, if the script itself has reported it."""
+    stage_offset: int = 0
+    """The job's step at which the running stage began. The names of its saves count from there."""
     retained: tuple[str, ...] = ()
     """The checkpoints of earlier stages, which a restarted script needs again."""
 
@@ -148,20 +161,19 @@ class SaveDetector:
     """Pass each scan to `observe` and then to `decide` or `follow`. Call `accept` once the result has been secured."""
 
     def __init__(
-        self,
-        tracker: ChangeTracker,
-        marker: str | None,
-        check_end: Callable[[str], bool | None],
-        is_step_taken: Callable[[int], bool] = lambda step: False,
+        self, tracker: ChangeTracker, marker: str | None, is_step_taken: Callable[[int], bool] = lambda step: False
     ) -> None:
-        """`check_end` returns whether a file has its end, or None if its format does not show that.
-
-        A save gets the next number if `is_step_taken`, so that its ID differs from that of an automatic save.
-        """
+        """A save gets the next number if `is_step_taken`, so that its ID differs from that of an automatic save."""
         self._is_step_taken = is_step_taken
         self._tracker = tracker
         self._marker = marker
-        self._check_end = check_end
+        self._check_end = tracker.reader.check_end
+        self._step_before_change = 0
+        """The job's step at the last scan before the newest change."""
+        self._step_at_scan = 0
+        self._saved_at = self._started_at = math.inf
+        self._interval_seconds = 0.0
+        self._has_training_state = False
         self._step_at_change = 0
         self._job_step_at_change: int | None = None
         self._explicit_step: int | None = None
@@ -174,9 +186,11 @@ class SaveDetector:
         self._reported_step = -1
         self.newest_step = -1
 
-    def continue_from(self, step: int, reported_step: int | None) -> None:
-        """Set the step in the restored checkpoint's ID, and the one that its framework had reported."""
-        self.newest_step, self._reported_step = step, -1 if reported_step is None else reported_step
+    def continue_from(self, part: Part) -> None:
+        """Make the restored checkpoint the previous save."""
+        self.newest_step = self._step_at_scan = part.checkpoint.step
+        self._reported_step = part.saved_step if part.stages and part.saved_step is not None else -1
+        self._interval_seconds, self._has_training_state = part.interval_seconds, part.is_training_state
 
     def has_new_report(self, activity: Activity) -> bool:
         report = self._get_new_report(activity)
@@ -184,16 +198,41 @@ class SaveDetector:
 
     def observe(self, scan: Scan) -> None:
         tracker, activity = self._tracker, scan.activity
-        tracker.observe(scan.listing, activity.open_files, scan.now, was_killed=scan.was_killed)
+        was_idle = not tracker.select_main(tracker.changes) or self._is_between_saves(scan)
+        has_ended = scan.ending is not None
+        writers = Writers(activity.open_files, scan.is_probed, activity.steps, has_ended, scan.was_killed)
+        tracker.observe(scan.listing, writers, scan.now)
+        self._started_at = min(self._started_at, scan.now)
+        if self._saved_at == math.inf or (self._has_training_state and activity.is_starting):
+            self._saved_at = scan.now
         if not tracker.is_settled and activity.steps is not None:
             self._step_at_change, self._job_step_at_change = activity.steps[1], scan.step
+            if was_idle:
+                self._step_before_change = self._step_at_scan
+        self._step_at_scan = scan.step or self._step_at_scan
         if scan.explicit_step is not None and not tracker.list_state():
             self._has_step_reset |= scan.explicit_step < (self._explicit_step or 0)
             self._explicit_step = scan.explicit_step
+        if self._is_between_saves(scan):
+            tracker.mark_boundary(tracker.closed)
         if activity.is_starting and activity.save is None and not any(map(self._is_marker, tracker.changes)):
             # A script may write a tokenizer or a base model before it trains.
-            prepared = {path for path in tracker.closed if not tracker.is_numbered(path) and path not in tracker.files}
-            tracker.absorb({path: tracker.closed[path] for path in prepared})
+            prepared = {path for path in tracker.closed if not tracker.is_recurring(path) and path not in tracker.files}
+            tracker.absorb({path: tracker.closed[path] for path in prepared if not tracker.find_named_entry(path)})
+
+    def _is_between_saves(self, scan: Scan) -> bool:
+        """Return whether the next file that appears belongs to another save than the closed ones."""
+        tracker, steps = self._tracker, scan.activity.steps
+        if scan.activity.is_saving or not tracker.is_settled or not tracker.list_state() <= tracker.closed.keys():
+            return False
+        if any(map(self._is_last_file, tracker.closed)):
+            return True
+        if self._marker is not None or any(map(self._is_last_file, tracker.saved)):
+            return False
+        return self._measure_quiet(scan) >= STEP_QUIET_SECONDS and (steps is None or steps[0] > self._step_at_change)
+
+    def _is_last_file(self, path: str) -> bool:
+        return self._is_marker(path) or is_pointer(path)
 
     def has_pending_save(self, activity: Activity) -> bool:
         """Return whether the changes may still become a checkpoint."""
@@ -203,7 +242,7 @@ class SaveDetector:
         """Return whether changes that no adapter has reported as a checkpoint can be one."""
         tracker, state = self._tracker, self._tracker.list_state()
         if activity.reports_saves:
-            return self._is_amendment(state)
+            return self._is_amendment(state, self._saved_at)
         if activity.is_after_stage:
             is_sequence = any(tracker.is_numbered(path) and path not in tracker.files for path in state)
             return is_sequence or any(map(self._is_marker, tracker.changes))
@@ -215,7 +254,14 @@ class SaveDetector:
         self._reported_step = (
             max(self._reported_step, save.saved_step or -1) if save.summary.scope else self._reported_step
         )
+        self._saved_at, self._interval_seconds = scan.now, save.interval_seconds
+        self._has_training_state = save.is_training_state
         self._tracker.accept(save.files, save.saved, save.consumed)
+
+    def dismiss(self, changes: Listing, scan: Scan) -> None:
+        """Continue without making a checkpoint of finished changes."""
+        self._last_report = scan.activity.save
+        self._tracker.absorb(changes)
 
     # --- Deciding on the volume of slot 0 ---
 
@@ -231,7 +277,7 @@ class SaveDetector:
             return save
         if markers := [path for path in tracker.changes if self._is_marker(path)]:
             return self._take_marker(scan, max(markers, key=lambda path: tracker.changes[path].modified_ns))
-        if needs_marker and not self._is_amendment(tracker.list_state()):
+        if needs_marker and not self._is_amendment(tracker.list_state(), scan.now):
             return None
         return self._infer(scan)
 
@@ -245,7 +291,7 @@ class SaveDetector:
             return None
         # A file system with coarse times, or the detection of repeats, can hide that a reported file has changed.
         # A restored copy of another pod's file stays out, because that pod has just replaced the original.
-        written = tracker.changes.keys() | tracker.files.keys()
+        written = tracker.changes.keys() | tracker.files.keys() | tracker.passive.keys()
         own = {
             path: version for path, version in scan.listing.items() if is_within(path, report.path) and path in written
         }
@@ -276,7 +322,7 @@ class SaveDetector:
         files, tracker.superseded = tracker.superseded, {}
         selected = tracker.select_save(files)
         has_marker = any(map(self._is_marker, selected))
-        if not selected or (needs_marker and not has_marker) or not self._is_save(selected, scan):
+        if (needs_marker and not has_marker) or not (has_marker or self._is_save(selected, scan)):
             return None
         if self._has_truncated_file(selected) or not selected.isdisjoint(tracker.changes):
             return None
@@ -293,13 +339,15 @@ class SaveDetector:
             return None
         if self._check_end(marker) is False:
             return None
-        if is_numbered and not newer:
+        main = tracker.select_main({path: consumed[path] for path in selected - {marker}})
+        is_followed = any(version.modified_ns > consumed[marker].modified_ns for version in main.values())
+        if is_followed and (newer or not is_numbered):
+            return None
+        if not newer and marker not in tracker.saved:
             # A pointer or another file may follow the marker.
             is_early = tracker.compare_shape(selected) is False and self._measure_quiet(scan) < FIRST_QUIET_SECONDS
             if is_early or not self._is_at_rest(scan, selected - {marker}, before_ns=consumed[marker].modified_ns):
                 return None
-        elif any(consumed[path].modified_ns > consumed[marker].modified_ns for path in state):
-            return None
         return self._build(scan, selected, consumed, is_confirmed=True)
 
     def _is_marker(self, path: str) -> bool:
@@ -309,45 +357,76 @@ class SaveDetector:
     def _infer(self, scan: Scan) -> CompleteSave | None:
         tracker, activity = self._tracker, scan.activity
         newer: set[str] = set()
-        if activity.is_waiting and activity.save is not None and tracker.is_numbered(f"{activity.save.path}/file"):
-            newer = tracker.list_newer(tracker.parse(f"{activity.save.path}/file").number)
+        if activity.is_waiting and activity.save is not None and tracker.is_numbered(activity.save.path):
+            newer = tracker.list_newer(tracker.parse(activity.save.path).number)
         consumed = {path: version for path, version in tracker.list_finished().items() if path not in newer}
         selected, state = tracker.select_save(consumed), tracker.list_state() - newer
-        if not state <= consumed.keys() or not self._is_save(state & selected, scan):
+        if not state or not state <= consumed.keys():
             return None
-        is_amendment = self._is_amendment(state)
-        has_shape = None if is_amendment else tracker.compare_shape(selected)
+        is_amendment = self._is_amendment(state, scan.now)
+        has_shape = None if is_amendment or not selected else tracker.compare_shape(selected)
         is_confirmed = self._weigh_evidence(scan, selected, has_shape)
-        if is_confirmed is None or self._has_truncated_file(selected):
+        if is_confirmed is None or self._has_truncated_file(selected or state):
+            return None
+        if is_amendment:
+            selected |= state
+        elif not self._is_save(selected & state, scan):
+            self.dismiss(consumed, scan)
             return None
         # A program may resemble a framework and never write its last file, so an earlier save of this shape outranks that.
         whole = selected | tracker.saved if is_amendment else selected
         if not has_shape and is_unfinished([tracker.relativize(path) for path in whole]):
             return None
-        return self._build(scan, selected, consumed, is_confirmed=is_confirmed)
+        return self._build(scan, selected, consumed, is_confirmed=is_confirmed, is_amendment=is_amendment)
 
     def _is_save(self, paths: Set[str], scan: Scan) -> bool:
-        """Return whether changed files are worth a checkpoint, as opposed to prepared data, metrics or a best model."""
+        """Return whether changed files are worth a checkpoint, as opposed to metrics, samples or a final model."""
         tracker = self._tracker
-        if not paths or self._is_amendment(paths):
-            return bool(paths)
-        names, previous = [tracker.parse(path) for path in paths], [tracker.parse(path) for path in tracker.saved]
-        data = [path for path in paths if not tracker.parse(path).is_text and not is_pointer(path)]
-        if not data and any(name.role is Role.STATE and not name.is_text for name in previous):
-            return False
-        if all(map(tracker.is_best, data or paths)) and tracker.saved and not any(map(tracker.is_best, tracker.saved)):
-            return False
-        if {name.series for name in names} & {name.series for name in previous}:
+        main = tracker.select_main({path: tracker.listing[path] for path in paths & tracker.listing.keys()})
+        if not main or tracker.pattern is not None:
+            return bool(main)
+        if scan.activity.steps is None and Kind.DATABASE in map(tracker.get_kind, tracker.passive):
+            return False  # The database cannot be copied, and the files may be wrong without it.
+        if tracker.list_patterns(main) & tracker.list_patterns(tracker.main):
             return True
-        if scan.succeeded:  # A final model is an output.
-            return any(map(tracker.is_numbered, paths))
-        return tracker.is_repeated or scan.activity.steps is not None or any(name.suggests_state for name in names)
+        if scan.succeeded and not any(map(tracker.is_numbered, main)):
+            return False
+        return any(self._may_hold_state(path, scan) for path in main) and self._displaces_main_files(main, scan)
 
-    def _is_amendment(self, paths: Iterable[str]) -> bool:
-        """Return whether changed files are additions to the previous save, because they have its number."""
-        tracker, number = self._tracker, self._last_save.summary.number if self._last_save else None
-        numbered = set(filter(tracker.is_numbered, paths))
-        return {tracker.parse(path).number for path in numbered} == {number} and not numbered <= tracker.saved
+    def _may_hold_state(self, path: str, scan: Scan) -> bool:
+        kind, has_explicit_steps = self._tracker.get_kind(path), scan.explicit_step is not None
+        if kind is Kind.BINARY:
+            return True
+        if scan.activity.steps is not None and not has_explicit_steps:
+            return False  # An optimizer's state is no text.
+        if kind is Kind.VALUE or (kind is Kind.JSON and has_explicit_steps):
+            return True
+        return self._tracker.is_recurring(path)
+
+    def _displaces_main_files(self, main: Listing, scan: Scan) -> bool:
+        """Return whether a new kind of save takes the place of the previous kind."""
+        tracker = self._tracker
+        if tracker.main.keys().isdisjoint(tracker.listing):
+            return True
+        has_begun_training = scan.activity.steps is not None and not self._has_training_state
+        is_larger = _sum_sizes(main) >= LARGER_SAVE_FACTOR * _sum_sizes(tracker.main)
+        is_overdue = scan.now - self._saved_at > OVERDUE_INTERVALS * max(self._interval_seconds, FIRST_QUIET_SECONDS)
+        is_too_small = self._has_training_state and _sum_sizes(main) < MAIN_FILE_FRACTION * _sum_sizes(tracker.main)
+        return has_begun_training or is_larger or (is_overdue and not is_too_small)
+
+    def _is_amendment(self, paths: Set[str], now: float) -> bool:
+        """Return whether changed files are additions to the previous save."""
+        tracker, previous = self._tracker, self._last_save
+        if previous is None or not paths:
+            return False
+        series = {tracker.parse(path).series for path in tracker.saved}
+        numbered = {path for path in paths if tracker.is_numbered(path) and tracker.parse(path).series in series}
+        if numbered:
+            numbers = {tracker.parse(path).number for path in numbered}
+            return numbers == {previous.summary.number} and not numbered <= tracker.saved
+        # No series is known after the first save, so its late files are recognized by their directory.
+        is_recent = not previous.is_repeated and now - self._saved_at < LONG_QUIET_SECONDS
+        return is_recent and all(is_within(path, previous.name) and not tracker.is_recurring(path) for path in paths)
 
     def _weigh_evidence(self, scan: Scan, selected: Set[str], has_shape: bool | None) -> bool | None:
         """Return whether a save without a report or marker is confirmed, or None if it may be unfinished."""
@@ -358,7 +437,7 @@ class SaveDetector:
         if not self._is_at_rest(scan, selected):
             return None
         has_stepped = steps is not None and steps[0] > self._step_at_change
-        if has_shape is False or self._tracker.has_temporary_files():
+        if has_shape is False:
             needed_seconds = FIRST_QUIET_SECONDS if has_stepped else LONG_QUIET_SECONDS
         elif has_stepped:
             needed_seconds = -math.inf if has_shape else STEP_QUIET_SECONDS
@@ -381,13 +460,17 @@ class SaveDetector:
         tracker, report = self._tracker, self._get_new_report(scan.activity)
         if not scan.was_killed:
             return scan.ending is not None or (tracker.is_settled and scan.is_probed)
-        return all(
-            tracker.closed.get(path) == scan.listing[path]
-            or scan.listing[path].modified_ns <= before_ns
-            or (report is not None and is_within(path, report.path))
-            or self._check_end(path)
-            for path in paths
-        )
+        for path in paths:
+            is_reported = report is not None and is_within(path, report.path)
+            if (
+                is_reported
+                or tracker.closed.get(path) == scan.listing[path]
+                or scan.listing[path].modified_ns <= before_ns
+            ):
+                continue
+            if not (scan.listing[path].link or self._check_end(path) or tracker.has_usual_size(path)):
+                return False
+        return True
 
     def _has_truncated_file(self, paths: Set[str]) -> bool:
         present = paths & self._tracker.listing.keys()
@@ -433,12 +516,16 @@ class SaveDetector:
             return None
         if False in map(self._check_end, selected):
             return None
+        if announced.number is not None:
+            tracker.catalog.learn_step(
+                list(map(tracker.relativize, selected)), range(announced.number, announced.number + 1)
+            )
         save = self._build(scan, selected, consumed, is_confirmed=announced.is_confirmed, is_amendment=is_amendment)
         return replace(save, summary=announced)
 
     def _matches(self, path: str, announced: SaveSummary) -> bool:
         """Return whether a changed file belongs to the announced save, and not to an earlier or later one."""
-        if announced.number is not None and self._tracker.is_numbered(path):
+        if announced.number is not None and self._tracker.parse(path).evidence >= SeriesEvidence.TRAINING:
             return self._tracker.parse(path).number == announced.number
         first_ns, last_ns = announced.written_ns
         version = self._tracker.listing[path]
@@ -446,50 +533,99 @@ class SaveDetector:
 
     # --- The checkpoint of a save ---
 
-    def _observe_step(self, scan: Scan) -> int | None:
-        """Return the step that the workers had completed at the save, as closely as it is known."""
+    def _observe_steps(self, scan: Scan) -> tuple[int, int] | None:
+        """Return the lowest and highest step that the workers may have completed at the save."""
         report = self._get_new_report(scan.activity)
+        if report is not None and report.step is not None:
+            return report.step, report.step
         if report is not None and report.observed_step is not None:
-            return scan.counting_origin + report.observed_step
-        return scan.step if self._job_step_at_change is None else self._job_step_at_change
+            return scan.counting_origin + report.observed_step, scan.counting_origin + report.observed_step
+        step = scan.step if self._job_step_at_change is None else self._job_step_at_change
+        return None if step is None else (min(self._step_before_change, step), step)
+
+    def _learn_names(self, scan: Scan, main: Listing, saved: Set[str], *, is_declared: bool) -> int | None:
+        """Update the series from a complete save. Returns the step that its name gives, if any."""
+        tracker, observed = self._tracker, self._observe_steps(scan)
+        plausible = range(0)
+        if observed is not None:
+            # Scripts count from 0 or from 1, and may save before or after they report a step.
+            plausible = range(observed[0] - scan.stage_offset - 1, observed[1] - scan.stage_offset + 2)
+            if len(plausible) <= 5 + observed[1] // 10:  # A wide range would match numbers by chance.
+                tracker.catalog.learn_step(list(map(tracker.relativize, main)), plausible)
+        step = None
+        for path in sorted(filter(tracker.is_numbered, saved), key=main.__contains__):
+            name = tracker.parse(path)
+            is_named = tracker.find_named_entry(path) == name.entry
+            if is_declared or is_named or name.number in plausible:
+                evidence = SeriesEvidence.CHECKPOINT if path in main else SeriesEvidence.TRAINING
+                tracker.catalog.strengthen(tracker.relativize(path), evidence)
+            if path in main and (observed is None or name.number in plausible):
+                step = name.number + scan.stage_offset
+        return step
+
+    def _choose_name(self, main: Listing, saved: Set[str], report: Save | None) -> str:
+        """Return the path that the script must load. Without a series, a report or a marker may show the save's extent."""
+        tracker = self._tracker
+        if report is not None and report.scope is not Scope.FILES:
+            return report.path
+        if main and not any(tracker.is_numbered(path) or tracker.find_named_entry(path) for path in main):
+            extents = [report.path] if report is not None else []
+            extents += [
+                path.rpartition("/")[0] for path in saved if self._is_marker(path) and "/" in tracker.relativize(path)
+            ]
+            for extent in extents:
+                if all(is_within(path, extent) for path in main):
+                    return extent
+        return tracker.choose_name(main, saved)
 
     def _build(
         self, scan: Scan, selected: Set[str], consumed: Listing, *, is_confirmed: bool, is_amendment: bool = False
     ) -> CompleteSave:
         tracker, report = self._tracker, self._get_new_report(scan.activity)
         is_reported = report is not None and report.scope is not Scope.FILES
-        previous = self._last_save if not is_reported and (is_amendment or self._is_amendment(selected)) else None
+        previous = self._last_save if is_amendment and not is_reported else None
         saved = frozenset(selected | tracker.saved & scan.listing.keys() if previous else selected)
-        name, main = tracker.choose_name(saved)
+        main = tracker.select_main({path: scan.listing[path] for path in saved if not self._is_marker(path)})
+        is_declared = is_reported or any(map(self._is_last_file, saved))
+        named_step = self._learn_names(scan, main, saved, is_declared=is_declared)
+        name = previous.name if previous else self._choose_name(main, saved, report)
+
         step = saved_step = report.step if report is not None else None
         if step is None:
             saved_step = None if self._has_step_reset else self._explicit_step
-            step = main.number if main is not None and main.numbering is Numbering.STEP else self._observe_step(scan)
+            observed = self._observe_steps(scan)
+            step = observed[1] if named_step is None and observed is not None else named_step
         times = [scan.listing[path].modified_ns for path in saved if not scan.listing[path].link] or [0]
         interval_ns = min(times) - self._last_save.summary.written_ns[1] if self._last_save else 2 * MAX_SKEW_NS
         lowest_step = max(self.newest_step + 1, 1 if step is None else step)
         summary = SaveSummary(
             step=lowest_step + self._is_step_taken(lowest_step),
-            number=main.number if main is not None and main.numbering >= Numbering.SEQUENCE else None,
+            number=max((tracker.parse(path).number for path in main if tracker.is_numbered(path)), default=None),
             scope=report.scope if report is not None and (step or 0) > self.newest_step else None,
             is_confirmed=is_confirmed,
             written_ns=(min(times), max(times)),
             skew_ns=MAX_SKEW_NS if previous else min(MAX_SKEW_NS, abs(interval_ns) // 2),
         )
-        if previous is not None:
-            name, saved_step = previous.name, previous.saved_step
-        elif report is not None and is_reported:
-            name = report.path
-        companions = scan.activity.save.companions if scan.activity.save is not None else ()
-        series = {tracker.parse(path).series for path in saved}
+
+        is_same_kind = not tracker.list_patterns(main).isdisjoint(tracker.list_patterns(tracker.main))
+        interval_seconds = scan.now - (self._saved_at if is_same_kind else self._started_at)
+        is_training_state = is_declared or scan.activity.steps is not None or tracker.pattern is not None
+        kept = (*scan.retained, *(scan.activity.save.companions if scan.activity.save is not None else ()))
         return CompleteSave(
             summary=summary,
             name=name,
-            files=tracker.compose(saved, consumed, (*scan.retained, *companions)),
+            files=tracker.compose(saved, consumed, kept, is_training_state=is_training_state),
             saved=saved,
             consumed=consumed,
-            saved_step=saved_step,
+            saved_step=previous.saved_step if previous else saved_step,
             step_is_known=step is not None,
-            is_repeated=tracker.is_repeated or any(tracker.parse(path).series in series for path in tracker.saved),
+            is_repeated=previous.is_repeated if previous else tracker.is_repeated or is_same_kind,
             is_amendment=previous is not None,
+            is_training_state=is_training_state,
+            kept=kept,
+            interval_seconds=previous.interval_seconds if previous else interval_seconds,
         )
+
+
+def _sum_sizes(files: Listing) -> int:
+    return sum(version.size_bytes for version in files.values())

@@ -3,7 +3,7 @@
 Lifecycle of an attempt:
 
 1. `verify` lets the previous attempt's watcher take its last save, and lists the parts that are staged on the volume.
-2. `prepare` makes the directories look as they did at the selected checkpoint; see `restore.py`.
+2. `prepare` puts the selected checkpoint into the directories; see `restore.py`.
 3. While the ranks run, a thread polls the directories and stages each checkpoint; see `watcher.py`.
 4. The uploader stores one archive per pod. Pods that share a volume divide its files among them.
 5. The other files that the ranks have left are outputs; see `checkpoints/outputs.py`.
@@ -229,8 +229,6 @@ class DirectorySource(CheckpointSource):
             self._open_volumes(roots)
             preparer = DirectoryPreparer(
                 directive=directive,
-                nodes=config.nodes,
-                world_size=config.nodes * config.ranks_per_node,
                 plan=plan,
                 downloader=downloader,
                 is_needed=is_needed,

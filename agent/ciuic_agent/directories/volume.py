@@ -2,8 +2,13 @@
 
 Pods that share the volume see each other's records, so pod-local and shared directories need no separate code.
 
+`checkpoint.directory` belongs to the job. A *discovered* directory may be a whole team's volume, so only the paths in it that
+the script's processes have *claimed* are ever listed, and nothing else can be uploaded, moved or replaced.
+
 job.json                      the job's run; its modification time is a heartbeat
-initial.json                  the files and directories that existed before this job
+initial.json                  the paths that existed before this job; for a discovered directory, its root if any did
+claims.json                   the claimed paths
+unfinished.json               the saves that have begun and have not finished
 attempts/<n>/slot-<k>         pod k uses this volume; the file holds what its processes are doing
 attempts/<n>/preparer         the pod that restores the checkpoint; `prepared` then allows ranks to start
 attempts/<n>/leader           the state of the pod that stages parts
@@ -17,14 +22,13 @@ moved/<n>/                    what was moved aside before attempt n
 """
 
 import fcntl
-import json
 import logging
+import math
 import os
 import shutil
 import time
 import uuid
-import zipfile
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -32,6 +36,7 @@ from typing import TypeVar
 import msgspec
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX, find_state_dir
+from ciuic_agent.directories.names import find_match, is_within
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.archive import FileVersion, Part, read_version
@@ -46,8 +51,11 @@ MAX_MOVED_ATTEMPTS = 2
 HEARTBEAT_TIMEOUT_NS = 120 * 10**9
 """This allows for the attribute cache of NFS clients, which lasts up to a minute."""
 _FICLONE = 0x40049409
-_ZIP_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".npz", ".tar", ".keras")
-_MAX_HEADER_BYTES = 100 * 1024**2
+MAX_CLAIMS = 4096
+USAGE_SECONDS = 5.0
+"""The use of a size limit is added up from the files, at most this often."""
+_PROCESS_FILES = ("*.lock", "*.pid", ".nfs*")
+"""Restoring one of these could keep the script from starting."""
 
 
 class StagedPart(msgspec.Struct, frozen=True):
@@ -57,9 +65,8 @@ class StagedPart(msgspec.Struct, frozen=True):
 
 
 class MovedRecord(msgspec.Struct, frozen=True):
-    size_bytes: int = 0
     step: int = -1
-    """The highest step in the names of the moved entries."""
+    """The highest step of the moved saves."""
     has_original: bool = False
     """Whether a file that existed before the job was moved."""
 
@@ -72,6 +79,16 @@ class Volume:
         self.root = root = root.resolve()
         self.state = find_state_dir(root, config.job_uid)
         self._run = f"{config.store.bucket}/{config.store.prefix}" if config.store else config.job_uid
+        own_directory = config.checkpoint_directory and str(Path(config.checkpoint_directory).resolve())
+        self.is_discovered = not (own_directory and is_within(str(root), own_directory))
+        self._excluded = config.excluded_paths
+        self._limit_bytes = _find_limit(root, config.volume_limits)
+        self._usage = -math.inf, 0
+        """The time at which the files were last added up, and their size in bytes."""
+        self._claims: set[str] = set()
+        for state in self.state.parent.glob("*"):
+            if _read_json(state / "job.json", str) == self._run:
+                self.claim(_read_json(state / "claims.json", set[str]) or ())
 
     # --- Attempts ---
 
@@ -89,10 +106,11 @@ class Volume:
         numbers = (path.name.removeprefix("slot-") for path in self._get_attempt_dir(attempt).glob("slot-*"))
         return tuple(sorted(int(number) for number in numbers if number.isdecimal()))
 
-    def join(self, attempt: int, slot: int) -> bool:
+    def join(self, attempt: int, slot: int, *, started_ns: float = math.inf) -> bool:
         """Register a pod and return whether it must prepare the directory and then write the record `prepared`.
 
-        Exclusive creation elects the pod, because many network file systems do not share locks between nodes.
+        Exclusive creation elects the pod, because many network file systems do not share locks between nodes. Pass
+        `started_ns` if the script is already running, and may have written to the directory.
         """
         if not self.has_record(attempt, f"slot-{slot}"):
             self.write_record(attempt, f"slot-{slot}", {})
@@ -103,8 +121,17 @@ class Volume:
             return False
         _write_json(self.state / "job.json", self._run)
         if not (self.state / "initial.json").exists():
-            _write_json(self.state / "initial.json", [str(path) for path in self._walk()])
+            _write_json(self.state / "initial.json", self._list_initial_paths(started_ns))
         return True
+
+    def _list_initial_paths(self, started_ns: float) -> list[str]:
+        if not self.is_discovered:
+            return list(self._walk(str(self.root)))
+        with suppress(OSError):
+            versions = filter(None, map(read_version, self._walk(str(self.root))))
+            if all(version.link or version.modified_ns >= started_ns for version in versions):
+                return []
+        return [str(self.root)]
 
     def record_heartbeat(self) -> None:
         """Show other jobs that this one may be writing to the directory."""
@@ -117,8 +144,8 @@ class Volume:
     def remove_old_attempts(self, restored_step: int) -> None:
         """Delete the records of old attempts, and what was moved aside before them unless it may be irreplaceable.
 
-        Besides the newest moves, these are kept: the largest, all with a file from before the job, and the one with the
-        highest step until training has reached that step again.
+        Besides the newest moves, these are kept: all with a file from before the job, and the one with the highest step
+        until training has reached that step again.
         """
         for path in _list_numbered(self.state / "attempts")[:-MAX_ATTEMPT_RECORDS]:
             shutil.rmtree(path, ignore_errors=True)
@@ -126,16 +153,42 @@ class Volume:
             path: _read_json(path.with_suffix(".json"), MovedRecord) or MovedRecord()
             for path in _list_numbered(self.state / "moved")
         }
-        largest = max(moves, key=lambda path: moves[path].size_bytes, default=None)
         highest = max(reversed(moves), key=lambda path: moves[path].step, default=None)
         for path, record in list(moves.items())[:-MAX_MOVED_ATTEMPTS]:
             is_ahead = path == highest and record.step > restored_step
-            if not (record.has_original or is_ahead or (path == largest and restored_step < 0)):
+            if not (record.has_original or is_ahead):
                 logger.info("deleting %s, which was moved aside before an earlier attempt", path)
                 shutil.rmtree(path, ignore_errors=True)
                 path.with_suffix(".json").unlink(missing_ok=True)
 
-    # --- Other jobs ---
+    def record_unfinished(self, paths: Set[str]) -> None:
+        """Remember the saves in progress, in case no agent sees the end of the attempt."""
+        own = {path for path in paths if path.startswith(f"{self.root}/")}
+        if own != self.read_unfinished():
+            _write_json(self.state / "unfinished.json", own)
+
+    def read_unfinished(self) -> set[str]:
+        return _read_json(self.state / "unfinished.json", set[str]) or set()
+
+    # --- Ownership ---
+
+    def claim(self, paths: Iterable[str]) -> bool:
+        """Add the files and directories that the job has written, and return whether any was new."""
+        new = {path for path in paths if is_within(os.path.normpath(path), str(self.root))} - self._claims
+        new = {path for path in new if self._claims.isdisjoint(map(str, Path(path).parents))}
+        if not new or not self.is_discovered:
+            return False
+        if len(self._claims) > MAX_CLAIMS:
+            self._claims = set(sorted(filter(os.path.lexists, self._claims))[-MAX_CLAIMS:])
+        self._claims |= new
+        return True
+
+    def record_claims(self) -> None:
+        _write_json(self.state / "claims.json", self._claims)
+
+    def was_empty(self) -> bool:
+        """Return whether the directory had no files before this job."""
+        return _read_json(self.state / "initial.json", list[str]) == []
 
     def read_initial_paths(self) -> set[str]:
         """Return the paths that existed before this job."""
@@ -148,6 +201,8 @@ class Volume:
 
     def find_own_files(self, listing: dict[str, FileVersion]) -> set[str]:
         """Return the files that this job or an earlier one of its run has created, and that no other job may have."""
+        if self.is_discovered:
+            return set(listing)
         own: set[str] = set()
         foreign: set[str] = set()
         for state in self.state.parent.glob("*"):
@@ -176,12 +231,42 @@ class Volume:
     def get_staged_path(self, checkpoint: CheckpointId, name: str) -> Path:
         return self.get_staging_dir(checkpoint) / (f"{STATE_PREFIX}{name}" if name.startswith("/") else name)
 
-    def stage(self, part: Part, linkable: Set[str], find_copy: Callable[[str], Path | None]) -> StagedPart | None:
+    def measure_free_bytes(self) -> int:
+        """Return the room on the file system, or within a limit for which the kubelet would evict the pod."""
+        free_bytes = shutil.disk_usage(self.state if self.state.exists() else self.root).free
+        if not self._limit_bytes:
+            return free_bytes
+        if time.monotonic() - self._usage[0] > USAGE_SECONDS:
+            sizes = {}
+            for path in (*self.list_files(), *map(str, self.state.rglob("*"))):
+                with suppress(FileNotFoundError):
+                    status = os.lstat(path)
+                    sizes[status.st_ino] = status.st_size
+            self._usage = time.monotonic(), sum(sizes.values())
+        return min(free_bytes, self._limit_bytes - self._usage[1])
+
+    def has_room(self, copy_bytes: int, save_bytes: int) -> bool:
+        """Return whether the script could still save twice after a copy. It may write a save before it deletes one."""
+        self._usage = -math.inf, 0
+        return self.measure_free_bytes() - copy_bytes >= 2 * save_bytes
+
+    def stage(
+        self,
+        part: Part,
+        linkable: Set[str],
+        find_copy: Callable[[str], Path | None],
+        growing: Set[str] = frozenset(),
+    ) -> StagedPart | None:
         """Protect a part's files from the script and record it. Returns None if a file of the save changed meanwhile.
 
-        A hard link only protects against deletion, so all files except for the `linkable` ones are copied. `find_copy`
-        returns a copy of a file that an earlier part already has. A carried file that changes is left out.
+        A hard link only protects against deletion, so all files except for the `linkable` ones are copied if there is
+        room. `find_copy` returns a copy of a file that an earlier part already has. Of the `growing` files, the listed
+        length is copied. Another carried file that changes is left out.
         """
+        earlier = {name: find_copy(name) for name in part.files}
+        copied = {name for name in part.files.keys() - linkable if earlier[name] is None}
+        if not self.has_room(sum(part.files[name].size_bytes for name in copied), count_saved_bytes(part)):
+            copied = set()
         self.release(part.checkpoint)
         self.get_staging_dir(part.checkpoint).mkdir(parents=True)
         staged: dict[str, FileVersion] = {}
@@ -190,9 +275,11 @@ class Volume:
                 source, target = self.root / name, self.get_staged_path(part.checkpoint, name)
                 with suppress(FileNotFoundError):
                     if not version.link:
-                        earlier = find_copy(name)
-                        copy_file(earlier or source, target, may_link=earlier is not None or name in linkable)
-                    if read_version(source) == version:
+                        copy_file(earlier[name] or source, target, may_link=name not in copied)
+                    if name in growing and name in copied and target.stat().st_size >= version.size_bytes:
+                        os.truncate(target, version.size_bytes)
+                        staged[name] = read_version(target) or version
+                    elif read_version(source) == version:
                         staged[name] = read_version(target) or version
                 if name not in staged and name not in part.carried:
                     self.release(part.checkpoint)
@@ -210,7 +297,8 @@ class Volume:
         path = self.get_staged_path(record.part.checkpoint, name)
         partial = path.with_name(f"{path.name}.{uuid.uuid4().hex}")
         try:
-            if path.samefile(self.root / name):
+            size_bytes = record.staged[name].size_bytes
+            if path.samefile(self.root / name) and self.has_room(size_bytes, count_saved_bytes(record.part)):
                 copy_file(path, partial, may_link=False)
                 if read_version(path) == read_version(partial) == record.staged[name]:
                     partial.replace(path)
@@ -218,6 +306,14 @@ class Volume:
             pass
         finally:
             partial.unlink(missing_ok=True)
+
+    def holds_space(self, record: StagedPart) -> bool:
+        """Return whether releasing a part would free space, because it has a file that the script no longer has."""
+        for name, version in record.staged.items():
+            path, original = self.get_staged_path(record.part.checkpoint, name), self.root / name
+            if not version.link and path.exists() and not (original.exists() and path.samefile(original)):
+                return True
+        return False
 
     def get_upload_file(self, checkpoint: CheckpointId, name: object) -> Path:
         return self.state / "uploads" / str(checkpoint) / str(name)
@@ -231,6 +327,7 @@ class Volume:
     def release(self, checkpoint: CheckpointId) -> None:
         """Remove a part's links and copies."""
         shutil.rmtree(self.get_staging_dir(checkpoint), ignore_errors=True)
+        self._usage = -math.inf, 0
 
     def discard(self, checkpoint: CheckpointId) -> None:
         """Remove a part's records, links and copies. The script's own files are not affected."""
@@ -243,26 +340,44 @@ class Volume:
 
     # --- The script's files ---
 
-    def _walk(self) -> Iterator[str]:
-        """Yield the paths of all files and directories. Raises OSError if there are too many to watch."""
+    def _walk(self, top: str) -> Iterator[str]:
+        """Yield the paths of all files and directories below `top`. Raises OSError if there are too many to watch."""
         count = 0
-        for parent, directories, files in os.walk(self.root):
-            directories[:] = [
-                name for name in directories if not name.startswith(STATE_PREFIX) and f"{parent}/{name}" != SCRATCH_PATH
-            ]
+        for parent, directories, files in os.walk(top):
+            directories[:] = [name for name in directories if not self._is_ignored(f"{parent}/{name}")]
             count += len(directories) + len(files)
             if count > MAX_FILES:
                 raise OSError(
-                    f"{self.root} has more than {MAX_FILES:,} files; save checkpoints in a directory of their own"
+                    f"{top} has more than {MAX_FILES:,} files; list the other directories in checkpoint.exclude"
                 )
-            yield from (f"{parent}/{name}" for name in (*directories, *files))
+            yield from (f"{parent}/{name}" for name in directories)
+            yield from (f"{parent}/{name}" for name in files if not self._is_ignored(f"{parent}/{name}"))
 
-    def list_files(self) -> dict[str, FileVersion]:
+    def _is_ignored(self, path: str) -> bool:
+        name = path.rpartition("/")[2]
+        if name.startswith(STATE_PREFIX) or name == "__pycache__" or path == SCRATCH_PATH:
+            return True
+        if find_match(name, _PROCESS_FILES) is not None and not Path(path).is_dir():
+            return True
+        return bool(self._excluded) and find_match(path.removeprefix(f"{self.root}/"), self._excluded) is not None
+
+    def list_paths(self, *, is_whole: bool = False) -> Iterator[str]:
+        """Yield the job's files and directories. With `is_whole`, those that it has not claimed are included."""
+        if is_whole or not self.is_discovered:
+            yield from self._walk(str(self.root))
+            return
+        for path in self._claims:
+            if not self._is_ignored(path):
+                yield path
+                if not Path(path).is_symlink():
+                    yield from self._walk(path)
+
+    def list_files(self, *, is_whole: bool = False) -> dict[str, FileVersion]:
         """List the regular files and symbolic links by absolute path."""
-        return {path: version for path in self._walk() if (version := read_version(path))}
+        return {path: version for path in self.list_paths(is_whole=is_whole) if (version := read_version(path))}
 
     def move_aside(self, attempt: int, paths: Iterable[str], *, step: int = -1) -> None:
-        """Move files to the attempt's `moved` directory, and remove the job's directories that this leaves empty."""
+        """Move files to the attempt's `moved` directory."""
         directory, initial = self.state / "moved" / str(attempt), self.read_initial_paths()
         moved = {path: version for path in paths if (version := read_version(path))}
         if not moved:
@@ -270,10 +385,13 @@ class Volume:
         before = _read_json(directory.with_suffix(".json"), MovedRecord) or MovedRecord()
         start_ns = self.get_start_ns() or 0
         record = MovedRecord(
-            size_bytes=before.size_bytes + sum(version.size_bytes for version in moved.values()),
             step=max(before.step, step),
             has_original=before.has_original
-            or any(path in initial and 0 < version.modified_ns < start_ns for path, version in moved.items()),
+            or any(
+                0 < version.modified_ns < start_ns
+                for path, version in moved.items()
+                if self.is_discovered or path in initial
+            ),
         )
         _write_json(directory.with_suffix(".json"), record)
         for path in map(Path, moved):
@@ -282,16 +400,18 @@ class Volume:
                 target = target.with_name(f"{target.name}.{time.time_ns()}")
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(path, target)
-            with suppress(OSError):
-                for parent in path.relative_to(self.root).parents[:-1]:
-                    (self.root / parent).rmdir()
         names = sorted({Path(path).relative_to(self.root).parts[0] for path in moved})
-        logger.warning("moved %s from %s to %s, since it is newer than the restart", names[:10], self.root, directory)
+        logger.warning(
+            "moved %s from %s to %s, since it is unfinished or newer than the checkpoint",
+            names[:10],
+            self.root,
+            directory,
+        )
 
-    def remove_new_directories(self, is_removable: Callable[[str], bool]) -> None:
-        """Remove empty directories that this job has created. Scripts take them for checkpoints or for a used directory."""
-        initial = self.read_initial_paths()
-        for path in sorted(self._walk(), reverse=True):
+    def remove_empty_directories(self, is_removable: Callable[[str], bool], moved: Iterable[str]) -> None:
+        """Remove directories that this job has created or emptied, since a script would take them for checkpoints."""
+        initial = self.read_initial_paths() - {str(parent) for path in moved for parent in Path(path).parents}
+        for path in sorted(self.list_paths(), reverse=True):
             if path not in initial and is_removable(path):
                 with suppress(OSError):
                     Path(path).rmdir()
@@ -316,27 +436,18 @@ def copy_file(source: Path, target: Path, *, may_link: bool) -> None:
         shutil.copystat(source, target)
 
 
-def check_end(path: str) -> bool | None:
-    """Return whether a ZIP, safetensors or JSON file has its end, or None for other formats. `torch.save` writes ZIP."""
-    if not path.endswith((*_ZIP_SUFFIXES, ".safetensors", ".json")) or Path(path).is_symlink():
-        return None
-    try:
-        with Path(path).open("rb") as file:
-            start, size_bytes = file.read(9), os.fstat(file.fileno()).st_size
-            if path.endswith(_ZIP_SUFFIXES):
-                return zipfile.is_zipfile(file) if b"PK\x03\x04".startswith(start[:4]) else None
-            if path.endswith(".json"):
-                file.seek(max(0, size_bytes - 64))
-                has_closing_bracket = file.read().rstrip().endswith((b"}", b"]"))
-                return False if start[:1] in b"{[" and not has_closing_bracket else None
-            header_bytes = int.from_bytes(start[:8], "little")
-            if start and (start[8:] != b"{" or header_bytes > _MAX_HEADER_BYTES):
-                return None
-            tensors = json.loads(b"{" + file.read(max(0, header_bytes - 1)))
-            ends = [tensor["data_offsets"][1] for tensor in tensors.values() if "data_offsets" in tensor]
-            return bool(size_bytes >= 8 + header_bytes + max(ends, default=0))
-    except (FileNotFoundError, ValueError, TypeError, LookupError):
-        return False
+def count_saved_bytes(part: Part) -> int:
+    """Return the space that the script needs for one save on this volume."""
+    return sum(version.size_bytes for name, version in part.files.items() if name not in part.carried)
+
+
+def _find_limit(root: Path, limits: Mapping[str, int]) -> int:
+    """Return the size limit in bytes of the mount that holds a directory, or 0 if it has none."""
+    mount = max((path for path in limits if root.is_relative_to(path)), key=len, default=None)
+    with suppress(OSError):
+        if mount is not None and Path(mount).stat().st_dev == root.stat().st_dev:
+            return limits[mount]
+    return 0
 
 
 def _list_numbered(directory: Path) -> list[Path]:

@@ -14,7 +14,6 @@ Invariants:
 
 - A part is recorded only if its files had the same versions before and after they were staged.
 - The script's own files are never changed while it runs.
-- While a script overwrites a checkpoint that it has not read, its saves do not become checkpoints.
 
 Polling is used instead of inotify, which does not report the writes of other nodes on a network file system.
 """
@@ -22,7 +21,7 @@ Polling is used instead of inotify, which does not report the writes of other no
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -34,17 +33,18 @@ from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.directories.announcements import Announcement, Announcer
 from ciuic_agent.directories.changes import ChangeTracker, Listing
 from ciuic_agent.directories.confinement import PathSigner
-from ciuic_agent.directories.names import Role, is_within
+from ciuic_agent.directories.contents import FileReader, Kind
+from ciuic_agent.directories.names import is_within
 from ciuic_agent.directories.parts import MAX_PARTS, PartInventory
 from ciuic_agent.directories.processes import ProcessObserver, list_open_files
 from ciuic_agent.directories.restore import RestorePlan
 from ciuic_agent.directories.resume import ResumeObserver
 from ciuic_agent.directories.saves import Activity, CompleteSave, SaveDetector, SaveSummary, Scan, merge_activities
-from ciuic_agent.directories.volume import Volume, check_end
+from ciuic_agent.directories.volume import Volume
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
-from ciuic_store.archive import Part
+from ciuic_store.archive import Part, SeriesEvidence
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +67,7 @@ class PodRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     activity: Activity = Activity()
     stages: tuple[TrainingStage, ...] = ()
+    claims: frozenset[str] = frozenset()
     is_stage_running: bool = False
     probe: int = 0
     """The leader's probe that `activity` answers."""
@@ -76,8 +77,8 @@ class PodRecord(msgspec.Struct, frozen=True, kw_only=True):
     ending: Ending | None = None
 
     def has_finished_since(self, earlier: "PodRecord") -> bool:
-        """Return whether a save or the whole script has ended after an earlier record."""
-        return (self.activity.save, self.ending) != (earlier.activity.save, earlier.ending)
+        """Return whether a path was claimed, or a save or the whole script has ended, after an earlier record."""
+        return (self.activity.save, self.claims, self.ending) != (earlier.activity.save, earlier.claims, earlier.ending)
 
 
 class LeaderRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,8 +112,8 @@ class AttemptWatcher:
         self.number, self.slot, self.plan, self.loaded = directive.attempt, directive.slot, plan, loaded
         self._signer = PathSigner(directive.path_key)
         self.volumes: list[Volume] = []
-        self._tracker = ChangeTracker(config.nodes * config.ranks_per_node)
-        self._detector = SaveDetector(self._tracker, config.completion_marker, check_end, has_automatic_save)
+        self._tracker = ChangeTracker(FileReader(), config.checkpoint_pattern)
+        self._detector = SaveDetector(self._tracker, config.completion_marker, has_automatic_save)
         self._stages = {stage.identity: stage for stage in plan.stages} if plan else {}
         self._newest: Part | None = plan.part if plan else None
         self._summaries: tuple[SaveSummary, ...] = ()
@@ -129,29 +130,54 @@ class AttemptWatcher:
         """Whether the ranks have exited and this pod will find no further checkpoint."""
         self.outputs: dict[str, Path] = {}
         """The outputs that the attempt has left, by their path relative to the common parent of the directories."""
+        if plan is not None:
+            self._tracker.catalog.rules |= plan.part.series
         for volume in volumes:
             self._add_volume(volume)
         if plan is not None:
             self._continue_from(plan)
         if loaded is not None:
-            self._resume = ResumeObserver(loaded, self._tracker, self.slot * config.ranks_per_node)
+            self._resume = ResumeObserver(loaded, self.slot * config.ranks_per_node)
 
     def _add_volume(self, volume: Volume, *, since_ns: int | None = None) -> None:
         """Watch a directory. Files that are newer than `since_ns` count as changes."""
-        listing = volume.list_files()
+        listing, tracker = volume.list_files(), self._tracker
         existing = {path: item for path, item in listing.items() if since_ns is None or item.modified_ns < since_ns}
         self.volumes.append(volume)
-        self._tracker.add_root(str(volume.root), existing)
-        # An earlier attempt may have written the outputs of a stage that the script now skips.
+        tracker.add_root(str(volume.root))
+        tracker.add_existing(existing)
+        # An earlier attempt may have written results, or the outputs of a stage that the script now skips.
         own = volume.find_own_files(existing) - volume.read_initial_paths() - set(self.plan.files if self.plan else ())
-        names = {path: self._tracker.parse(path) for path in own}
-        carried = (path for path, name in names.items() if not name.numbering and name.role is not Role.LOG)
-        self._tracker.absorb({path: existing[path] for path in carried})
+        left_out = {Kind.DATABASE}
+        if self.plan is not None and self.plan.part.is_training_state:
+            left_out |= {Kind.LINES, Kind.MEDIA}
+        since_ns = (volume.get_start_ns() or 0) if volume.is_discovered else 0
+        carried = {}
+        for path in own:
+            is_replaced = tracker.parse(path).evidence >= SeriesEvidence.TRAINING
+            is_new = existing[path].modified_ns >= since_ns
+            if is_new and not is_replaced and tracker.reader.read_content(path).kind not in left_out:
+                carried[path] = existing[path]
+        tracker.absorb(carried)
+
+    def _claim(self, paths: Iterable[str]) -> None:
+        """Own the paths that the script has written in discovered directories, or the saves that they are part of."""
+        entries = {self._tracker.parse(path).entry for path in paths if self._is_watched(path)}
+        for volume in self.volumes:
+            if volume.claim(entries):
+                volume.record_claims()
+                older = {
+                    path: item for path, item in volume.list_files().items() if item.modified_ns < self._started_ns
+                }
+                self._tracker.add_existing(older)
+
+    def _is_watched(self, path: str) -> bool:
+        return any(is_within(path, str(volume.root)) for volume in self.volumes)
 
     def _continue_from(self, plan: RestorePlan) -> None:
         own = {path: file.version for path, file in plan.files.items() if file.is_own}
-        self._tracker.accept(self._tracker.files | own, own.keys() & set(plan.list_saved()), {})
-        self._detector.continue_from(plan.part.checkpoint.step, plan.part.saved_step if plan.stages else None)
+        self._tracker.add_restored(own, own.keys() & set(plan.list_saved()))
+        self._detector.continue_from(plan.part)
 
     # --- Methods for the event loop ---
 
@@ -226,7 +252,9 @@ class AttemptWatcher:
     def _join(self) -> tuple[int, ...]:
         """Return the pods on the newest volume. Join it if it is new, or if the script has deleted the records."""
         volume = self.volumes[-1]
-        if not volume.has_record(self.number, f"slot-{self.slot}") and volume.join(self.number, self.slot):
+        if not volume.has_record(self.number, f"slot-{self.slot}") and volume.join(
+            self.number, self.slot, started_ns=self._started_ns
+        ):
             volume.write_record(self.number, "prepared", True)
         return volume.list_slots(self.number)
 
@@ -256,10 +284,7 @@ class AttemptWatcher:
         return leader
 
     def _describe_pod(self, processes: ProcessObserver, probe: int, exit_: Exit | None) -> PodRecord:
-        def is_watched(path: str) -> bool:
-            return any(is_within(path, str(volume.root)) for volume in self.volumes)
-
-        open_files = list_open_files(is_watched) if probe and exit_ is None else frozenset()
+        open_files = list_open_files(self._is_watched) if probe and exit_ is None else frozenset()
         processes.refresh()
         if self._resume is not None:
             running_seconds = (time.time_ns() - self._started_ns) / 1e9
@@ -267,6 +292,7 @@ class AttemptWatcher:
         return PodRecord(
             activity=processes.describe_activity(open_files, has_exited=exit_ is not None),
             stages=tuple(processes.list_stages()),
+            claims=processes.list_claims(),
             is_stage_running=any(record.stage_is_running for record in processes.list_latest()),
             probe=probe,
             requests=processes.count_requests(),
@@ -288,6 +314,7 @@ class AttemptWatcher:
         tracker = self._tracker
         self.volumes[-1].record_heartbeat()
         before = self._read_pods(slots, self._describe_pod(processes, 0, exit_))
+        self._claim(path for pod in before.values() for path in pod.claims)
         listing = {path: version for volume in self.volumes for path, version in volume.list_files().items()}
         is_changing = bool(self._leader_record.probe) or listing != tracker.listing
         self._pod_record = self._describe_pod(processes, int(is_changing), exit_)
@@ -302,8 +329,14 @@ class AttemptWatcher:
         else:
             followed = (self._detector.follow(summary, scan) for summary in (*incoming.saves, None))
             save = next(filter(None, followed), None)
-        if save is not None and self._stage(save, slots, running_stage):
+        if save is not None and 0 in slots and self._is_empty(save, processes):
+            logger.warning("the save to %s is no checkpoint, because it has written no file", save.name)
+            self._detector.dismiss(save.consumed, scan)
+        elif save is not None and self._stage(save, slots, running_stage):
             self._detector.accept(save, scan)
+        self._inventory.make_room()
+        for volume in self.volumes:
+            volume.record_unfinished(scan.activity.open_saves)
 
         self._probes += not tracker.is_settled
         needs_probe = bool(tracker.list_state()) and not scan.activity.reports_saves
@@ -315,6 +348,10 @@ class AttemptWatcher:
             served=self._leader_record.served if is_pending else {slot: pod.requests for slot, pod in pods.items()},
             is_final=(have_all_exited or is_overdue) and not may_follow_more,
         )
+
+    def _is_empty(self, save: CompleteSave, processes: ProcessObserver) -> bool:
+        may_be_elsewhere = processes.uses_ray and self._config.nodes > 1
+        return not may_be_elsewhere and not any(save.files[path].size_bytes for path in save.saved)
 
     def _build_scan(
         self,
@@ -344,6 +381,7 @@ class AttemptWatcher:
             step=step,
             counting_origin=step - stepped[0].step if step is not None else 0,
             explicit_step=explicit_step,
+            stage_offset=running_stage.offset if running_stage else 0,
             retained=tuple(stage.checkpoint for stage in earlier_stages if stage.checkpoint),
         )
 
@@ -366,6 +404,9 @@ class AttemptWatcher:
     def _stage(self, save: CompleteSave, slots: tuple[int, ...], stage: TrainingStage | None) -> bool:
         volume, previous, summary = self.volumes[-1], self._newest, save.summary
         root, stages = str(volume.root), dict(self._stages)
+        for identity, other in self._stages.items():
+            if other.checkpoint == save.name:  # A checkpoint belongs to the stage that wrote it last.
+                stages[identity] = replace(other, checkpoint=None)
         if stage is not None:
             stages[stage.identity] = replace(stage, checkpoint=save.name, step=summary.step)
         names = {path: path.removeprefix(f"{root}/") for path in save.files}
@@ -379,6 +420,10 @@ class AttemptWatcher:
             slots=slots,
             files={names[path]: version for path, version in sorted(save.files.items())},
             carried=frozenset(name for path, name in names.items() if path not in save.saved or name == path),
+            kept=tuple(path.removeprefix(f"{root}/") for path in save.kept),
+            series=dict(self._tracker.catalog.rules),
+            is_training_state=save.is_training_state,
+            interval_seconds=save.interval_seconds,
             world_size=self._config.nodes * self._config.ranks_per_node,
             has_moving_workers=self._processes is not None and self._processes.uses_ray,
             stages=tuple(stages.values()),
@@ -396,7 +441,8 @@ class AttemptWatcher:
             path = str(volume.root / name)
             return self._inventory.find_copy(path, save.files[path], is_independent=True)
 
-        if volume.stage(part, linkable, find_copy) is None:
+        growing = {names[path] for path in self._tracker.passive.keys() & names.keys() - save.saved}
+        if volume.stage(part, linkable, find_copy, growing) is None:
             return False
         logger.info("found checkpoint %s in %s", part.checkpoint, save.name)
         self._newest, self._stages, self._summaries = part, stages, (*self._summaries, summary)[-MAX_PARTS:]
@@ -405,10 +451,7 @@ class AttemptWatcher:
         return True
 
     def _get_discovered_root(self) -> str | None:
-        directory = self._config.checkpoint_directory
-        if not self.volumes or (directory and is_within(str(self.volumes[-1].root), str(Path(directory).resolve()))):
-            return None
-        return str(self.volumes[-1].root)
+        return str(self.volumes[-1].root) if self.volumes and self.volumes[-1].is_discovered else None
 
     def _announce(self, *, is_final: bool) -> None:
         root = self._get_discovered_root()
@@ -428,19 +471,17 @@ class AttemptWatcher:
     def _list_outputs(self) -> dict[str, Path]:
         """Return what the script has left, other than numbered checkpoints, on the volumes that this pod leads."""
         outputs = {}
-        stages = [stage for stage in self._stages.values() if stage.checkpoint]
-        series = self._tracker.saved_series | {
-            self._tracker.parse(f"{stage.checkpoint}/file").series for stage in stages
-        }
+        stage_directories = {stage.directory for stage in self._stages.values()}
         roots = [str(volume.root) for volume in self.volumes]
         base = Path(os.path.commonpath(roots)) if roots else Path()
         for volume in self.volumes:
             if volume.list_slots(self.number)[:1] != (self.slot,):
                 continue
             since_ns = min(self._started_ns, volume.get_start_ns() or self._started_ns)
-            for path, version in volume.list_files().items():
-                name, restored = self._tracker.parse(path), self.plan.files.get(path) if self.plan else None
-                is_checkpoint = bool(name.numbering) and name.series in series
+            is_own_directory = str(volume.root) in stage_directories and volume.was_empty()
+            for path, version in volume.list_files(is_whole=is_own_directory).items():
+                restored = self.plan.files.get(path) if self.plan else None
+                is_checkpoint = self._tracker.parse(path).evidence is SeriesEvidence.CHECKPOINT
                 is_copy = restored is not None and restored.version == version and not restored.is_own
                 is_new = restored is not None or Path(path).lstat().st_ctime_ns >= since_ns
                 is_inner_link = bool(version.link) and (Path(path).is_dir() or not Path(path).exists())

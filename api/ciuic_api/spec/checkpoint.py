@@ -12,6 +12,22 @@ PVC_SCHEME = "pvc://"
 CHECKPOINT_URI_PATTERN = f"({S3_URI_PATTERN}|{PVC_SCHEME}[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)"
 
 
+_PathPattern = Annotated[
+    str,
+    Field(
+        min_length=1,
+        max_length=256,
+        json_schema_extra=rules(
+            cel(
+                "!self.startsWith('/') && !self.startsWith('./') && !self.endsWith('/')",
+                "a pattern must be a name or a path relative to checkpoint.directory, without a leading ./ or a slash at"
+                " either end; for example, use step-* or runs/cache",
+            )
+        ),
+    ),
+]
+
+
 class S3(Schema):
     """Connection settings for the S3 store. Unset fields use the AWS defaults."""
 
@@ -82,7 +98,11 @@ class Checkpoint(Schema):
                 " || self.memory.everySteps < 1 || self.everySteps % self.memory.everySteps == 0",
                 "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;"
                 " change one of the two",
-            )
+            ),
+            cel(
+                "!has(self.pattern) || has(self.directory)",
+                "checkpoint.pattern names the checkpoints in checkpoint.directory; set that too, or remove the pattern",
+            ),
         )
     )
 
@@ -134,6 +154,13 @@ class Checkpoint(Schema):
     """The directory in which a `command` saves its checkpoints, on each pod's own disk or on a shared volume. Complete
     checkpoints are uploaded to `path`, and the newest one is restored before the command starts. Any layout works.
     Defaults to the directory that a supported training framework saves to."""
+    pattern: _PathPattern | None = None
+    """The files or directories in `directory` that are checkpoints: a glob pattern for a name, such as `last.pt`, or for a
+    relative path, such as `*/step-*`. Other files then never make a checkpoint. By default, checkpoints are recognized by
+    comparing the script's saves. Saves that a supported framework reports always count."""
+    exclude: Annotated[tuple[_PathPattern, ...] | None, Field(min_length=1, max_length=32)] = None
+    """Glob patterns for files and directories that are never uploaded, restored or moved, such as `cache` or `data/*.bin`. A
+    pattern with a slash is matched against the path relative to the checkpoint directory, and any other against each name."""
     completion_marker: Annotated[
         str | None,
         Field(

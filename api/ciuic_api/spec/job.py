@@ -149,6 +149,10 @@ class JobSpec(Schema):
                 "checkpoint.directory cannot be combined with training, which saves checkpoints to memory; remove it",
             ),
             cel(
+                "!has(self.checkpoint) || !has(self.checkpoint.exclude) || !has(self.training)",
+                "checkpoint.exclude applies only to a command that saves to a directory; remove it",
+            ),
+            cel(
                 "!has(self.checkpoint) || !has(self.checkpoint.completionMarker) && !has(self.checkpoint.resumeArgs)"
                 " || !has(self.training)",
                 "checkpoint.completionMarker and checkpoint.resumeArgs apply only to a command that saves to a directory;"

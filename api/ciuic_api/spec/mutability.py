@@ -104,7 +104,7 @@ REPLACES_PODS = (
     *("code", "packageIndex", "env", "resources", "disabledAdapters"),
     *("image", "podTemplate", "command", "args", "launchMode", "prefork", "startupHook", "network", "memory", "cache"),
     *(f"checkpoint.{name}" for name in ("everySteps", "transferConcurrency", "secretName", "memory")),
-    *(f"checkpoint.{name}" for name in ("completionMarker", "resumeArgs", "automaticSaves")),
+    *(f"checkpoint.{name}" for name in ("pattern", "exclude", "completionMarker", "resumeArgs", "automaticSaves")),
     *(
         f"training.{name}"
         for field, info in Training.model_fields.items()

@@ -97,6 +97,10 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The directory in which the script saves checkpoints. It is empty if it must be discovered, and None if unused."""
     completion_marker: str | None = None
     """A pattern for the name of the file that the script writes last in each save."""
+    checkpoint_pattern: str | None = None
+    """A pattern for the files or directories that are checkpoints."""
+    excluded_paths: tuple[str, ...] = ()
+    """Patterns for the paths in the checkpoint directories that the agent ignores."""
     resume_args: tuple[str, ...] = ()
     """The words to append to `command` when a checkpoint was restored."""
     save_overhead_fraction: float = 0.0
@@ -110,8 +114,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The memory limit of the whole pod, which the container's cgroup does not show, or 0 if there is none."""
     disk_limit_bytes: int = 0
     """The trainer's ephemeral-storage limit, or 0 if there is none."""
-    disk_paths: tuple[str, ...] = ()
-    """The mount points whose files count toward that limit, except DISK_PATH."""
+    volume_limits: dict[str, int] = {}
+    """The size in bytes above which the kubelet evicts the pod, for each mount point on the node's disk except DISK_PATH."""
     cache_bytes: int = 0
     """The size limit of the cache volume. With 0, only the disk size limits it."""
     interface: str | None = None

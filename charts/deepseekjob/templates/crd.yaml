@@ -90,6 +90,8 @@ spec:
                 == 0 && !has(self.checkpoint.memory.sizeLimit))'
             - message: checkpoint.directory cannot be combined with training, which saves checkpoints to memory; remove it
               rule: '!has(self.checkpoint) || !has(self.checkpoint.directory) || !has(self.training)'
+            - message: checkpoint.exclude applies only to a command that saves to a directory; remove it
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.exclude) || !has(self.training)'
             - message: checkpoint.completionMarker and checkpoint.resumeArgs apply only to a command that saves to a directory;
                 remove them
               rule: '!has(self.checkpoint) || !has(self.checkpoint.completionMarker) && !has(self.checkpoint.resumeArgs) ||
@@ -1649,6 +1651,8 @@ spec:
                     change one of the two'
                   rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps) || self.memory.everySteps
                     < 1 || self.everySteps % self.memory.everySteps == 0'
+                - message: checkpoint.pattern names the checkpoints in checkpoint.directory; set that too, or remove the pattern
+                  rule: '!has(self.pattern) || has(self.directory)'
                 properties:
                   path:
                     type: string
@@ -1683,6 +1687,33 @@ spec:
                     x-kubernetes-validations:
                     - message: checkpoint.directory must be an absolute path other than /; for example, use /output
                       rule: self.matches('^/[^/]')
+                  pattern:
+                    type: string
+                    description: 'The files or directories in `directory` that are checkpoints: a glob pattern for a name,
+                      such as `last.pt`, or for a relative path, such as `*/step-*`. Other files then never make a checkpoint.
+                      By default, checkpoints are recognized by comparing the script''s saves. Saves that a supported framework
+                      reports always count.'
+                    minLength: 1
+                    maxLength: 256
+                    x-kubernetes-validations:
+                    - message: a pattern must be a name or a path relative to checkpoint.directory, without a leading ./ or
+                        a slash at either end; for example, use step-* or runs/cache
+                      rule: '!self.startsWith(''/'') && !self.startsWith(''./'') && !self.endsWith(''/'')'
+                  exclude:
+                    type: array
+                    description: Glob patterns for files and directories that are never uploaded, restored or moved, such
+                      as `cache` or `data/*.bin`. A pattern with a slash is matched against the path relative to the checkpoint
+                      directory, and any other against each name.
+                    minItems: 1
+                    maxItems: 32
+                    items:
+                      type: string
+                      minLength: 1
+                      maxLength: 256
+                      x-kubernetes-validations:
+                      - message: a pattern must be a name or a path relative to checkpoint.directory, without a leading ./
+                          or a slash at either end; for example, use step-* or runs/cache
+                        rule: '!self.startsWith(''/'') && !self.startsWith(''./'') && !self.endsWith(''/'')'
                   completionMarker:
                     type: string
                     description: 'The file that the script writes last in each save: a name or a glob pattern, such as `DONE`
@@ -4284,6 +4315,18 @@ spec:
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) || self.spec.checkpoint.memory == oldSelf.spec.checkpoint.memory))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: checkpoint.memory cannot be changed after the job has completed; delete the job and apply it again (it
+            resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.pattern))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) || self.spec.checkpoint.pattern == oldSelf.spec.checkpoint.pattern))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: checkpoint.pattern cannot be changed after the job has completed; delete the job and apply it again (it
+            resumes from its checkpoints)
+          fieldPath: .spec
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.exclude)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.exclude))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.exclude)) || self.spec.checkpoint.exclude == oldSelf.spec.checkpoint.exclude))
+            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+          message: checkpoint.exclude cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.completionMarker)) == (has(oldSelf.spec.checkpoint)

@@ -24,25 +24,33 @@ def add_disk_volume(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> None:
 def add_limits(config: AgentConfig, pod_spec: dict[str, Any], trainer: dict[str, Any]) -> AgentConfig:
     """Return the configuration with the limits that the agent cannot read in its container."""
     disk_limit_bytes = _read_limit(trainer, "ephemeral-storage")
+    volume_limits = {}
+    for path, size_limit_bytes in (("/", 0), *_list_disk_mounts(pod_spec, trainer)):
+        if size_limit_bytes or disk_limit_bytes:
+            volume_limits[path] = min(filter(None, (size_limit_bytes, disk_limit_bytes)))
     return msgspec.structs.replace(
         config,
         memory_limit_bytes=_read_limit(pod_spec, "memory"),
         disk_limit_bytes=disk_limit_bytes,
-        disk_paths=("/", *_list_disk_mounts(pod_spec, trainer)) if disk_limit_bytes else (),
+        volume_limits=volume_limits,
     )
 
 
-def _list_disk_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iterator[str]:
-    """Yield the mount points of the other emptyDir volumes on disk. Malformed entries are left to the API server."""
+def _list_disk_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iterator[tuple[str, int]]:
+    """Yield the mount point and size limit of the other emptyDir volumes on disk. The API server rejects malformed ones."""
     for volume, mount in itertools.product(pod_spec["volumes"], trainer["volumeMounts"]):
         match volume, mount:
             case {"name": name, "emptyDir": dict(source)}, {"name": mounted, "mountPath": str(path)}:
                 if name == mounted != DISK_VOLUME and not source.get("medium"):
-                    yield path
+                    yield path, _parse_bytes(source.get("sizeLimit", 0))
 
 
 def _read_limit(owner: dict[str, Any], resource: str) -> int:
+    return _parse_bytes(owner.get("resources", {}).get("limits", {}).get(resource, 0))
+
+
+def _parse_bytes(quantity: object) -> int:
     try:
-        return quantity_bytes(str(owner.get("resources", {}).get("limits", {}).get(resource, 0)))
+        return quantity_bytes(str(quantity))
     except ValueError:  # The API server rejects the pod and names the field.
         return 0

@@ -604,6 +604,8 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         if checkpoint and job.capabilities.has_checkpoint_directory
         else 0.0,
         completion_marker=checkpoint.completion_marker if checkpoint else None,
+        checkpoint_pattern=checkpoint.pattern if checkpoint else None,
+        excluded_paths=(checkpoint.exclude or ()) if checkpoint else (),
         resume_args=build_resume_args(spec),
         checkpoint_every_steps=checkpoint.every_steps if checkpoint else 0,
         memory_every_steps=checkpoint.memory.every_steps if checkpoint else 0,

@@ -39,11 +39,16 @@ def write(name, text="data"):
     (root / name).parent.mkdir(parents=True, exist_ok=True)
     (root / name).write_text(text)
 
+def export(name):
+    write(name)
+    checkpoints.claim(root / name)
+
 def save(step, *companions, size=1):
     checkpoints.begin_save(root / f"checkpoint-{step}")
     write(f"checkpoint-{step}/rank_{rank}.bin", f"{step}" * size)
     write(f"checkpoint-{step}/zero_pp_rank_{rank}_mp_rank_00_optim_states.pt")
     if rank == 0:
+        checkpoints.claim(root / "latest")
         write("latest", f"checkpoint-{step}")
     kept = [root / name for name in companions]
     checkpoints.finish_save(root / f"checkpoint-{step}", Scope.RANK, step=step, companions=kept)
@@ -169,6 +174,7 @@ async def test_framework_survives_an_interrupted_save_and_a_lost_pod(job: Job, s
     config = {"checkpoint_directory": ""} if shared else {}
     write_file(job.base / "shared/output/checkpoint-900/model.bin", "This belongs to another job.")
     await job.launch(FRAMEWORK, shared=shared, **config)
+    write_file(job.base / "shared/output/checkpoint-800/model.bin", "A colleague has just written this.")
     await job.execute("save(10)")
     await job.wait_for_commit("10.a1")
     shares = [list_stored(job.s3, "10.a1", slot) for slot in (0, 1)]
@@ -185,7 +191,9 @@ async def test_framework_survives_an_interrupted_save_and_a_lost_pod(job: Job, s
         needed = {path: data for path, data in saved.items() if shared or f"{1 - rank}_mp_rank_00_optim" not in path}
         assert read_tree(root / "checkpoint-10") == needed and (root / "latest").read_text() == "checkpoint-10"
         assert not (root / "checkpoint-20").exists() and list(root.parent.glob(".ciuic-output/*/moved/2/checkpoint-20"))
-    assert (job.base / "shared/output/checkpoint-900").exists() and "manifests/20.a1.json" not in job.s3.objects()
+    assert (
+        len(list(job.base.glob("shared/output/checkpoint-?00"))) == 2 and "manifests/20.a1.json" not in job.s3.objects()
+    )
     await job.execute("Path(origin, f'rank_{rank}.bin').read_text(); heartbeats.begin_training(root, 10)")
     evidence = await job.wait_for_evidence(1, lambda evidence: evidence.was_read and evidence.first_steps)
     assert (evidence.is_confirmed, evidence.saved_step, evidence.first_steps) == (True, 10, {1: 10})
@@ -198,7 +206,7 @@ async def test_framework_survives_an_interrupted_save_and_a_lost_pod(job: Job, s
     await job.wait_for_training("{root}/checkpoint-20")
     assert (job.roots[0] / "checkpoint-10/rank_0.bin").exists(), "the best checkpoint is restored too"
 
-    await job.execute("save(30); rank or write('final/model.safetensors')")
+    await job.execute("save(30); rank or export('final/model.safetensors')")
     for pod in job.pods.values():
         send_command(pod, "sys.exit()")
     await job.server.wait_for_report(2, "the end", lambda r: r.state is AgentState.EXITED and r.uploads_done)
@@ -215,7 +223,7 @@ async def test_each_stage_is_checkpointed_resumed_and_uploaded(job: Job) -> None
     await job.launch(PLAIN, shared=True, **config)
     root = job.roots[0]
     await job.execute(
-        f"{begin('sft')}; save(40); heartbeats.complete_batch(40); checkpoints.end_stage(); write('model.bin')"
+        f"{begin('sft')}; save(40); heartbeats.complete_batch(40); checkpoints.end_stage(); export('model.bin')"
     )
     await job.execute(f"{begin('dpo')}; save(10)")
     await job.wait_for_commit("50.a1")
@@ -258,7 +266,7 @@ async def test_discovered_directory_from_another_installation_must_be_in_the_spe
 async def test_torn_file_of_an_unknown_program_is_restored_without_a_store(job: Job) -> None:
     await job.launch(PLAIN, shared=True, nodes=1, store=None)
     checkpoint, first = job.roots[0] / "ckpt.bin", CheckpointId(1, 1)
-    await job.execute("write('ckpt.bin', 'step 50'); write('train.log')")
+    await job.execute("write('ckpt.bin', 'step 50'); write('train.log', 'started\\n')")
     await job.pods[0].wait_for_log("found checkpoint 1.a1")
     await job.execute("stream = open(root / 'ckpt.bin', 'w'); stream.write('torn'); stream.flush()")
     assert await job.stop_ranks() == {first}
@@ -287,19 +295,35 @@ async def test_file_that_a_dead_rank_has_left_is_not_taken_while_others_run(job:
     )
     await job.execute("write('ckpt.bin', 'step 50')")
     await job.pods[0].wait_for_log("found checkpoint 1.a1")
-    send_command(job.pods[0], "os.write(os.open(root / 'ckpt.bin', os.O_WRONLY), b'torn'); os._exit(1)")
+    send_command(job.pods[0], "os.write(os.open(root / 'ckpt.bin', os.O_WRONLY | os.O_TRUNC), b'torn'); os._exit(1)")
     report = await job.server.wait_for_report(0, "the failure", lambda r: r.failure is not None)
     await job.server.wait_for_report(0, "several scans", lambda r: r.sequence > report.sequence + 8)
     assert await job.stop_ranks() == {CheckpointId(1, 1)}
 
 
-async def test_restart_before_the_first_save_starts_as_the_first_attempt_did(job: Job) -> None:
+async def test_restart_before_the_first_checkpoint_moves_only_the_unfinished_save(job: Job) -> None:
     write_file(job.base / "shared/output/given.txt")
     await job.launch(PLAIN, shared=True)
-    await job.execute("write('log.jsonl'); write('runs/today/events'); stream = open(root / 'ckpt.bin', 'w')", 0)
+    await job.execute("write('results.jsonl', '1\\n'); checkpoints.begin_save(root / 'state'); write('state/model')", 1)
     assert await job.stop_ranks() == set()
     await job.start()
-    await job.execute("assert os.listdir(root) == ['given.txt']")
+    await job.execute("assert sorted(os.listdir(root)) == ['given.txt', 'results.jsonl']")
+
+
+async def test_reported_save_is_stored_whole_unless_it_is_empty(job: Job) -> None:
+    await job.launch(
+        FRAMEWORK.replace("checkpoints.begin_stage", "(root := root / 'logs/temp') and checkpoints.begin_stage"),
+        shared=True,
+        nodes=1,
+    )
+    await job.execute(
+        "checkpoints.begin_save(root / 'empty'); checkpoints.finish_save(root / 'empty', Scope.RANK, step=5)"
+    )
+    await job.pods[0].wait_for_log("has written no file")
+    await job.execute("write('checkpoint-10/samples/log.jsonl', '1\\n'); save(10)")
+    await job.wait_for_commit("10.a1")
+    assert "logs/temp/checkpoint-10/samples/log.jsonl" in list_stored(job.s3, "10.a1", 0)
+    assert "manifests/5.a1.json" not in job.s3.objects()
 
 
 async def test_local_checkpoint_on_a_shared_volume_is_restored_without_s3(job: Job) -> None:
@@ -328,20 +352,20 @@ async def test_uncommitted_checkpoint_on_local_disks_is_exchanged_through_s3(job
 
 async def test_marker_checkpoint_of_rank_zero_is_distributed_and_verified(job: Job) -> None:
     await job.launch(PLAIN, shared=False, completion_marker="DONE")
-    for step in (10, 20):
+    for step, checkpoint in ((10, "1.a1"), (20, "20.a1")):  # The second save shows which number is the step.
         link = f"(root / 'newest').unlink(missing_ok=True); (root / 'newest').symlink_to('step-{step}')"
         # This needs a multipart upload.
         await job.execute(
             f"write('step-{step}/state', 'step {step};' * 2_200_000); {link}; write('step-{step}/DONE')", 0
         )
-        await job.wait_for_commit(f"{step}.a1")
+        await job.wait_for_commit(checkpoint)
     corrupt_file(file(job.s3, f"steps/20.a1.{JOB_UID}/rank-00000"))
     await job.stop_ranks()
     await job.start(CheckpointId(20, 1))
     await job.server.wait_for_report(1, "the checksum fails", lambda r: r.restore_failed is not None)
 
     await job.stop_ranks()
-    await job.start(CheckpointId(10, 1))
+    await job.start(CheckpointId(1, 1))
     await job.wait_for_training("{root}/step-10")
     assert read_tree(job.roots[1]) == read_tree(job.roots[0])
     assert [(root / "newest").readlink().name for root in job.roots.values()] == ["step-10", "step-10"]
@@ -351,9 +375,9 @@ async def test_pod_fetches_only_the_parts_of_other_shards_that_it_needs(job: Job
     await job.launch(PLAIN, shared=False)
     await job.execute("write(f'step-10/__{rank}_0.distcp', f'shard {rank}')")
     await job.execute("write('step-10/.metadata'); write('step-10/.complete')", 0)
-    await job.wait_for_commit("10.a1")
+    await job.wait_for_commit("1.a1")
     await job.stop_ranks()
-    await job.start(CheckpointId(10, 1))
+    await job.start(CheckpointId(1, 1))
     await job.wait_for_training("{root}/step-10")
     assert sorted(read_tree(job.roots[1] / "step-10")) == [".complete", ".metadata", "__1_0.distcp"]
     fetch = "(path,) = checkpoints.fetch_ranges({f'{origin}/__0_0.distcp': [(6, 1)]}).values()"

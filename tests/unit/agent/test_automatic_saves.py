@@ -32,7 +32,9 @@ class Pod:
         monkeypatch.setattr(space, "SAMPLE_SECONDS", -1)
         monkeypatch.setattr(space, "DISK_SCAN_SECONDS", -1)
         monkeypatch.setattr(space, "NODE_DISK_MARGIN_FRACTION", 0.0)
-        self.config = agent_config(memory_peers=1, disk_limit_bytes=LIMIT, disk_paths=(str(directory / "output"),))
+        self.config = agent_config(
+            memory_peers=1, disk_limit_bytes=LIMIT, volume_limits={str(directory / "output"): LIMIT}
+        )
         self.start_agent()
 
     def start_agent(self) -> None:

@@ -5,52 +5,73 @@ import io
 import json
 import mmap
 import os
+import pickle
 import shutil
+import sqlite3
 import tarfile
+import time
 import zipfile
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from ciuic_agent.directories.changes import ChangeTracker
+from ciuic_agent.directories.contents import FileReader, Kind
+from ciuic_agent.directories.parts import PartInventory
 from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
 from ciuic_agent.directories.restore import DirectoryPreparer, plan_locally
 from ciuic_agent.directories.resume import ResumeObserver
-from ciuic_agent.directories.volume import StagedPart, Volume, check_end
+from ciuic_agent.directories.volume import StagedPart, Volume
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_store.archive import ArchiveReader, FileChangedError, Part
+from ciuic_store.archive import ArchiveReader, FileChangedError, Part, SeriesEvidence, SeriesRule
 from tests.support.checkpoint_files import read_tree, write_file
 
 
-def make_config(job_uid: str = "uid", run: str = "run") -> Mock:
-    return Mock(job_uid=job_uid, nodes=1, ranks_per_node=1, store=Mock(bucket="bucket", prefix=run))
+def make_config(job_uid: str = "uid", run: str = "run", **settings: Any) -> Mock:
+    settings = {"checkpoint_directory": "", "excluded_paths": (), "volume_limits": {}, **settings}
+    return Mock(job_uid=job_uid, nodes=1, ranks_per_node=1, store=Mock(bucket="bucket", prefix=run), **settings)
 
 
-def start_job(root: Path, job_uid: str = "uid", run: str = "run") -> Volume:
-    volume = Volume(root, make_config(job_uid, run))
+def start_job(root: Path, job_uid: str = "uid", run: str = "run", **settings: Any) -> Volume:
+    volume = Volume(root, make_config(job_uid, run, **{"checkpoint_directory": str(root), **settings}))
     volume.join(1, 0)
     return volume
 
 
-def stage(volume: Volume, step: int) -> StagedPart:
-    """Save and stage a numbered file, which is linked, and a pointer, which is copied."""
-    write_file(volume.root / f"step-{step}/model", f"weights {step}")
-    write_file(volume.root / "latest", f"step-{step}")
+def stage_files(volume: Volume, step: int, saved: list[str], carried: list[str], **fields: Any) -> StagedPart:
     listing = volume.list_files()
-    files = {name: listing[f"{volume.root}/{name}"] for name in (f"step-{step}/model", "latest")}
     part = Part(
         world_size=1,
         checkpoint=CheckpointId(step, 1),
         root=str(volume.root),
-        name=f"step-{step}",
+        name=saved[0].partition("/")[0],
         slots=(0,),
-        files=files,
+        files={name: listing[f"{volume.root}/{name}"] for name in (*saved, *carried)},
+        carried=frozenset(carried),
+        **fields,
     )
-    record = volume.stage(part, {f"step-{step}/model"}, lambda _: None)
+    record = volume.stage(part, {name for name in saved if "/" in name}, lambda _: None)
     assert record is not None
     return record
+
+
+def stage(volume: Volume, step: int, *carried: str) -> StagedPart:
+    """Save and stage a numbered file, which is linked, and a pointer, which is copied."""
+    write_file(volume.root / f"step-{step}/model", f"weights {step}")
+    write_file(volume.root / "latest", f"step-{step}")
+    series = {"step-{}": SeriesRule(0, (), SeriesEvidence.CHECKPOINT)}
+    saved = [f"step-{step}/model", "latest"]
+    return stage_files(volume, step, saved, list(carried), series=series, is_training_state=True)
+
+
+def write_later(path: Path, content: str | bytes) -> None:
+    """Write a file with a later time than the checkpoint, however coarse the clock of the file system is."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    os.utime(path, ns=(time.time_ns() + 10**7,) * 2)
 
 
 def read_archive(volume: Volume, record: StagedPart) -> dict[str, bytes]:
@@ -65,9 +86,7 @@ def read_archive(volume: Volume, record: StagedPart) -> dict[str, bytes]:
 def restart(volume: Volume, attempt: int, record: StagedPart | None) -> None:
     plan = plan_locally(make_config(), volume, record) if record else None
     directive = Directive(attempt=attempt, slot=0, parent=attempt - 1, run=True)
-    preparer = DirectoryPreparer(
-        directive=directive, nodes=1, world_size=1, plan=plan, downloader=None, is_needed=lambda: True
-    )
+    preparer = DirectoryPreparer(directive=directive, plan=plan, downloader=None, is_needed=lambda: True)
     volume.join(attempt, 0)
     volume.remove_old_attempts(record.part.checkpoint.step if record else -1)
     preparer.roll_back(volume)
@@ -99,17 +118,84 @@ def test_linked_file_that_is_overwritten_is_archived_only_from_a_copy(tmp_path: 
         read_archive(volume, linked)
 
 
-def test_restart_moves_later_saves_and_leaves_other_outputs(tmp_path: Path) -> None:
+def test_restart_moves_later_saves_and_leaves_everything_else(tmp_path: Path) -> None:
     volume = start_job(tmp_path / "output")
     stage(volume, 5)
-    record = stage(volume, 10)
-    for name in ("step-20/model", "step-30.tmp/model", "final/model", "train.log", "latest"):
-        write_file(volume.root / name, "later")
+    for name in ("train.log", "best.pt", "RUNNING"):
+        write_file(volume.root / name, "first\n")
+    record = stage(volume, 10, "train.log", "best.pt", "RUNNING")
+    others = ("step-30.tmp/model", "final/model", "samples-20/a", "other/step-20/model", "train.log", "best.pt")
+    for name in ("step-20/model", "latest", *others):
+        write_later(volume.root / name, "later\n")
     (volume.root / "step-40").mkdir()
+    (volume.root / "RUNNING").unlink()
     restart(volume, 2, record)
-    assert sorted(path.name for path in volume.root.iterdir()) == ["final", "latest", "step-10", "step-5", "train.log"]
-    assert (volume.root / "latest").read_text() == "step-10"
-    assert list_moved(tmp_path) == ["2/latest", "2/step-20", "2/step-30.tmp"]
+    expected = {"latest": b"step-10", "step-5/model": b"weights 5", "step-10/model": b"weights 10"}
+    assert read_tree(volume.root) == expected | dict.fromkeys(others, b"later\n")
+    assert list_moved(tmp_path) == ["2/latest", "2/step-20"] and not (volume.root / "step-40").exists()
+
+
+def test_second_save_is_recognized_by_a_comparison_with_the_first(tmp_path: Path) -> None:
+    volume = start_job(tmp_path / "output")
+    write_file(volume.root / "v2/epoch1/model")
+    record = stage_files(volume, 50, ["v2/epoch1/model"], [], is_training_state=True)
+    write_later(volume.root / "v2/epoch2/model", "torn")
+    restart(volume, 2, record)
+    assert [path.name for path in volume.root.glob("v2/*")] == ["epoch1"]
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_results_are_rolled_back_only_if_one_is_torn(tmp_path: Path, is_torn: bool) -> None:
+    volume, names = start_job(tmp_path / "output"), ["state.json", "shard-1.bin", "results.jsonl"]
+    for name in names:
+        write_file(volume.root / name, '{"done": 1}\n')
+    write_file(volume.root / "shard-1.bin", "\0")
+    record = stage_files(volume, 1, names, [])
+    write_later(volume.root / "shard-2.bin", "finished")
+    write_later(volume.root / "results.jsonl", '{"done": 1}\n{"done": 2}\n{"do')
+    write_later(volume.root / "state.json", '{"do' if is_torn else '{"done": 2}')
+    expected = read_tree(volume.root)
+    restart(volume, 2, record)
+    if is_torn:
+        expected["state.json"] = b'{"done": 1}\n'
+        del expected["shard-2.bin"]
+    assert read_tree(volume.root) == expected
+
+
+def test_only_unfinished_saves_are_moved_without_a_checkpoint(tmp_path: Path) -> None:
+    volume = start_job(tmp_path / "output")
+    for name in ("checkpoint-10/config.json", "shard-1.bin", "log.jsonl"):
+        write_file(volume.root / name)
+    write_later(volume.root / "cut-off.pt", b"PK\x03\x04\x00\x00")
+    volume.record_unfinished({f"{volume.root}/checkpoint-10"})
+    restart(volume, 2, None)
+    assert sorted(path.name for path in volume.root.iterdir()) == ["log.jsonl", "shard-1.bin"]
+
+
+def test_discovered_directory_lists_only_claims_and_keeps_them(tmp_path: Path) -> None:
+    volume = start_job(tmp_path / "data", checkpoint_directory="", excluded_paths=("cache",))
+    for name in ("step-20/model", "colleague/notes", "step-10/cache/x", "step-10/run.lock"):
+        write_file(volume.root / name)
+    assert volume.claim([f"{volume.root}/step-10", f"{volume.root}/latest", f"{volume.root}/../elsewhere"])
+    volume.record_claims()
+    record = stage(volume, 10)
+    replacement = Volume(volume.root, make_config(excluded_paths=("cache",)))
+    assert sorted(replacement.list_files()) == [f"{volume.root}/latest", f"{volume.root}/step-10/model"]
+    restart(replacement, 2, record)
+    assert (volume.root / "step-20/model").exists(), "another writer's save of the same series"
+
+
+def test_staged_files_leave_room_for_the_next_save(tmp_path: Path) -> None:
+    """The volume holds two and a half saves, and nothing is uploaded."""
+    volume, inventory = start_job(tmp_path / "output", volume_limits={"/": 250_000}), PartInventory(has_store=True)
+    for step in range(1, 5):
+        (volume.root / "next").write_bytes(bytes(100_000))
+        assert volume.has_room(0, 0)
+        (volume.root / "next").replace(volume.root / "last")
+        stage_files(volume, step, ["last"], [])
+        inventory.refresh([volume], 0)
+        inventory.make_room()
+        assert volume.list_parts() == [CheckpointId(step, 1)]
 
 
 def test_reapplied_job_moves_only_the_later_saves_of_its_run(tmp_path: Path) -> None:
@@ -128,8 +214,9 @@ def test_files_that_another_job_may_be_writing_stay(tmp_path: Path, is_running: 
     os.utime(other.state / "job.json", (0, 0))
     if is_running:
         other.record_heartbeat()
+    record = stage(volume, 1)
     write_file(root / "step-2/model")
-    restart(volume, 2, None)
+    restart(volume, 2, record)
     assert (root / "step-2").exists() == is_running
 
 
@@ -152,13 +239,30 @@ def test_truncation_is_recognized_in_formats_that_show_it(tmp_path: Path) -> Non
         archive.writestr("data.pkl", "weights")
     header = json.dumps({"weight": {"data_offsets": [0, 8]}}).encode()
     (tmp_path / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + bytes(8))
+    array_header = b"{'descr': '<f4', 'fortran_order': False, 'shape': (2, 3), }\n"
+    (tmp_path / "array").write_bytes(b"\x93NUMPY\x01\x00" + bytes([len(array_header), 0]) + array_header + bytes(24))
+    check_end = FileReader().check_end
     for path in tmp_path.iterdir():
         assert check_end(str(path)) is True
-        for size_bytes in (path.stat().st_size - 1, 12, 0):
+        for size_bytes in (path.stat().st_size - 1, path.stat().st_size - 8):
             os.truncate(path, size_bytes)
             assert check_end(str(path)) is False
     write_file(tmp_path / "model.pt", "another format")
     assert check_end(str(tmp_path / "model.pt")) is None
+
+
+def test_kind_of_a_file_comes_from_its_content(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "database")) as database:
+        database.execute("create table trials (score)")
+    assert FileReader().read_content(str(tmp_path / "database")).kind is Kind.DATABASE
+    for content, kind in (
+        (pickle.dumps({"step": 1}), Kind.BINARY),
+        (b"\x89PNG\r\n", Kind.MEDIA),
+        (b"step-10", Kind.VALUE),
+        ("损失 0.5\n".encode() * 1000, Kind.LINES),
+    ):
+        (tmp_path / "train.log").write_bytes(content)
+        assert FileReader().read_content(str(tmp_path / "train.log")).kind is kind
 
 
 def test_reads_are_told_from_writes_and_from_reads_of_a_staged_link(tmp_path: Path) -> None:
@@ -180,11 +284,10 @@ def test_reads_are_told_from_writes_and_from_reads_of_a_staged_link(tmp_path: Pa
 
 @pytest.mark.parametrize("use", ["load", "backup before a save", "read after a step"])
 def test_only_a_read_before_training_is_a_load(tmp_path: Path, use: str) -> None:
-    volume, tracker = start_job(tmp_path / "output"), ChangeTracker(world_size=1)
+    volume = start_job(tmp_path / "output")
     plan = plan_locally(make_config(), volume, stage(volume, 10))
     assert plan is not None
-    tracker.add_root(str(volume.root), {})
-    observer, path = ResumeObserver(plan, tracker, 0), volume.root / "step-10/model"
+    observer, path = ResumeObserver(plan, 0), volume.root / "step-10/model"
     observer.poll_reads(has_stepped=use == "read after a step", running_seconds=60)
     path.read_text()
     if use == "backup before a save":

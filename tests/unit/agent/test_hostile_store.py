@@ -79,6 +79,9 @@ def commit(
 def configure(directory: Path | str) -> AgentConfig:
     store = Mock(bucket="claim", prefix="run")
     return Mock(
+        checkpoint_pattern=None,
+        excluded_paths=(),
+        volume_limits={},
         job_uid="uid",
         nodes=1,
         ranks_per_node=1,

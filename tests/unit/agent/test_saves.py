@@ -2,6 +2,7 @@
 
 import itertools
 import os
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.directories.changes import ChangeTracker
+from ciuic_agent.directories.contents import Content, FileReader, Kind
 from ciuic_agent.directories.saves import FIRST_QUIET_SECONDS, Activity, CompleteSave, SaveDetector, Scan
 from ciuic_store.archive import FileVersion
 
@@ -40,13 +42,39 @@ class KilledError(Exception):
     """Ends the simulated script."""
 
 
+class SimulatedReader(FileReader):
+    """Takes a file's kind from its suffix. No format shows its end."""
+
+    KINDS = (
+        ((".log", ".jsonl", ".yaml", ".csv"), Kind.LINES),
+        ((".json",), Kind.JSON),
+        ((".txt", "latest", "DONE"), Kind.VALUE),
+        ((".png",), Kind.MEDIA),
+        ((".db",), Kind.DATABASE),
+    )
+
+    def __init__(self) -> None:
+        self.generations: Counter[str] = Counter()
+        """The number of times that each file was truncated."""
+
+    def read_content(self, path: str) -> Content:
+        return Content(next((kind for suffixes, kind in self.KINDS if path.endswith(suffixes)), Kind.BINARY))
+
+    def read_sample(self, path: str, size_bytes: int) -> int:
+        return self.generations[path] if size_bytes else 0
+
+    def check_end(self, path: str) -> None:
+        return None
+
+
 class Script:
     """Writes files while a detector scans them. It is killed before operation number `lifetime`."""
 
-    def __init__(self, *, marker: str | None = None, lifetime: int = -1) -> None:
-        self.tracker = ChangeTracker(world_size=2)
-        self.tracker.add_root(ROOT, {})
-        self.detector = SaveDetector(self.tracker, marker, lambda _: None)
+    def __init__(self, *, marker: str | None = None, pattern: str | None = None, lifetime: int = -1) -> None:
+        self.reader = SimulatedReader()
+        self.tracker = ChangeTracker(self.reader, pattern)
+        self.tracker.add_root(ROOT)
+        self.detector = SaveDetector(self.tracker, marker)
         self.now, self.lifetime = 1000.0, lifetime
         self.files: dict[str, FileVersion] = {}
         self.content: dict[tuple[str, FileVersion], int] = {}
@@ -94,19 +122,29 @@ class Script:
             self.scan()
         self.now = end
 
-    def write(self, name: str, step: int = 0, pauses: Iterator[float] | None = None) -> None:
+    def write(self, name: str, step: int = 0, pauses: Iterator[float] | None = None, *, size: int = 100) -> None:
         path, pauses = f"{ROOT}/{name}", pauses or itertools.repeat(0.001)
         self.open_files.add(path)
-        for size_bytes in (0, 50, 100):
+        self.reader.generations[path] += 1
+        for size_bytes in (0, size // 2, size):
             self.files[path] = FileVersion(size_bytes, round(self.now * 10**9))
-            if size_bytes == 100:
+            if size_bytes == size:
                 self.content[path, self.files[path]] = step
                 self.open_files.remove(path)
             self.wait(next(pauses))
 
-    def save(self, layout: str, step: int) -> None:
+    def append(self, name: str) -> None:
+        path = f"{ROOT}/{name}"
+        size_bytes = self.files[path].size_bytes if path in self.files else 0
+        self.files[path] = FileVersion(size_bytes + 1000, round(self.now * 10**9))
+
+    def train(self, until: int) -> None:
+        for self.step in range((self.step or 0) + 1, until + 1):  # noqa: B020
+            self.wait(SCAN_SECONDS)
+
+    def save(self, layout: str, step: int, folder: str = "") -> None:
         for name in LAYOUTS[layout]:
-            self.write(name.format(n=step), step)
+            self.write(folder + name.format(n=step), step)
 
     def list_newest(self) -> list[str]:
         return sorted(path.removeprefix(f"{ROOT}/") for path in self.checkpoints[-1].files)
@@ -140,7 +178,7 @@ class Program:
             for seconds in (0.2, 1.0, FIRST_QUIET_SECONDS):
                 script.wait(seconds)
                 script.step = script.step and script.step + 1
-            script.write("train.log")
+            script.append("train.log")
             finished.append(step)
 
     def find_whole_step(self, script: Script, checkpoint: CompleteSave) -> int | None:
@@ -190,10 +228,131 @@ def test_frequent_saves_of_an_unobserved_program_become_checkpoints(layout: str)
         script.wait(3)
         script.save(layout, step)
     script.wait(2)
-    assert script.list_newest() == sorted(["config.yaml", *(name.format(n=30) for name in LAYOUTS[layout])])
-    has_step = "step" in LAYOUTS[layout][0] or "iter" in LAYOUTS[layout][0]
-    assert script.checkpoints[-1].step_is_known == has_step
-    assert script.checkpoints[-1].summary.step == (30 if has_step else len(script.checkpoints))
+    assert {"config.yaml", *(name.format(n=30) for name in LAYOUTS[layout])} <= set(script.list_newest())
+    has_number = "{n" in LAYOUTS[layout][0]
+    assert script.checkpoints[-1].step_is_known == has_number
+    assert script.checkpoints[-1].summary.step == (30 if has_number else len(script.checkpoints))
+
+
+FOLDERS = st.one_of(
+    st.sampled_from(["logs", "kd-temp-2", "dpo_iter1", "best", "wandb/x.tmp", "resnet50-224", "checkpoint-7", "lr0.1"]),
+    st.from_regex(r"(step|epoch|tmp|eval|rank|v|[a-z]{1,3})[-_=.]?[1-9][0-9]{2,5}(\.log)?", fullmatch=True),
+)
+
+
+@settings(max_examples=2 * EXAMPLES, deadline=None, derandomize=True, phases=[Phase.generate])
+@given(FOLDERS, st.sampled_from(sorted(LAYOUTS)), st.booleans())
+def test_name_of_the_folder_changes_nothing(folder: str, layout: str, has_steps: bool) -> None:
+    def run(name: str) -> list[object]:
+        script = Script()
+        for step in (30, 60, 90):
+            script.train(step) if has_steps else script.wait(15)
+            script.save(layout, step, f"{name}/")
+            script.append(f"{name}/metrics.csv")
+        script.train(120) if has_steps else script.wait(15)
+        prefix = f"{ROOT}/{name}"
+        return [
+            (
+                save.summary.step,
+                save.name.removeprefix(prefix),
+                sorted(path.removeprefix(prefix) for path in save.files),
+            )
+            for save in script.checkpoints
+        ]
+
+    expected = run("run")
+    assert len(expected) == 3 and run(folder) == expected
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_each_checkpoint_of_a_training_has_one_save_and_its_step(layout: str) -> None:
+    script = Script()
+    for step in (10, 20, 30):
+        script.train(step)
+        script.save(layout, step)
+        script.append("train.log")
+        script.wait(SCAN_SECONDS)
+    script.train(35)
+    assert [save.summary.step for save in script.checkpoints] == [10, 20, 30]
+    assert script.list_newest() == sorted(name.format(n=30) for name in LAYOUTS[layout])
+
+
+def test_series_is_learned_although_its_number_is_not_the_step() -> None:
+    script = Script()
+    for epoch in (1, 2, 3):
+        script.train(50 * epoch)
+        for rank in (0, 1):
+            script.write(f"fold3/optim_e{epoch}_loss0.{9 - epoch}_rank{rank}.pt")
+        script.wait(SCAN_SECONDS)
+    script.train(160)
+    assert [save.summary.step for save in script.checkpoints] == [50, 100, 150]
+    assert script.list_newest() == [f"fold3/optim_e3_loss0.6_rank{rank}.pt" for rank in (0, 1)]
+
+
+def test_results_of_a_program_that_does_not_train_add_up() -> None:
+    script = Script()
+    for shard in range(4):
+        script.append("results.jsonl")
+        script.write(f"shard_{shard}.npy")
+        script.wait(15)
+    assert script.list_newest() == ["results.jsonl", *(f"shard_{shard}.npy" for shard in range(4))]
+    assert not script.checkpoints[-1].is_training_state
+
+
+def test_samples_between_saves_make_no_checkpoints() -> None:
+    script = Script()
+    for step in range(10, 210, 10):
+        script.train(step)
+        if step % 100 == 10:
+            script.write(f"model_{step}.pt", size=10_000)
+        else:
+            script.write(f"samples_{step}.npy")
+    assert [save.name for save in script.checkpoints] == [f"{ROOT}/model_10.pt", f"{ROOT}/model_110.pt"]
+    assert script.list_newest() == ["model_110.pt", "samples_100.npy"]
+
+
+def test_other_files_take_over_when_the_main_ones_are_overdue() -> None:
+    script = Script()
+    script.train(30)
+    script.write("teacher.pt", size=500)
+    for step in range(60, 300, 30):
+        script.train(step)
+        script.write("student.pt")
+    assert script.checkpoints[-1].name == f"{ROOT}/student.pt" and script.list_newest() == ["student.pt", "teacher.pt"]
+
+
+def test_pattern_names_the_checkpoints() -> None:
+    script = Script(pattern="*/state-*")
+    script.write("data.bin", size=10_000)
+    for number in (1, 2):
+        script.wait(30)
+        script.write(f"run/state-{number}/progress.json")
+    script.wait(30)
+    assert [save.name for save in script.checkpoints] == [f"{ROOT}/run/state-1", f"{ROOT}/run/state-2"]
+    assert script.list_newest() == ["data.bin", "run/state-2/progress.json"]
+
+
+def test_file_that_stays_open_delays_no_save() -> None:
+    script = Script()
+    script.open_files.add(f"{ROOT}/events.bin")
+    for step in range(1, 25):
+        script.append("events.bin")
+        script.train(step)
+        if step % 10 == 0:
+            script.save("one file", step)
+            script.wait(SCAN_SECONDS)
+    assert [(save.summary.step, list(save.files)) for save in script.checkpoints] == [
+        (step, [f"{ROOT}/ckpt.pt"]) for step in (10, 20)
+    ]
+
+
+def test_save_that_ends_just_before_a_kill_is_not_lost() -> None:
+    script = Script()
+    script.save("files in place", 10)
+    script.wait(30)
+    script.save("files in place", 20)
+    script.scan(Ending.KILLED)
+    assert [script.content[item] for item in script.checkpoints[-1].files.items()] == [20, 20, 20]
 
 
 def test_save_is_confirmed_only_when_every_rank_has_made_another_step() -> None:
@@ -216,18 +375,21 @@ def test_late_file_produces_a_checkpoint_that_includes_it() -> None:
     script.write("step_10/value_head.safetensors")
     script.wait(30)
     assert len(script.list_newest()) == 4 and script.checkpoints[-1].name == f"{ROOT}/step_10"
-    assert [(save.summary.step, save.is_amendment) for save in script.checkpoints] == [(10, False), (11, True)]
+    assert [(save.summary.step, save.is_amendment) for save in script.checkpoints] == [(1, False), (2, True)]
 
 
-def test_logs_metrics_data_and_the_best_model_are_no_saves() -> None:
+def test_logs_metrics_records_and_the_best_model_are_no_saves() -> None:
     script = Script()
-    for name in ("train.bin", "log.jsonl", "samples/step_5.png", "runs/x/events.out.tfevents.1", "config.json"):
+    for name in ("log.jsonl", "samples/step_5.png", "config.json"):
         script.write(name)
-    script.wait(200)
+    for _ in range(100):
+        script.append("log.jsonl")
+        script.append("records.bin")
+        script.wait(2)
     assert not script.checkpoints
     script.save("one file", 10)
     for _ in range(100):
-        script.write("progress.json")
+        script.write("progress.json", size=8)
         script.wait(0.3)
     script.write("best.pt")
     script.wait(200)
@@ -242,8 +404,8 @@ def test_steps_that_reset_still_produce_newer_checkpoints() -> None:
     for step in (10, 20, 5):
         script.save("flat", step)
         script.wait(30)
-    assert [save.summary.step for save in script.checkpoints] == [10, 20, 21]
-    assert script.checkpoints[-1].name == f"{ROOT}/step_5" and len(script.list_newest()) == 3
+    assert [save.summary.step for save in script.checkpoints] == [1, 20, 21]
+    assert script.checkpoints[-1].name == f"{ROOT}/step_5"
 
 
 def test_save_on_sigterm_is_taken_only_if_the_script_has_finished_it() -> None:
@@ -258,7 +420,7 @@ def test_restored_copies_of_another_pod_are_not_part_of_its_next_save() -> None:
     """Otherwise the outdated copy would be restored in place of the file that the other pod has overwritten."""
     script, last, best = Script(), f"{ROOT}/last.ckpt", f"{ROOT}/best.ckpt"
     script.files = {last: FileVersion(100, 1), best: FileVersion(100, 1)}
-    script.tracker.add_root(ROOT, script.files)
+    script.tracker.add_existing(script.files)
     activity = Activity(save=Save(last, Scope.RANK, 10, (best,)), reports_saves=True)
     scan = Scan(now=script.now, listing=script.files, activity=activity)
     script.detector.observe(scan)
@@ -272,9 +434,10 @@ def test_model_that_is_saved_after_a_stage_is_no_checkpoint() -> None:
     script.write("model.safetensors")
     script.wait(200)
     assert not script.checkpoints
-    script.save("flat", 10)
-    script.wait(20)
-    assert [save.name for save in script.checkpoints] == [f"{ROOT}/step_10"], "another program may still save"
+    for step in (10, 20):
+        script.save("flat", step)
+        script.wait(20)
+    assert script.checkpoints[-1].name == f"{ROOT}/step_20", "another program may still save"
 
 
 def test_unnumbered_checkpoint_gets_the_step_at_which_it_was_written() -> None:

@@ -194,7 +194,7 @@ def test_script_gets_volumes_and_limits_for_automatic_saves() -> None:
     assert (volumes["memory-tier"], volumes["ciuic-disk"]) == ({"medium": "Memory"}, {})
     config = agent_config.decode(spec["containers"][0]["env"][-1]["value"])
     assert (config.memory_peers, config.disk_limit_bytes) == (1, 2**30)
-    assert {"/", "/work"} <= set(config.disk_paths) and "/dev/shm" not in config.disk_paths
+    assert {"/", "/work"} <= set(config.volume_limits) and "/dev/shm" not in config.volume_limits
 
 
 def test_small_memory_tier_is_rejected_only_if_the_disk_is_too_small_as_well() -> None:

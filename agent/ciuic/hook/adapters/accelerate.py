@@ -5,7 +5,6 @@ The script owns the loop. Accelerate has no step number, so steps are counted, a
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -36,9 +35,12 @@ def _save_state(original: Callable[..., Any], accelerator: Any, /, *args: Any, *
     path = _find_save_path(accelerator, get_argument(args, kwargs, 0, "output_dir"))
     if path is None:
         return original(accelerator, *args, **kwargs)
-    if not re.search(r"\d", path.name):
-        checkpoints.name_directory(path)  # Each save overwrites this directory, and its parent may be /tmp.
     with checkpoints.saving(path, Scope.FILES):
+        return original(accelerator, *args, **kwargs)
+
+
+def _save_model(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with checkpoints.claiming(get_argument(args, kwargs, 1, "save_directory")):
         return original(accelerator, *args, **kwargs)
 
 
@@ -59,6 +61,7 @@ def _attach(module: Any) -> None:
     accelerator = module.Accelerator
     checkpoints.require(NAME, accelerator, "save_state")
     wrap(accelerator, "save_state", _save_state)
+    wrap(accelerator, "save_model", _save_model)
     # Unlike `load_state`, this function also receives the path when Accelerate has chosen it.
     wrap(module, "load_accelerator_state", _load_accelerator_state)
     wrap(accelerator, "backward", _backward)

@@ -102,12 +102,23 @@ def _save_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, *
     step = engine.global_steps if heartbeats.is_owner(engine) and heartbeats.has_real_steps else None
     if not is_decoupled(engine):
         with checkpoints.saving(path, Scope.FILES, step=step):
+            _claim_companions(path)
             return original(engine, *args, **kwargs)
     checkpoints.begin_save(path)
+    _claim_companions(path)
     with checkpoints.hiding_saves():
         result = original(engine, *args, **kwargs)
     _uncommitted[id(engine)] = path, step
     return result
+
+
+def _claim_companions(save: Path) -> None:
+    checkpoints.claim(save.with_name(POINTER_FILE), save.with_name("zero_to_fp32.py"))
+
+
+def _export_model(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with checkpoints.claiming(get_argument(args, kwargs, 0, "save_dir")):
+        return original(engine, *args, **kwargs)
 
 
 def _commit_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -153,6 +164,7 @@ def _attach(module: Any) -> None:
         wrap(engine, method, around)
     wrap(engine, "_commit_decoupled_checkpoint", _commit_checkpoint)
     wrap(engine, "load_checkpoint", _load_checkpoint)
+    wrap(engine, "save_16bit_model", _export_model)
     wrap(engine, "backward", _backward)
     for method in ("save_checkpoint", "save_16bit_model"):
         heartbeats.report_as_phase(engine, method, Phase.CHECKPOINT)

@@ -10,6 +10,7 @@ Trainer begins with the next epoch, so that step's boundary follows the second c
 from __future__ import annotations
 
 import copy
+import functools
 import re
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
@@ -395,15 +396,32 @@ def _attach(module: Any) -> None:
     for method in ("evaluate", "predict", "evaluation_loop"):
         heartbeats.report_as_phase(trainer, method, Phase.EVAL)
     wrap(trainer, "save_model", _save_model)
+    for method in ("save_state", "save_metrics", "create_model_card"):
+        wrap(trainer, method, _save_results)
     heartbeats.report_as_phase(trainer, "_load_best_model", Phase.RESTORE)
     for method in ("_load_from_checkpoint", "_load_optimizer_and_scheduler"):
         wrap(trainer, method, _load)
 
 
-def _save_model(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Hide the files of an exported model, from which no training can resume."""
-    with checkpoints.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
-        return original(*args, **kwargs)
+def _save_model(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Claim the files of an exported model. They are no save, because no training can resume from them."""
+    directory = get_argument(args, kwargs, 0, "output_dir") or getattr(trainer.args, "output_dir", None)
+    with checkpoints.claiming(directory), checkpoints.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
+        return original(trainer, *args, **kwargs)
+
+
+def _save_results(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with checkpoints.claiming(getattr(trainer.args, "output_dir", None)):
+        return original(trainer, *args, **kwargs)
+
+
+def _save_pretrained(original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with checkpoints.claiming(get_argument(args, kwargs, 0, "save_directory")):
+        return original(owner, *args, **kwargs)
+
+
+def _attach_exporter(class_name: str, module: Any) -> None:
+    wrap(getattr(module, class_name, None), "save_pretrained", _save_pretrained)
 
 
 def _load(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -420,7 +438,13 @@ def _is_unfinished(paths: Collection[str]) -> bool:
 
 ADAPTER = BuiltInAdapter(
     "transformers",
-    {"transformers.trainer": _attach},
+    {
+        "transformers.trainer": _attach,
+        "transformers.modeling_utils": functools.partial(_attach_exporter, "PreTrainedModel"),
+        "transformers.tokenization_utils_base": functools.partial(_attach_exporter, "PreTrainedTokenizerBase"),
+        "transformers.processing_utils": functools.partial(_attach_exporter, "ProcessorMixin"),
+        "peft.peft_model": functools.partial(_attach_exporter, "PeftModel"),
+    },
     {"transformers": ("4.57", "5.6", "5.19", "5.24")},
     is_unfinished=_is_unfinished,
 )

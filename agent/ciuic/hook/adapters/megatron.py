@@ -52,7 +52,8 @@ from .adapter import BuiltInAdapter
 
 NAME = "Megatron"
 SWIFT = "megatron sft"
-POINTER_FILES = r"(^|/)(latest_checkpointed_iteration\.txt|latest_train_state\.pt)$"
+_POINTER_NAMES = ("latest_checkpointed_iteration.txt", "latest_train_state.pt")
+POINTER_FILES = rf"(^|/)({'|'.join(map(re.escape, _POINTER_NAMES))})$"
 _SAVED_FILE = re.compile(r"(.*/)?iter_\d{7,}/(mp_rank_\d.*|.*\.distcp|common\.pt)")
 _CHECKPOINTING = "megatron.training.checkpointing"
 _TRAINING = "megatron.training.training"
@@ -167,6 +168,7 @@ class PendingSave:
 
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         checkpoints.begin_save(self._path)
+        checkpoints.claim(*map(self._path.with_name, (*_POINTER_NAMES, "args.json")))
         PendingSave.current = self
         try:
             with checkpoints.hiding_saves():

@@ -38,6 +38,8 @@ from .adapter import BuiltInAdapter
 
 VERL, OPENRLHF = "verl", "OpenRLHF"
 TRACKER_FILE = "latest_checkpointed_iteration.txt"
+_SHARED_FILES = (TRACKER_FILE, "_actor", "_critic")
+"""The paths in a checkpoint directory that the workers write besides the reported save."""
 METRIC_NAMES = {
     "loss": ("actor/pg_loss", "actor/loss", "policy_loss", "critic/vf_loss", "critic_loss"),
     "learning_rate": ("actor/lr", "actor_lr"),
@@ -50,7 +52,11 @@ METRIC_NAMES = {
 
 
 def _begin_stage(framework: str, directory: str, reports_saves: bool) -> str | None:
-    return checkpoints.begin_stage(framework, directory, reports_saves=reports_saves)
+    restored = checkpoints.begin_stage(framework, directory, reports_saves=reports_saves)
+    checkpoints.claim(*(f"{directory}/{name}" for name in _SHARED_FILES))
+    if not reports_saves:  # The framework resumes from whatever is in the directory, so no other run can share it.
+        checkpoints.claim(directory)
+    return restored
 
 
 def _begin_training(step: int, total_steps: int) -> None:

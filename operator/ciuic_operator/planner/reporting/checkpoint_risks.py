@@ -128,9 +128,11 @@ def _describe_remedy(world: World) -> str:
         setting = "checkpoint.directory" if world.job.spec.code is None else "`run --checkpoint-directory`"
         return f"Unless the script uses a supported framework, set {setting} to the directory in which it saves."
     remedy = f"Check that the script saves below {checkpoint.directory}"
+    if checkpoint.pattern is not None:
+        remedy += f", with names that match {checkpoint.pattern}"
     if checkpoint.completion_marker is not None:
         return f"{remedy}, and that each save ends with a file that matches {checkpoint.completion_marker}."
-    return f"{remedy}. Any layout works."
+    return f"{remedy}." if checkpoint.pattern else f"{remedy}. If it does, name its checkpoints in checkpoint.pattern."
 
 
 # Grace periods
