@@ -51,6 +51,7 @@ LOCK_FILES = (
     describe_third_party("llamafactory"),
     replace(describe_third_party("megatron", python_version="3.12"), glibc_version="2_39", options=("--no-deps",)),
     describe_third_party("ms-swift"),
+    describe_third_party("optuna"),
     describe_third_party("ray"),
     describe_third_party("run-clm"),
     describe_third_party("torchtitan"),

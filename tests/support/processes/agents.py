@@ -53,6 +53,8 @@ class AgentProcess:
     no_heartbeats: bool = False
     program: str | None = None
     """Python code that runs the agent in another way than `python -m ciuic_agent`."""
+    working_directory: Path | None = None
+    """The default is `directory`."""
     process: launcher.Process | None = None
     _scratch: tempfile.TemporaryDirectory[str] | None = None
 
@@ -101,7 +103,7 @@ class AgentProcess:
             ("-c", program) if program else ("-m", "ciuic_agent"),
             preload="ciuic_agent.runtime",
             environment=add_time_scale(environment),
-            directory=self.directory,
+            directory=self.working_directory or self.directory,
             log=self.directory / "agent.log",
         )
 

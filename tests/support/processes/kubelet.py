@@ -40,6 +40,7 @@ class Pods:
         """Whether each new pod gets an empty checkpoint directory, whose path depends on its slot."""
         self.store_volume: Path | None = None
         """The directory that stands for the claim of a `pvc://` checkpoint path."""
+        self.working_directory: Path | None = None
         self.agents: dict[str, AgentProcess] = {}
 
     def refresh_tokens(self) -> None:
@@ -84,7 +85,9 @@ class Pods:
         if self.has_own_addresses:
             environment["CIUIC_POD_IP"] = f"127.0.0.{2 + config.incarnation}"
         self._write_token(name)
-        self.agents[name] = AgentProcess(config, self._directory / name, environment)
+        self.agents[name] = AgentProcess(
+            config, self._directory / name, environment, working_directory=self.working_directory
+        )
         self.agents[name].start()
 
     async def run(self) -> None:

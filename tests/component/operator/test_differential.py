@@ -1,0 +1,112 @@
+"""No program of the corpus ends worse with the real operator and a real agent than in a plain restart loop."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.support.differential.corpus import PROGRAMS, Program
+from tests.support.differential.processes import run_deepseek_job, run_plain_job
+from tests.support.differential.runs import Comparison, compare
+from tests.support.processes.api_server import ApiServer
+from tests.support.processes.operator_process import operator_process
+
+MAX_CONCURRENT_PROGRAMS = 5
+KNOWN_HARMS = {
+    "accelerate_state",
+    "batch_inference",
+    "binary_records",
+    "clock_seed",
+    "evaluation",
+    "folds",
+    "large_checkpoint",
+    "lightning_export",
+    "memory_map",
+    "nightly",
+    "numbered_files",
+    "parent_pid",
+    "process_pool",
+    "quick_saves",
+    "second_copy",
+    "shards",
+    "single_file",
+    "smoke_test_first",
+    "timestamped_run",
+    "tolerant_sweep",
+    "tolerated_failure",
+    "trainer_encoder",
+    "trainer_folds",
+    "trainer_nightly",
+    "trainer_nightly_on_volume",
+    "trainer_only_model",
+    "trainer_search",
+    "work_queue",
+}
+
+Compare = Callable[[Program], Comparison]
+
+
+@pytest.fixture(scope="module")
+def get_comparison(
+    api: ApiServer, account: Path, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Compare]:
+    """Run each program once for all tests. The first test of a light program runs all selected light ones."""
+    items = [item for item in request.session.items if item.path == request.path]
+    selected = {item.callspec.id for item in items if hasattr(item, "callspec")}
+    directory = tmp_path_factory.mktemp("differential")
+    comparisons: dict[str, Comparison | BaseException] = {}
+
+    async def run(program: Program, places: asyncio.Semaphore) -> Comparison:
+        async with places:
+            return await compare(program, directory / program.name, run_plain_job, partial(run_deepseek_job, api))
+
+    async def run_all(programs: list[Program]) -> None:
+        places = asyncio.Semaphore(MAX_CONCURRENT_PROGRAMS)
+        results = await asyncio.gather(*(run(program, places) for program in programs), return_exceptions=True)
+        comparisons.update(zip([program.name for program in programs], results, strict=True))
+
+    def get(program: Program) -> Comparison:
+        if program.name not in comparisons:
+            light = [other for other in PROGRAMS if other.name in selected and other.is_light]
+            asyncio.run(run_all(light if program.is_light else [program]))
+        result = comparisons[program.name]
+        if isinstance(result, BaseException):
+            raise result
+        return result
+
+    with operator_process(account, directory / "operator") as operator:
+        asyncio.run(operator.start())
+        yield get
+
+
+def for_programs(*names: str) -> pytest.MarkDecorator:
+    """Parametrize a test with the named programs, or with all that need no real pod."""
+    parameters = []
+    for program in PROGRAMS:
+        if program.name in names or (not names and program.suite != "pods"):
+            marks = [pytest.mark.suite(program.suite)]
+            if program.name in KNOWN_HARMS:
+                marks.append(pytest.mark.xfail(strict=False, reason="DeepSeekJob still harms this program"))
+            parameters.append(pytest.param(program, id=program.name, marks=marks))
+    return pytest.mark.parametrize("program", parameters)
+
+
+@for_programs()
+def test_program_ends_as_well_as_in_a_plain_job(get_comparison: Compare, program: Program) -> None:
+    get_comparison(program).check()
+
+
+@for_programs("torn_save", "timestamped_run", "trainer_nightly")
+def test_protection_is_active(get_comparison: Compare, program: Program) -> None:
+    """An agent that does nothing would pass every comparison."""
+    plain, ours = get_comparison(program).killed
+    assert ours.has_succeeded and (not plain.has_succeeded or ours.work < plain.work), ours.log
+
+
+@for_programs("numbered_files")
+def test_checkpoint_has_only_the_files_of_its_own_step(get_comparison: Compare, program: Program) -> None:
+    stored = get_comparison(program).healthy.ours.stored
+    sizes = [len(content) for key, content in stored.items() if key.endswith("/rank-00000")]
+    assert sizes and all(300_000 < size < 400_000 for size in sizes)

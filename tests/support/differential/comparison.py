@@ -1,0 +1,48 @@
+"""Decides whether a program has ended worse under DeepSeekJob than in a plain Job."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from tests.support.differential.corpus import Program
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    has_succeeded: bool
+    restarts: int
+    work: int
+    """The units of work that were done, including those that were repeated."""
+    results: Mapping[str, str]
+    """A description of each file that the program has left, by path."""
+    changed_foreign_files: tuple[str, ...] = ()
+    uploaded_foreign_files: tuple[str, ...] = ()
+    stored: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    """The objects in the store by key."""
+    log: str = field(default="", repr=False)
+
+
+def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Outcome) -> list[str]:
+    """Return each way in which `ours` is worse than `plain`. `undisturbed` is the plain run without a fault."""
+    harms = [f"foreign file changed: {path}" for path in ours.changed_foreign_files]
+    harms += [f"foreign file uploaded: {path}" for path in ours.uploaded_foreign_files]
+    if not ours.has_succeeded:
+        if plain.has_succeeded:
+            harms.append("new failure: only the plain Job has succeeded")
+        return harms
+
+    if plain.has_succeeded:
+        allowed_restarts = plain.restarts + program.extra_restarts if plain.restarts else 0
+        if ours.restarts > allowed_restarts:
+            harms.append(f"new failure: {ours.restarts} restarts instead of {plain.restarts}")
+        if ours.work > plain.work:
+            harms.append(f"lost work: {ours.work} units instead of {plain.work}")
+
+    references = [plain] if plain.has_succeeded else []
+    if program.can_gain or not plain.has_succeeded:
+        references.append(undisturbed)
+    for path in sorted({*ours.results, *references[0].results}):
+        found = ours.results.get(path, "missing")
+        expected = [reference.results.get(path, "missing") for reference in references]
+        if found not in expected:
+            harms.append(f"other result: {path} is {found} instead of {expected[0]}")
+    return harms

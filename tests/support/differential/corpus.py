@@ -1,0 +1,125 @@
+"""The programs of the differential suite.
+
+To add one, put a script into `programs/` and an entry into `PROGRAMS`. The script runs in an empty volume with a directory
+`out`, and the files that it leaves there are its results. It calls `workload.work` for each unit of its work, and knows
+nothing of this project.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from tests.suites import DEFAULT
+
+SCRIPTS = Path(__file__).with_name("programs")
+MIB = 2**20
+
+
+@dataclass(frozen=True)
+class Program:
+    name: str
+    kill_at: str
+    """The label of the unit of work at which a rank is killed."""
+    shell: str = ""
+    """A shell command, in which `{}` is the directory of the scripts. The default command is `python <name>.py`."""
+    directory: str | None = "out"
+    """`checkpoint.directory`, relative to the volume."""
+    checkpoint: Mapping[str, Any] = field(default_factory=dict)
+    """Other fields of `spec.checkpoint`."""
+    varying: tuple[str, ...] = ()
+    """Glob patterns of files whose names or contents differ between two plain runs. Only their number is compared."""
+    can_gain: bool = False
+    """Whether DeepSeekJob resumes the program where a plain Job does not. Its results may then be those without a fault."""
+    extra_restarts: int = 0
+    """The additional restarts that a kill may cost. The README lists each such difference as a limitation."""
+    days: int = 1
+    """How often the same job is submitted. The file `day` counts from 1, and the directory `pod` begins empty each time."""
+    ranks: int = 1
+    volume_bytes: int | None = None
+    memory_bytes: int | None = None
+    packages: str | None = None
+    """The file in requirements/third-party with the program's packages. The default is the development environment."""
+    suite: str = "components"
+    """A program adds about 5 s of CPU time to its suite, or 1 to 2 minutes with PyTorch."""
+
+    @property
+    def is_light(self) -> bool:
+        """Whether the program mostly waits, so that several can run at the same time."""
+        return self.ranks == 1 and self.suite != "frameworks"
+
+    @property
+    def command(self) -> list[str]:
+        if self.shell:
+            return ["bash", "-c", self.shell.replace("{}", str(SCRIPTS))]
+        return ["python", f"{SCRIPTS}/{self.name}.py"]
+
+
+def describe_framework_program(name: str, kill_at: str, **fields: Any) -> Program:
+    """Return a program whose framework names the directory. Its checkpoints contain times, so they are only counted."""
+    defaults = {"directory": None, "varying": ("out/*",), "can_gain": True, "suite": "frameworks"}
+    return Program(name, kill_at, **(defaults | fields))
+
+
+PROGRAMS = (
+    # Programs that train, without PyTorch.
+    Program("clock_seed", "9", directory=None, varying=("run-*", "orders.txt"), suite=DEFAULT),
+    Program("csv_logger", "28", suite=DEFAULT),
+    Program("empty_directory", "5", directory="run"),
+    Program("gan", "27", suite=DEFAULT),
+    Program("lock_file", "7"),
+    Program("newest_by_glob", "16", suite=DEFAULT),
+    Program("nightly", "10", directory="pod/out", days=2),
+    Program("numbered_files", "500"),
+    Program("quick_saves", "19"),
+    Program("rotation", "25", suite=DEFAULT),
+    Program("second_copy", "29", suite=DEFAULT),
+    Program("single_file", "29"),
+    Program(
+        "timestamped_run",
+        "epoch 2",
+        checkpoint={"resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]},
+        varying=("out/2*",),
+    ),
+    Program("torn_save", "saving 24", can_gain=True, suite=DEFAULT),
+    Program("large_checkpoint", "29", volume_bytes=20 * MIB),
+    Program("large_array", "7", directory=None, memory_bytes=560 * MIB, suite="pods"),
+    # Shell scripts.
+    Program("folds", "2.1", shell="bash {}/folds.sh"),
+    Program("tolerant_sweep", "2.1", shell="python {}/fold.py 1 --diverge || echo skipped; python {}/fold.py 2"),
+    # Programs that do not train.
+    Program("batch_inference", "26", suite=DEFAULT),
+    Program("binary_records", "4"),
+    Program("evaluation", "checkpoint-500"),
+    Program("memory_map", "27"),
+    Program("process_pool", "11"),
+    Program("shards", "6.1", suite=DEFAULT),
+    Program("shelve_cache", "4", varying=("out/judge_cache*",)),
+    Program("work_queue", "26", varying=("out/tasks.db",), suite=DEFAULT),
+    Program("optuna_study", "5", varying=("out/study.db", "out/*.joblib"), packages="optuna", suite="frameworks"),
+    # PyTorch with torchrun.
+    Program("parent_pid", "7", shell="torchrun {}/parent_pid.py", directory=None, ranks=2),
+    Program(
+        "smoke_test_first",
+        "16",
+        shell="python {}/data_parallel.py --smoke && torchrun {}/data_parallel.py",
+        varying=("out/snapshot.pt",),
+        ranks=2,
+    ),
+    Program(
+        "tolerated_failure",
+        "16",
+        shell="torchrun {}/data_parallel.py --diverge || echo skipped; torchrun {}/data_parallel.py",
+        varying=("out/snapshot.pt",),
+        ranks=2,
+    ),
+    # Frameworks.
+    describe_framework_program("accelerate_state", "29", varying=("llama3-state/*",), can_gain=False),
+    describe_framework_program("lightning_export", "85", packages="lightning"),
+    describe_framework_program("trainer_encoder", "37", extra_restarts=3),
+    describe_framework_program("trainer_folds", "fold 1 step 25"),
+    describe_framework_program("trainer_nightly", "35", shell="python {}/trainer_stock.py pod/out", days=2),
+    describe_framework_program("trainer_nightly_on_volume", "35", shell="python {}/trainer_stock.py out", days=2),
+    describe_framework_program("trainer_only_model", "35", shell="python {}/trainer_stock.py out --save-only-model"),
+    describe_framework_program("trainer_search", "trial 2 step 15", packages="optuna"),
+)

@@ -1,0 +1,12 @@
+"""Trains two folds one after the other, with the same output directory."""
+
+import torch
+from regression import Net, Work, make_arguments, make_rows, write_weights
+from transformers import Trainer
+
+for fold, scale in enumerate((-5.0, 5.0)):
+    torch.manual_seed(0)
+    arguments = make_arguments(max_steps=30, save_steps=10, learning_rate=0.1)
+    trainer = Trainer(Net(), arguments, train_dataset=make_rows(scale), callbacks=[Work(f"fold {fold} step ")])
+    trainer.train()
+    write_weights(trainer.model, f"weights-{fold}.txt")
