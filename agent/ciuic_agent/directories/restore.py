@@ -5,8 +5,8 @@ store. With an unchanged topology, a pod skips the files that only other ranks r
 an adapter can tell what it needs.
 
 Only two kinds of files are moved aside: those of a save that was seen unfinished, and those of a newer save in the
-checkpoint's own series. Every other file stays as the crash has left it, as it would in a plain Job. The files of a program
-that was not seen to train may be results, so they are rolled back only if one of them is torn.
+checkpoint's own series. Every other file stays as the crash has left it, as it would in a plain Job. Even a newer save stays
+unless `_must_rewind` has a reason, because it may be complete although the agent never saw it end.
 
 A plan has the paths that the store has named. It must pass `confinement.confine_plan` before anything is written.
 """
@@ -15,6 +15,7 @@ import logging
 import os
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -24,9 +25,10 @@ from pathlib import Path
 from ciuic.ipc import processes
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.checkpoints.source import RestoreDelayedError
+from ciuic_agent.directories.changes import MAIN_FILE_FRACTION
 from ciuic_agent.directories.contents import FileReader, Kind
 from ciuic_agent.directories.names import is_pointer, is_private, is_read_by_range, is_within
-from ciuic_agent.directories.series import SeriesCatalog, get_template
+from ciuic_agent.directories.series import Name, SeriesCatalog, get_template
 from ciuic_agent.directories.volume import StagedPart, Volume, copy_file
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import AgentConfig
@@ -280,26 +282,23 @@ class DirectoryPreparer:
         plan, listing, open_saves = self.plan, volume.list_files(), volume.read_unfinished()
         files = plan.files if plan else {}
         others = {path: listing[path] for path in volume.find_own_files(listing) - files.keys()}
-        if plan is not None:  # A save that overwrites the checkpoint is undone by restoring that.
-            open_saves = {item for item in open_saves if not any(is_within(path, item) for path in files)}
-        unfinished = self._find_unfinished(others, open_saves)
+        # A save that overwrites the checkpoint is undone by restoring that.
+        new_saves = {item for item in open_saves if not any(is_within(path, item) for path in files)}
+        unfinished = self._find_unfinished(others, new_saves)
         newer = _NewerSaves(volume, plan, others)
         torn = {path for path in files.keys() & listing.keys() if _is_torn(path, listing[path], files[path].version)}
-        is_rewound = plan is not None and bool(
-            plan.part.is_training_state
-            or torn
-            or unfinished & newer.files
-            or any(checkpoint > plan.part.checkpoint for checkpoint in volume.list_parts())
-        )
+        has_torn_save = bool(open_saves or unfinished & newer.files or any(map(plan.is_required, torn) if plan else ()))
+        is_rewound = plan is not None and (has_torn_save or _must_rewind(plan, volume, listing, newer))
+
         save_bytes = sum(files[path].version.size_bytes for path in self._list_needed(volume))
-        useless_bytes = sum(listing[path].size_bytes for path in unfinished)
-        if not volume.has_room(0, max(save_bytes, useless_bytes)):
+        if not volume.has_room(0, max(save_bytes, sum(listing[path].size_bytes for path in unfinished))):
             for path in filter(_is_truncated, unfinished | torn):  # The script would have overwritten these.
                 Path(path).unlink()
         volume.move_aside(self.directive.attempt, unfinished)
-        volume.remove_empty_directories(lambda path: any(is_within(path, item) for item in open_saves), unfinished)
+        volume.remove_empty_directories(lambda path: any(is_within(path, item) for item in new_saves), unfinished)
         if is_rewound:
             volume.move_aside(self.directive.attempt, newer.files, step=newer.highest_step)
+        if plan is not None and (is_rewound or plan.part.is_training_state):
             volume.remove_empty_directories(newer.is_in_newer_entry, newer.files)
         self._write_files(volume, self._list_outdated(volume, listing, torn, is_rewound=is_rewound))
         volume.record_unfinished(frozenset())
@@ -382,7 +381,7 @@ class _NewerSaves:
         self.files = {path for path in later if plan is not None and is_pointer(path)}
         self.highest_step = -1
         for path in others:
-            name = self._catalog.parse(path.removeprefix(self._prefix))
+            name = self._parse(path)
             number = self._numbers.get(name.series, name.number)
             if name.number > number or (
                 name.number < number and path in later and name.evidence > SeriesEvidence.PAUSE
@@ -403,9 +402,45 @@ class _NewerSaves:
             relative = path.removeprefix(self._prefix)
             self._catalog.compare(relative, by_template.pop(get_template(relative), ()), SeriesEvidence.PAUSE)
 
+    def is_numbered(self, path: str) -> bool:
+        return self._parse(path).evidence > SeriesEvidence.NONE
+
+    def are_complete(self, plan: RestorePlan, listing: Mapping[str, FileVersion]) -> bool:
+        """Return whether each newer save has all files of the checkpoint, and each file has its end or its usual size."""
+        expected: dict[str, list[int]] = {}
+        for path in filter(self.is_numbered, plan.list_saved()):
+            expected.setdefault(self._parse(path).pattern, []).append(plan.files[path].version.size_bytes)
+        counts: dict[int, Counter[str]] = {}
+        for path in filter(self.is_numbered, self.files):
+            name = self._parse(path)
+            counts.setdefault(name.number, Counter())[name.pattern] += 1
+            is_smaller = listing[path].size_bytes < max(expected.get(name.pattern, [0]))
+            has_end = _reader.check_end(path)
+            if has_end is False or (is_smaller and has_end is None):
+                return False
+        return all(count[pattern] >= len(sizes) for count in counts.values() for pattern, sizes in expected.items())
+
+    def _parse(self, path: str) -> Name:
+        return self._catalog.parse(path.removeprefix(self._prefix))
+
     def is_in_newer_entry(self, path: str) -> bool:
-        name = self._catalog.parse(path.removeprefix(self._prefix))
+        name = self._parse(path)
         return name.number > self._numbers.get(name.series, name.number)
+
+
+def _must_rewind(plan: RestorePlan, volume: Volume, listing: Mapping[str, FileVersion], newer: _NewerSaves) -> bool:
+    """Return whether later saves must make way for a checkpoint although none of them was seen unfinished."""
+    if any(checkpoint > plan.part.checkpoint for checkpoint in volume.list_parts()):
+        return True  # The operator has passed over a newer checkpoint.
+    if not plan.part.is_training_state:
+        return False  # The files may be results, whose sizes and numbers vary.
+    is_loaded_by_adapter = any(stage.checkpoint == plan.name for stage in plan.stages)
+    has_other_volumes = any(part.slots != plan.part.slots for part in plan.parts)  # A save may be torn only there.
+    sizes = {path: plan.files[path].version.size_bytes for path in plan.list_saved() if path in listing}
+    main = [path for path, size_bytes in sizes.items() if size_bytes >= MAIN_FILE_FRACTION * max(sizes.values())]
+    is_overwritten = [listing[path] != plan.files[path].version for path in main if not newer.is_numbered(path)]
+    is_half_overwritten = any(is_overwritten) and not all(is_overwritten)
+    return is_loaded_by_adapter or has_other_volumes or is_half_overwritten or not newer.are_complete(plan, listing)
 
 
 def _get_saved_ns(plan: RestorePlan | None) -> int:

@@ -135,11 +135,34 @@ def test_restart_moves_later_saves_and_leaves_everything_else(tmp_path: Path) ->
     assert list_moved(tmp_path) == ["2/latest", "2/step-20"] and not (volume.root / "step-40").exists()
 
 
+def test_complete_save_that_no_agent_has_seen_stays(tmp_path: Path) -> None:
+    volume = start_job(tmp_path / "output")
+    record = stage(volume, 10)
+    write_later(volume.root / "step-20/model", "weights 20")
+    write_later(volume.root / "latest", "step-20")
+    expected = read_tree(volume.root)
+    restart(volume, 2, record)
+    assert read_tree(volume.root) == expected
+    stage(volume, 30)
+    restart(volume, 3, record)
+    assert sorted(path.name for path in volume.root.iterdir()) == ["latest", "step-10"], "this time it was passed over"
+
+
+def test_checkpoint_of_which_only_some_files_were_overwritten_is_restored(tmp_path: Path) -> None:
+    volume, names = start_job(tmp_path / "output"), ["model", "optimizer"]
+    for name in names:
+        write_file(volume.root / name, "step 10")
+    record = stage_files(volume, 10, names, [], is_training_state=True)
+    write_later(volume.root / "model", "step 20")
+    restart(volume, 2, record)
+    assert read_tree(volume.root) == dict.fromkeys(names, b"step 10")
+
+
 def test_second_save_is_recognized_by_a_comparison_with_the_first(tmp_path: Path) -> None:
     volume = start_job(tmp_path / "output")
-    write_file(volume.root / "v2/epoch1/model")
+    write_file(volume.root / "v2/epoch1/model", "weights")
     record = stage_files(volume, 50, ["v2/epoch1/model"], [], is_training_state=True)
-    write_later(volume.root / "v2/epoch2/model", "torn")
+    write_later(volume.root / "v2/epoch2/model", "d")
     restart(volume, 2, record)
     assert [path.name for path in volume.root.glob("v2/*")] == ["epoch1"]
 
