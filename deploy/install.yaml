@@ -104,6 +104,9 @@ spec:
             - message: checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set checkpoint.memory.everySteps
                 instead
               rule: '!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)'
+            - message: checkpoint.automaticResume has no effect with training, because the built-in trainer always resumes;
+                remove it
+              rule: '!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume'
             - message: training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values
               rule: '!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values) || size(self.training.rankWeights.values)
                 == self.nodes * self.ranksPerNode'
@@ -1739,6 +1742,12 @@ spec:
                     items:
                       type: string
                       maxLength: 4096
+                  automaticResume:
+                    type: boolean
+                    description: Whether a supported framework is made to load the restored checkpoint. If false, checkpoints
+                      are still uploaded and restored, but only the script or `resumeArgs` load them. There are then no automatic
+                      saves, which the script could not find. A change applies from the next restart.
+                    default: true
                   automaticSaves:
                     type: object
                     description: Automatic saves between those of a `command`, which limit the work that a crash loses. They
@@ -2398,7 +2407,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 46
+                      maxItems: 47
                       items:
                         type: string
                         enum:
@@ -2427,6 +2436,7 @@ spec:
                         - CheckpointAtRisk
                         - ResumeUnverified
                         - ResumeFailed
+                        - ResumeAbandoned
                         - OutputsNotSaved
                         - CodeChanged
                         - SettingsChanged
@@ -3037,7 +3047,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 40
+                maxItems: 41
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.
@@ -3841,6 +3851,59 @@ spec:
                         isAutomatic:
                           type: boolean
                           description: Whether it is an automatic save of a script.
+                  loadFallback:
+                    type: object
+                    description: The latest series of attempts that could not load their checkpoint.
+                    required:
+                    - attempt
+                    - checkpoint
+                    - cause
+                    - fingerprint
+                    properties:
+                      attempt:
+                        type: integer
+                        description: The last attempt that failed in this way.
+                      checkpoint:
+                        type: object
+                        description: The checkpoint that it had restored.
+                        required: *id003
+                        properties:
+                          step:
+                            type: integer
+                            description: The training step at which the checkpoint was written.
+                          attempt:
+                            type: integer
+                            description: The attempt that wrote the checkpoint.
+                      cause:
+                        type: string
+                        description: The error of that attempt.
+                        maxLength: 768
+                      fingerprint:
+                        type: string
+                        description: The error without its numbers and paths.
+                        maxLength: 200
+                      haveErrorsDiffered:
+                        type: boolean
+                        description: Whether the series has had more than one error.
+                      abandoned:
+                        type: array
+                        description: The checkpoints that were given up and pinned, newest first.
+                        maxItems: 8
+                        items:
+                          type: object
+                          description: Identifies a checkpoint. IDs sort by step first, so within one lineage the greater
+                            ID is the newer checkpoint.
+                          required: *id003
+                          properties:
+                            step:
+                              type: integer
+                              description: The training step at which the checkpoint was written.
+                            attempt:
+                              type: integer
+                              description: The attempt that wrote the checkpoint.
+                      isFinal:
+                        type: boolean
+                        description: Whether all checkpoints have failed, so that the job no longer resumes for the script.
                   parent:
                     type: integer
                     description: The attempt that the current attempt continues from.

@@ -5,6 +5,7 @@ pins/<step>.a<attempt>.<random ID>.json
 A key is never reused, so removing one pin cannot remove another. `repository.py` orders pins against deletions.
 """
 
+import enum
 import re
 import uuid
 from contextlib import suppress
@@ -23,6 +24,13 @@ class PinRefusedError(Exception):
     """The deletion of the checkpoint began before the pin was stored."""
 
 
+class PinKind(enum.StrEnum):
+    """The cause for which a job has pinned one of its own checkpoints."""
+
+    UNVERIFIED = "Unverified"
+    ABANDONED = "Abandoned"
+
+
 class Pin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     checkpoint: CheckpointId
     requires: tuple[CheckpointId, ...] = ()
@@ -30,6 +38,7 @@ class Pin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     user: str | None = None
     """The name that the creator has given. It is not verified."""
     reason: str | None = None
+    kind: PinKind | None = None
     expires: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
 
     def is_active(self, now: datetime) -> bool:

@@ -1,7 +1,7 @@
 """Commits, reads and deletes the checkpoints of one run in a store. All calls block. The run's prefix contains:
 
 claims/                                       the jobs that have owned the run
-pins/                                         the checkpoints that users, forks and exports keep from being deleted
+pins/                                         the checkpoints that users, forks, exports and jobs keep from being deleted
 code/                                         the code snapshots of jobs with `spec.code`, and their package versions
 fingerprint.json                              the settings of the last job that started its ranks; it can be overwritten
 attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
@@ -71,7 +71,7 @@ from ciuic_store.manifest import (
     merge_attempts,
     read_manifest,
 )
-from ciuic_store.pins import Pin, PinRefusedError, PinSet
+from ciuic_store.pins import Pin, PinKind, PinRefusedError, PinSet
 from ciuic_store.retention import (
     MAX_ATTEMPTS_WITH_OUTPUTS,
     MAX_ATTEMPTS_WITH_RECORDS,
@@ -454,11 +454,20 @@ class CheckpointRepository:
 
     # --- Pinning and deleting ---
 
-    def pin(self, manifest: Manifest, *, user: str | None, reason: str | None, expires: datetime | None) -> str:
+    def pin(
+        self,
+        manifest: Manifest,
+        *,
+        user: str | None,
+        reason: str | None,
+        expires: datetime | None,
+        kind: PinKind | None = None,
+    ) -> str:
         """Keep a checkpoint from being deleted, and return the key of the pin. Raises PinRefusedError or StoreError."""
         checkpoint, name = manifest.checkpoint, self._locate(manifest.checkpoint)
         requires = tuple(sorted(manifest.requires))
-        key = self.pins.add(Pin(checkpoint=checkpoint, requires=requires, user=user, reason=reason, expires=expires))
+        pin = Pin(checkpoint=checkpoint, requires=requires, user=user, reason=reason, kind=kind, expires=expires)
+        key = self.pins.add(pin)
         try:
             self._store.get(self._first_record_key(name))
             self._store.get(self._key("manifests", f"{name}.json"))

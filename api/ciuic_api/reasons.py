@@ -478,6 +478,16 @@ class Reason(enum.StrEnum):
             "如果再次发生，请将 checkpoint.automaticSaves.enabled 设为 false。",
         ),
     )
+    LOAD_FAILED = Entry(
+        "LoadFailed",
+        Severity.WARNING,
+        Text("The framework could not load the restored checkpoint.", "框架无法加载已恢复的检查点。"),
+        effect=Text("The job tries it once more, and then the older ones.", "任务会再试一次，然后尝试更早的检查点。"),
+        remedy=Text(
+            "Make the script save all that its framework loads, or set checkpoint.automaticResume to false.",
+            "请让脚本保存框架需要加载的全部内容，或将 checkpoint.automaticResume 设为 false。",
+        ),
+    )
     ROLLED_BACK = Entry(
         "RolledBack",
         Severity.WARNING,
@@ -906,6 +916,22 @@ class Reason(enum.StrEnum):
         remedy=Text(
             "Make the script load the restored checkpoint, for example with checkpoint.resumeArgs.",
             "请让脚本加载已恢复的检查点，例如设置 checkpoint.resumeArgs。",
+        ),
+        command=_ALL_LOGS,
+        alert=Alerting.ONCE,
+    )
+    RESUME_ABANDONED = Entry(
+        "ResumeAbandoned",
+        Severity.WARNING,
+        Text("The framework could not load any of the script's checkpoints.", "框架无法加载脚本的任何检查点。"),
+        effect=Text(
+            "The checkpoints are kept. This start and all later ones are left to the script.",
+            "检查点会保留。本次及以后的启动均由脚本自行决定是否续训。",
+        ),
+        remedy=Text(
+            "Make the script save all that its framework loads. Release the checkpoints with `kubectl deepseek checkpoints"
+            " unpin`.",
+            "请让脚本保存框架需要加载的全部内容。可用 `kubectl deepseek checkpoints unpin` 释放这些检查点。",
         ),
         command=_ALL_LOGS,
         alert=Alerting.ONCE,

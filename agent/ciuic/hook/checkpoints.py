@@ -2,7 +2,8 @@
 
 Lifecycle of a stage
 --------------------
-1. `begin_stage`, before the framework looks for a checkpoint. It returns the checkpoint to load.
+1. `begin_stage`, before the framework looks for a checkpoint. It returns the checkpoint to load, if that is safe. The
+   framework loads it within `loading`, so that the job can fall back from a checkpoint that raises an error.
 2. `report_load` for what was loaded. `heartbeats.begin_training` then reports the step at which training really began.
 3. `begin_save` and `finish_save` around each save, or `saving` if both happen in one call.
 4. `end_stage`, when the loop has finished without an error.
@@ -23,7 +24,7 @@ import os
 import threading
 import time
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
@@ -37,6 +38,7 @@ from ciuic.ipc.checkpoint_directory import Briefing, Observations, Save, Scope, 
 from ciuic.ipc.files import read_json, write_json
 from ciuic.protocol.records import Finding
 
+from . import injection
 from .patching import after_fork, guarded, log
 
 PathLike = Union[str, "os.PathLike[str]"]
@@ -64,6 +66,12 @@ class CheckpointEvents:
         self._failed_saves: list[str] = []
         self._job_step = 0
         self._leads = False
+        self._is_loading = False
+        """Whether the running stage was given a checkpoint, and has not completed a step since."""
+        self._refusal: tuple[str, str] | None = None
+        """The cause and the remedy if the running stage was not given the progress that an earlier attempt had saved."""
+        self.resume_obstacle: tuple[str, str] | None = None
+        """The cause and the remedy if no checkpoint of the running stage will be loaded for it."""
         self._step_at_last_save = 0
         self.__dict__.pop("_briefing", None)
 
@@ -101,6 +109,8 @@ class CheckpointEvents:
         requested: object = None,
         reports_saves: bool = True,
         has_generated_directory: bool = False,
+        is_trial: bool = False,
+        has_whole_state: Callable[[Path], bool] = lambda checkpoint: True,
     ) -> str | None:
         """Begin a training loop, and return the path of the checkpoint that it must load, if there is one.
 
@@ -110,12 +120,16 @@ class CheckpointEvents:
         `reports_saves=False` if the framework's save function was not found, so that saves are inferred from the files.
         Pass `has_generated_directory=True` if the directory has a new name after each start. A resumed stage then keeps its
         earlier one, and the adapter must direct the saves to `stage_directory`.
+
+        No checkpoint is returned for a trial of a search, or if `has_whole_state` finds that it lacks the optimizer's state.
         """
         if ATTEMPT_DIR not in os.environ or self.is_follower:
             return None
         if reports_saves:
             Fact.REPORTING_STAGE.record(self._attempt_dir)
         resolved = None if directory is None else str(Path(directory).resolve())
+        if is_trial or injection.is_called_by_search():
+            framework += injection.TRIAL_SUFFIX
         begun = self._list_begun_stages()
         location = None if has_generated_directory else records.mask_timestamps(resolved or "")
         stem = str(zlib.crc32(repr((framework, location, settings)).encode()))
@@ -132,10 +146,57 @@ class CheckpointEvents:
         self._update(stages=stages, stage_is_running=True, reports_saves=reports_saves, save=None)
         self._has_unsecured_save = False
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
-        if previous is None or previous.checkpoint is None:
-            return None
-        log(f"resuming {framework} from {previous.checkpoint}")
-        return previous.checkpoint
+        self._is_loading, self._refusal = False, None
+        self.resume_obstacle = self._find_resume_obstacle((*begun, *stages))
+        if previous is None or (previous.checkpoint is None and previous.step <= previous.offset):
+            if restored and framework.endswith(injection.TRIAL_SUFFIX):
+                self._refusal = self.resume_obstacle
+        elif self.resume_obstacle is not None:
+            self._refusal = self.resume_obstacle
+        elif previous.checkpoint is None or self._get_replaced_marker(previous).exists():
+            self._refusal = injection.IS_REPLACED
+        elif not has_whole_state(Path(previous.checkpoint)):
+            self._refusal = injection.LACKS_STATE
+        else:
+            log(f"resuming {framework} from {previous.checkpoint}")
+            self._is_loading = True
+            return previous.checkpoint
+        return None
+
+    def _find_resume_obstacle(self, stages: Sequence[TrainingStage]) -> tuple[str, str] | None:
+        if self._briefing is not None and not self._briefing.injects_resume:
+            return injection.IS_OFF
+        has_searched = any(stage.framework.endswith(injection.TRIAL_SUFFIX) for stage in stages)
+        return injection.IN_SEARCH if has_searched else None
+
+    def _get_replaced_marker(self, stage: TrainingStage) -> Path:
+        """Return the file that exists once another stage of this attempt has saved at the path of a stage's checkpoint."""
+        return self._attempt_dir / f"replaced-{zlib.crc32(stage.identity.encode())}"
+
+    def _mark_replaced_stages(self, path: str) -> None:
+        for restored in self._briefing.stages if self._briefing and self._stage else ():
+            if restored.checkpoint == path and restored.identity != self.stage_identity:
+                self._get_replaced_marker(restored).touch()
+
+    @contextmanager
+    def loading(self, *loaders: str) -> Iterator[None]:
+        """Report an error in the block if it comes from loading the checkpoint that `begin_stage` has returned.
+
+        If the block does more than load, `loaders` must name the framework's functions that do.
+        """
+        try:
+            yield
+        except BaseException as error:  # The errors of torch.distributed.checkpoint are not of the class `Exception`.
+            self._report_load_error(error, loaders)
+            raise
+
+    @guarded
+    def _report_load_error(self, error: BaseException, loaders: Collection[str]) -> None:
+        if self._is_loading and (text := injection.describe_load_error(error, loaders)):
+            self._update(load_error=text)
+            # The agent answers before it updates its report. After the second answer, the report precedes this rank's exit.
+            self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
+            self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
 
     def _find_restored_stage(
         self,
@@ -155,7 +216,9 @@ class CheckpointEvents:
         if not available or available[-1] is not restored[-1] or self._has_finished(restored[-1]):
             return None
         last = restored[-1]
-        is_same_place = location in (None, records.mask_timestamps(last.directory or ""))
+        # In a directory that stages share, such as those of a sweep, another setting means another stage.
+        is_shared = any(earlier.directory == last.directory for earlier in restored[:-1] if earlier.directory)
+        is_same_place = location in (None, records.mask_timestamps(last.directory or "")) and not is_shared
         if last.checkpoint == requested or (is_same_place and last.framework in (stage.framework, "")):
             return last
         return None
@@ -187,6 +250,7 @@ class CheckpointEvents:
         if self._has_unsecured_save:
             self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
             self._has_unsecured_save = False
+        self._is_loading = False
         self._update(stage_is_running=False)
         Fact.REPORTING_STAGE.clear(self._attempt_dir)
         restored = self._briefing.stages if self._briefing else ()
@@ -227,12 +291,15 @@ class CheckpointEvents:
 
     def note_step(self, job_step: int) -> None:
         """Remember the last completed step, real or counted. The heartbeats call this, and it does no I/O."""
+        self._is_loading = self._is_loading and job_step <= self._job_step
         self._job_step = job_step
 
     @guarded
     def report_first_step(self, job_step: int) -> None:
         """Record the real step at which the framework begins to train. The heartbeats call this."""
         self._job_step = job_step
+        if self._stage is not None and self._refusal is not None and job_step <= self._stage.offset:
+            self.warn(*self._refusal, affects_resume=True)
         key = self._stage.identity if self._stage else ""
         if key not in self._observations.first_steps and len(self._observations.first_steps) < MAX_ENTRIES:
             self._update(first_steps={**self._observations.first_steps, key: job_step})
@@ -253,6 +320,7 @@ class CheckpointEvents:
         if is_other_role or (not names_directory and self._is_reporting_stage):
             self.claim(path)
             return
+        self._mark_replaced_stages(path)
         if not self._is_watched(path):
             if names_directory:
                 self._name_directory(_choose_directory(Path(path)))
@@ -431,7 +499,7 @@ class CheckpointEvents:
         """Fetch byte ranges, given as offset and length by absolute path, of files that are only in the store.
 
         Returns the path of a local file with these ranges at the same offsets, for each file that was not downloaded.
-        Raises OSError if the agent cannot fetch them.
+        Raises ConnectionError if the agent cannot fetch them.
         """
         remote = set(self._briefing.remote_files if self._briefing else ())
         wanted = {path: list(spans) for path, spans in ranges.items() if str(Path(path).resolve()) in remote}
@@ -440,9 +508,9 @@ class CheckpointEvents:
         resolved = {str(Path(path).resolve()): spans for path, spans in wanted.items()}
         reply = processes.ask(self._attempt_dir, FETCH_TIMEOUT_SECONDS, ranges=resolved)
         if reply is None:
-            raise OSError(f"the agent did not download {', '.join(wanted)}; see the log of the pod")
+            raise ConnectionError(f"the agent did not download {', '.join(wanted)}; see the log of the pod")
         if reply.error:
-            raise OSError(f"{reply.error}; the agent cannot download {', '.join(wanted)}")
+            raise ConnectionError(f"{reply.error}; the agent cannot download {', '.join(wanted)}")
         return {path: reply.files[str(Path(path).resolve())] for path in wanted}
 
     @guarded

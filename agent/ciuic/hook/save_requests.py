@@ -180,6 +180,7 @@ class SaveRequests:
 
         Pass `limitation` if only some steps can be saved, and `automatic_obstacle` if a setting rules out automatic saves.
         """
+        automatic_obstacle = automatic_obstacle or checkpoints.resume_obstacle  # Only the hook can load such a save.
         if automatic_obstacle is not None:
             saver = replace(saver, save_automatically=None)
         self._loop, self._loop_count = None, self._loop_count + 1

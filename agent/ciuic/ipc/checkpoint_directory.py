@@ -92,6 +92,8 @@ class Observations:
     """The save that finished last."""
     loaded: tuple[str, ...] = ()
     """The absolute paths that the process has loaded."""
+    load_error: str = ""
+    """The error of an injected load. The first line is its summary, and the rest has its details and causes."""
     first_steps: dict[str, int] = field(default_factory=dict)
     """The step at which the framework began to train, by stage identity. The key is empty without a stage."""
     findings: tuple[Finding, ...] = ()
@@ -108,6 +110,7 @@ class Briefing:
     """The files that were not downloaded. Parts of them are fetched on request."""
     automatic_directory: str | None = None
     """The directory with the restored checkpoint if that is an automatic save. It is outside the script's directories."""
+    injects_resume: bool = True
 
 
 def mask_timestamps(path: str) -> str:

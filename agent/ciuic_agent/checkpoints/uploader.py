@@ -17,6 +17,7 @@ Invariants:
   pod could be deleted with a checkpoint that has no manifest.
 - Each step reads the `UploadContext` once, and uses only that one for what it writes.
 - Only checkpoints on the current lineage are uploaded or committed. A running upload is canceled when it leaves it.
+- Retention first pins the checkpoints from which a script has not provably continued; see `resume_pins.py`.
 - Deletion requires a recent directive and ownership of the run, because a disconnected attempt must not delete
   checkpoints that its successor needs.
 """
@@ -32,12 +33,13 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from ciuic.protocol.units import format_bytes
+from ciuic_agent.checkpoints.resume_pins import ResumePins
 from ciuic_agent.checkpoints.run_scanner import RunNotOwnedError
 from ciuic_agent.checkpoints.source import CheckpointSource, SourceDamagedError, Upload, UploadContext
 from ciuic_agent.threads import Worker
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import RetentionPolicy, UploadState
+from ciuic_api.wire.messages import PinOrders, RetentionPolicy, UploadState
 from ciuic_store.backends.base import StoreError, StoreFullError, WriteConflictError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
@@ -127,6 +129,7 @@ class Uploader:
         self._inventoried_attempt: int | None = None
         self._applied_policy: tuple[int, RetentionPolicy] | None = None
         """The attempt and the policy of the last retention, if it has deleted everything that the policy allows."""
+        self._pins, self._seen_orders = ResumePins(repository), PinOrders()
         self._deletions: Iterator[CheckpointId] = iter(())
         """Advancing this iterator deletes one expired checkpoint."""
         self._worker = Worker("uploads", self._upload_until_stopped)
@@ -469,7 +472,9 @@ class Uploader:
         is_new = self._inventoried_attempt != context.attempt
         is_unapplied = has_committed and self._applied_policy != (context.attempt, context.keep)
         interval_seconds = short_seconds if is_waiting or is_new or is_unapplied else long_seconds
-        if not context.commits or self._clock() - self._retention_at < interval_seconds:
+        orders = context.keep.pins
+        needs_pin = orders != self._seen_orders and bool(orders.unverified or orders.abandoned)
+        if not context.commits or (self._clock() - self._retention_at < interval_seconds and not needs_pin):
             return False
         self._deletions = self._apply_retention(context, has_committed=has_committed, needs_space=is_waiting)
         return self._delete_next()
@@ -494,7 +499,7 @@ class Uploader:
         self, context: UploadContext, *, has_committed: bool = False, needs_space: bool = False
     ) -> Iterator[CheckpointId]:
         """Delete one checkpoint per iteration. An error is only logged, because it does not affect uploads."""
-        self._retention_at, self._applied_policy = self._clock(), None
+        self._retention_at, self._applied_policy, self._seen_orders = self._clock(), None, self._context.keep.pins
         try:
             yield from self._delete_unneeded(context, has_committed, needs_space)
         except StoreError as error:
@@ -517,12 +522,13 @@ class Uploader:
 
         if not context.attempt or not is_confirmed():
             return
+        unpinned = self._pins.apply(keep.pins)
         run = self._repository.take_inventory(context.attempt, context.lineage, now - MIN_ABANDONED_AGE)
         self._inventoried_attempt = context.attempt
         local = set(filter(context.is_on_lineage, self._source.list_local()))
         with self._lock:
             in_use = {*local, *self._uncommitted, *(upload.checkpoint for upload in self._list_pending(context))}
-        run = replace(run, protected=run.protected | (in_use - run.committed.keys()))
+        run = replace(run, protected=run.protected | unpinned | (in_use - run.committed.keys()))
         if needs_space and context.slot == 0:
             # An automatic save supersedes nothing, because an older save of the script may be found after it.
             run = replace(

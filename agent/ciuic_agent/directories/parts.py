@@ -1,8 +1,11 @@
 """The checkpoints that are staged on this pod's volumes, and this pod's share of their upload."""
 
 import heapq
+import logging
+import shutil
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -10,6 +13,8 @@ from msgspec.structs import replace
 from ciuic_agent.directories.volume import StagedPart, Volume, count_saved_bytes
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.archive import FileVersion, Part, read_version
+
+logger = logging.getLogger(__name__)
 
 MAX_PARTS = 3
 """Older parts are discarded, which limits the disk space that they hold while uploads are slow or failing."""
@@ -93,6 +98,21 @@ class PartInventory:
                 volume.discard(checkpoint)
             elif not any((volume.root / name).exists() for name in record.part.files.keys() - record.part.carried):
                 volume.discard(checkpoint)  # The script deletes a save before it writes the next one.
+
+    def keep_abandoned(self, abandoned: Sequence[CheckpointId]) -> None:
+        """Keep the staged files of checkpoints that the store lacks and cannot pin, in place of those of an earlier series."""
+        for checkpoint in abandoned:
+            if checkpoint not in self._parts or self.is_uploaded(checkpoint):
+                continue
+            volume, _ = self._parts[checkpoint]
+            directory = volume.state / "abandoned"
+            directory.mkdir(exist_ok=True)
+            for path in directory.iterdir():
+                if CheckpointId.parse(path.name) not in abandoned:
+                    shutil.rmtree(path, ignore_errors=True)
+            with suppress(FileNotFoundError):  # Another pod or an earlier attempt has moved it.
+                volume.get_staging_dir(checkpoint).rename(directory / str(checkpoint))
+                logger.warning("checkpoint %s could not be loaded, and is kept in %s", checkpoint, directory)
 
     def find_copy(self, path: str, version: FileVersion, *, is_independent: bool = False) -> Path | None:
         """Return an intact staged file with this version. With `is_independent`, it is not a link to the original."""

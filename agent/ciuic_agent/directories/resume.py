@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from ciuic.ipc.checkpoint_directory import Observations
 from ciuic.ipc.progress import Progress, Source
+from ciuic_agent.directories.load_errors import find_load_failure
 from ciuic_agent.directories.names import is_pointer, is_within
 from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
 from ciuic_agent.directories.restore import RestorePlan
@@ -70,6 +71,7 @@ class ResumeObserver:
             is_stage_known=is_stage_known,
             has_continued=has_continued and not is_catching_up,
             is_other_stage=is_elsewhere,
+            load_failure=find_load_failure(record.load_error for record in processes.observations),
         )
 
     def _get_identity(self) -> str:

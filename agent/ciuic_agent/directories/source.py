@@ -102,6 +102,7 @@ class DirectorySource(CheckpointSource):
         self._attempt_dir: Path | None = None
         self._unprotected: Iterator[None] = iter(())
         """Advancing this iterator copies one file of the restored checkpoint."""
+        self._injects_resume = True
         self._error = ""
 
     def start(self, on_work: Callable[[], None]) -> None:
@@ -219,7 +220,7 @@ class DirectorySource(CheckpointSource):
     ) -> None:
         """Restore one of the script's own checkpoints. With `automatic`, the adapters make the script load that instead."""
         self._finish_watching()
-        config, self._slot = self._config, directive.slot
+        config, self._slot, self._injects_resume = self._config, directive.slot, directive.injects_resume
         downloader = Downloader(self._repository, is_needed) if self._repository is not None else None
         with watch_volume(self._describe_root()):
             plan = self.confine(self._plan_restore(checkpoint, downloader), directive) if checkpoint else None
@@ -234,6 +235,7 @@ class DirectorySource(CheckpointSource):
                 is_needed=is_needed,
                 keeps_files=automatic is not None and automatic.keeps_directories,
             )
+            self._inventory.keep_abandoned(directive.keep.pins.abandoned)
             preparer.prepare(self._volumes)
         with self._access_volume():
             self._inventory.refresh(self._volumes, directive.slot)
@@ -315,7 +317,7 @@ class DirectorySource(CheckpointSource):
                 self._config.job_uid, loaded.stages, tuple(remote), loaded.root if loaded.part.is_automatic else None
             )
         attempt_dir.mkdir(parents=True, exist_ok=True)
-        write_instruction(attempt_dir, briefing)
+        write_instruction(attempt_dir, dataclasses.replace(briefing, injects_resume=self._injects_resume))
         self._attempt_dir = attempt_dir
         self._watcher.handle_ranks_starting(attempt_dir)
         self._last_started = self._watcher

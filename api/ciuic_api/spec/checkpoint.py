@@ -183,6 +183,10 @@ class Checkpoint(Schema):
     ] = None
     """Arguments that are appended to the command only when a checkpoint was restored, such as
     `["--resume", "$(CIUIC_RESUME_FROM)"]`. A script given to `sh -c` receives them as `"$@"`."""
+    automatic_resume: bool = True
+    """Whether a supported framework is made to load the restored checkpoint. If false, checkpoints are still uploaded and
+    restored, but only the script or `resumeArgs` load them. There are then no automatic saves, which the script could not find.
+    A change applies from the next restart."""
     automatic_saves: AutomaticSaves | None = None
     secret_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally

@@ -164,6 +164,11 @@ class JobSpec(Schema):
                 " checkpoint.memory.everySteps instead",
             ),
             cel(
+                "!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume",
+                "checkpoint.automaticResume has no effect with training, because the built-in trainer always resumes;"
+                " remove it",
+            ),
+            cel(
                 "!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values)"
                 " || size(self.training.rankWeights.values) == self.nodes * self.ranksPerNode",
                 "training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values",

@@ -22,11 +22,11 @@ from ciuic_api.wire.messages import Tier, Transport
 from .goodput import Goodput, Stages
 from .preflight import PreflightStatus
 from .problems import MESSAGE_MAX, JobWarning, Problem
-from .resume import ResumeResult, ResumeStatus, Start
+from .resume import MAX_QUARANTINED, LoadFallback, ResumeResult, ResumeStatus, Start
 from .saves import SaveRequest, SaveStatus
 from .waits import Stop, Wait
 
-MAX_LINEAGE_LINKS, RECENT_FAILURES, MAX_QUARANTINED = 16, 8, 8
+MAX_LINEAGE_LINKS, RECENT_FAILURES = 16, 8
 MAX_REPAIRS, MAX_STATUS_METRICS = 1024, 12
 MAX_EXCLUDED_NODES, MAX_SIGNALED_NODES = 8, 24
 """These constants limit the lists in the status. The API server rejects the whole status if a list is too long."""
@@ -441,6 +441,7 @@ class InternalState(Schema):
     """When the first of the consecutive waits without an alert began, in RFC 3339 format. Their total is limited too."""
     quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
     """Checkpoints that could not be restored and are not used again."""
+    load_fallback: LoadFallback | None = None
     parent: int | None = None
     """The attempt that the current attempt continues from."""
     lineage: Annotated[tuple[Attempt, ...], Truncated(MAX_LINEAGE_LINKS)] = ()

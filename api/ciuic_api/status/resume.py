@@ -8,7 +8,8 @@ from ciuic_api.wire.lineage import CheckpointId
 
 from .problems import REMEDY_MAX
 
-CAUSE_MAX, HISTORY_CAUSE_MAX, START_CAUSE_MAX = 768, 300, 200
+CAUSE_MAX, HISTORY_CAUSE_MAX, START_CAUSE_MAX, ERROR_MAX = 768, 300, 200, 200
+MAX_QUARANTINED = 8
 
 
 class StartKind(enum.StrEnum):
@@ -61,3 +62,22 @@ class ResumeStatus(ResumeResult):
     """The action that makes the next resume work. If it is set, the job also has a warning."""
     continued_time: str | None = None
     """When a script first completed a step or a save in this attempt, in RFC 3339 format."""
+
+
+class LoadFallback(Schema):
+    """The latest series of attempts that could not load their checkpoint."""
+
+    attempt: int
+    """The last attempt that failed in this way."""
+    checkpoint: CheckpointId
+    """The checkpoint that it had restored."""
+    cause: Annotated[str, Truncated(CAUSE_MAX)]
+    """The error of that attempt."""
+    fingerprint: Annotated[str, Truncated(ERROR_MAX)]
+    """The error without its numbers and paths."""
+    have_errors_differed: bool = False
+    """Whether the series has had more than one error."""
+    abandoned: Annotated[tuple[CheckpointId, ...], Truncated(MAX_QUARANTINED)] = ()
+    """The checkpoints that were given up and pinned, newest first."""
+    is_final: bool = False
+    """Whether all checkpoints have failed, so that the job no longer resumes for the script."""

@@ -359,6 +359,13 @@ class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
         return self.size_bytes / self.bytes_per_second if self.bytes_per_second >= 1 else 0.0
 
 
+class LoadFailure(Message, frozen=True, kw_only=True):
+    """An error of the code that loads a checkpoint. It is not one of a device, the network, the memory or the store."""
+
+    error: Sentence
+    fingerprint: Name
+
+
 class ResumeEvidence(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Everything that one pod has observed about whether the script continues from the restored checkpoint."""
 
@@ -379,6 +386,8 @@ class ResumeEvidence(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the script has completed a step or a save since it started, so that it is no longer loading."""
     is_other_stage: bool = False
     """Whether the script is training in a stage other than the checkpoint's, and has not yet reached that one."""
+    load_failure: LoadFailure | None = None
+    """The error of a load that the hook has injected."""
 
 
 class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -760,11 +769,22 @@ class Handoff(Message, frozen=True, kw_only=True, omit_defaults=True):
     source: Listener
 
 
+class PinOrders(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """The verdicts on a script's restored checkpoints, by which slot 0 pins and releases them."""
+
+    pending: CheckpointId | None = None
+    unverified: CheckpointId | None = None
+    verified: CheckpointId | None = None
+    abandoned: tuple[CheckpointId, ...] = ()
+    """The checkpoints that the script could not load."""
+
+
 class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Specifies which checkpoints are retained in the store, as set in `spec.checkpoint.keep`."""
 
     last: int = 3
     every_steps: int = 0
+    pins: PinOrders = PinOrders()
 
 
 class FinalState(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -796,6 +816,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the command in slot 0 of a Ray job has succeeded, so that the other pods must end their nodes."""
     restore: Restore | None = None
     """The checkpoint to restore. If it is None and `run` is true, the ranks start at step 0."""
+    injects_resume: bool = True
+    """Whether the hook may make a framework load the restored checkpoint."""
     handoff: Handoff | None = None
     peers: tuple[Peer, ...] = ()
     token: str = ""

@@ -22,7 +22,16 @@ STATUS_FIELDS = frozenset(field.alias for field in JobStatus.model_fields.values
 ESSENTIAL_STATUS_FIELDS = frozenset(
     (
         *("state", "attempt", "ranksStarted", "nextIncarnation", "nodes", "launchMode", "schedulers", "revision"),
-        *("lastCheckpoint", "lastCommitted", "restored", "quarantined", "parent", "lineage", "rollback"),
+        *(
+            "lastCheckpoint",
+            "lastCommitted",
+            "restored",
+            "quarantined",
+            "parent",
+            "lineage",
+            "rollback",
+            "loadFallback",
+        ),
     )
 )
 """Treating one of these fields as absent could reuse a number, restart the job or lose its progress."""

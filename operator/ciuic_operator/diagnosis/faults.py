@@ -36,6 +36,7 @@ DISRUPTIONS = frozenset(
         Reason.POD_LOST,
         Reason.NETWORK_PARTITION,
         Reason.AUTOMATIC_SAVE_UNUSABLE,
+        Reason.LOAD_FAILED,
         Reason.RESTART_REQUESTED,
         Reason.SNAPSHOT_CORRUPT,
         Reason.WARM_RESTART_FAILED,

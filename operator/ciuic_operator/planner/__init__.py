@@ -120,9 +120,9 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         suspension.apply_update,
         # Workers that were started incorrectly may crash or exit successfully. Neither result is meaningful.
         fault_rules.check_launch,
-        # An automatic save is the operator's doing, so it must never be the reason why a job fails.
-        failure_policy.fall_back_from_automatic_save,
-        # A script that has started again must neither complete the job nor be retried.
+        # Automatic saves and resumes are the operator's doing, so their errors are not the script's, even if it catches them.
+        failure_policy.fall_back_from_checkpoint,
+        # Ranks at different steps must neither complete the job nor be retried.
         failure_policy.fail_unresumed_job,
         # Once the final checkpoint is committed, a fault must not cause a restart.
         completion.complete_job,

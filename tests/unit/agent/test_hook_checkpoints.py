@@ -8,10 +8,12 @@ from typing import Any
 
 import pytest
 
+from ciuic.hook import injection
 from ciuic.hook.checkpoints import CheckpointEvents
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Scope, TrainingStage
+from ciuic_agent.directories.load_errors import find_load_failure
 
 
 class Script:
@@ -19,7 +21,7 @@ class Script:
 
     def __init__(self, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.base, self._monkeypatch = base, monkeypatch
-        self._attempt = 0
+        self._attempt, self.injects_resume = 0, True
         self._saved: dict[str, TrainingStage] = {}
         self.restart()
 
@@ -28,7 +30,9 @@ class Script:
         self._directory = self.base / f"attempt-{self._attempt}"
         self._directory.mkdir()
         self._monkeypatch.setenv(ATTEMPT_DIR, str(self._directory))
-        write_instruction(self._directory, Briefing("uid", tuple(self._saved.values())))
+        write_instruction(
+            self._directory, Briefing("uid", tuple(self._saved.values()), injects_resume=self.injects_resume)
+        )
         write_instruction(self._directory, processes.Reply(10**6), os.getpid())
         self.start_process()
 
@@ -44,6 +48,7 @@ class Script:
         """Train to step 10 and save there. Return the directory of the checkpoint that was resumed, and the job's step."""
         checkpoint = self.events.begin_stage("Trainer", self.base / directory, [setting], **options)
         stage, step = TrainingStage(**self.read()["stages"][-1]), self.events.to_job_step(10)
+        self.events.report_first_step(step if checkpoint else stage.offset)
         self.events.note_step(step)
         self._saved[stage.identity] = replace(stage, checkpoint=f"{stage.directory}/10", step=step)
         if finishes:
@@ -113,6 +118,110 @@ def test_generated_directory_is_replaced_by_the_earlier_one(script: Script) -> N
     script.restart()
     assert script.train("version_1", finishes=False, has_generated_directory=True) == ("version_0", 10)
     assert script.events.stage_directory == str(script.base / "version_0")
+
+
+def list_causes(script: Script) -> list[str]:
+    return [finding["cause"] for finding in script.read()["findings"] if finding["affects_resume"]]
+
+
+def test_stage_is_not_resumed_from_a_path_at_which_another_has_since_saved(script: Script) -> None:
+    script.train("out", 1)
+    script.train("out", 2, finishes=False)
+    script.restart()
+    script.train("out", 1, finishes=False)
+    with script.events.saving(script.base / "out/10", Scope.JOB, step=10):
+        pass
+    script.events.end_stage()
+    script.start_process()
+    assert script.train("out", 2)[0] is None and list_causes(script) == [injection.IS_REPLACED[0]]
+
+
+def test_other_setting_in_a_shared_directory_is_another_stage(script: Script) -> None:
+    script.train("out", 1)
+    script.train("out", 2, finishes=False)
+    script.restart()
+    assert script.train("out", 3)[0] is None
+
+
+@pytest.mark.parametrize("is_declared", [True, False], ids=["adapter", "call stack"])
+def test_neither_a_trial_nor_the_training_after_it_is_resumed(script: Script, is_declared: bool) -> None:
+    optimize = eval("lambda objective: objective()", {"__name__": "main" if is_declared else "optuna.study"})
+    for _ in range(2):
+        assert not list_causes(script)
+        assert optimize(lambda: script.train("trial", is_trial=is_declared))[0] is None
+        assert script.train("best", finishes=False)[0] is None
+        causes = list_causes(script)
+        script.restart()
+    assert causes == [injection.IN_SEARCH[0]]
+
+
+def test_checkpoint_of_a_trial_is_not_given_to_another_stage(script: Script) -> None:
+    script.train("out", finishes=False, is_trial=True)
+    script.restart()
+    assert script.train("out")[0] is None
+
+
+@pytest.mark.parametrize("is_off", [True, False])
+def test_setting_or_missing_optimizer_prevents_the_resume(script: Script, is_off: bool) -> None:
+    script.train("out", finishes=False)
+    script.injects_resume = not is_off
+    script.restart()
+    assert script.train("out", has_whole_state=lambda _: is_off)[0] is None
+    assert list_causes(script) == [(injection.IS_OFF if is_off else injection.LACKS_STATE)[0]]
+
+
+def chain(error: Exception, cause: Exception) -> Exception:
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "is_of_checkpoint"),
+    [
+        (AttributeError("'Model' object has no attribute 'keys'"), True),
+        (FileNotFoundError(2, "No such file or directory", "/out/10/model"), True),
+        (MemoryError(), False),
+        (RuntimeError("CUDA out of memory. Tried to allocate 2 GiB"), False),
+        (RuntimeError("CUDA error: an illegal memory access was encountered"), False),
+        (RuntimeError("DefaultCPUAllocator: can't allocate memory"), False),
+        (RuntimeError("Connection closed by peer [10.0.0.1]:1"), False),
+        (OSError(28, "No space left on device"), False),
+        (chain(ValueError("cannot load"), OSError(5, "Input/output error")), False),
+        (ConnectionError("the agent cannot download a file"), False),
+        (SystemExit(1), False),
+    ],
+    ids=repr,
+)
+def test_only_an_error_of_the_checkpoint_is_a_load_failure(
+    script: Script, error: BaseException, is_of_checkpoint: bool
+) -> None:
+    script.train("out", finishes=False)
+    script.restart()
+    assert script.events.begin_stage("Trainer", script.base / "out", [0])
+    with pytest.raises(type(error)), script.events.loading():
+        raise error
+    assert (find_load_failure([script.read()["load_error"]]) is not None) == is_of_checkpoint
+
+
+@pytest.mark.parametrize("place", ["loader", "other function", "after a step", "own load"])
+def test_error_must_come_from_the_injected_load(script: Script, place: str) -> None:
+    def load() -> None:
+        raise KeyError("weights")
+
+    script.train("out", finishes=False)
+    script.injects_resume = place != "own load"
+    script.restart()
+    script.events.begin_stage("Trainer", script.base / "out", [0])
+    script.events.report_first_step(10)
+    script.events.note_step(11 if place == "after a step" else 10)
+    with pytest.raises(KeyError), script.events.loading("restore" if place == "other function" else "load"):
+        load()
+    assert bool(script.read()["load_error"]) == (place == "loader")
+
+
+def test_error_is_the_same_for_another_checkpoint() -> None:
+    first, second = (find_load_failure([f"ValueError: nothing in {path}"]) for path in ("/a/last", "/a/step-5"))
+    assert first is not None and second is not None and first.fingerprint == second.fingerprint
 
 
 def test_other_files_of_a_trainer_are_not_its_checkpoint(script: Script) -> None:

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
+from ciuic_agent.checkpoints.resume_pins import ResumePins
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
-from ciuic_api.wire.messages import RetentionPolicy
+from ciuic_api.wire.messages import PinOrders, RetentionPolicy
 from ciuic_store.__main__ import main
 from ciuic_store.backends.base import StoreFullError
 from ciuic_store.backends.factory import open_store, parse_url
@@ -207,3 +208,32 @@ def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monk
     assert run.get_announcement(11) and (path / "outputs/a11.mine/model").exists() and run.read_owner() == owner(11)
     claims = run._claims.list_claims()
     assert [find_attempt_owner(claims, attempt) for attempt in (1, 2, 5)] == ["earlier", "mine", "mine"]
+
+
+def list_pinned(run: CheckpointRepository) -> list[int]:
+    return sorted(pin.checkpoint.step for pin in run.pins.read().values())
+
+
+def test_first_and_latest_unverified_checkpoint_stay_pinned_until_released(path: Path) -> None:
+    run = open_run(path)
+    pins = ResumePins(run)
+    for step in (10, 20, 30):
+        assert not pins.apply(PinOrders(unverified=CheckpointId(step, 1)))
+    assert list_pinned(run) == [10, 30]
+    run.pins.remove(max(run.pins.read()))
+    pins.apply(PinOrders(unverified=CheckpointId(30, 1)))
+    assert list_pinned(run) == [10], "the user has released it"
+    pins.apply(PinOrders(verified=CheckpointId(30, 1)))
+    assert list_pinned(run) == [10], "training has not continued from that one"
+    run.pin(run.get_manifest(OLDEST), user="someone", reason=None, expires=None)
+    pins.apply(PinOrders(verified=OLDEST))
+    assert [pin.user for pin in run.pins.read().values()] == ["someone"]
+
+
+def test_checkpoint_is_protected_until_it_can_be_pinned(path: Path) -> None:
+    run, late = open_run(path), CheckpointId(40, 1)
+    pins = ResumePins(run)
+    assert pins.apply(PinOrders(pending=OLDEST, abandoned=(late,))) == {OLDEST, late}
+    save(run, 40, FIRST)
+    assert not pins.apply(PinOrders(unverified=late, abandoned=(late,)))
+    assert list_pinned(run) == [40]

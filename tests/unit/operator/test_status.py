@@ -9,7 +9,8 @@ from pydantic import ValidationError
 
 from ciuic_api.codegen.crd import model_schema
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import MAX_QUARANTINED, Quarantined, RestartCounts
+from ciuic_api.status.job import Quarantined, RestartCounts
+from ciuic_api.status.resume import MAX_QUARANTINED
 from ciuic_api.wire.messages import AgentFailure, Diagnostics, RankState
 from ciuic_operator import planner
 from ciuic_operator.model.revision import compute_revision

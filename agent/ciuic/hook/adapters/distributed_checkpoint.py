@@ -191,7 +191,8 @@ class TorchtitanLoop:
             # `load_step` selects the checkpoint of the first start, and the folder may be named after the time.
             configured, manager.folder = manager.folder, str(Path(restored).parent)
             try:
-                result = original(manager, step=int(number[1]))
+                with checkpoints.loading():
+                    result = original(manager, step=int(number[1]))
             finally:
                 manager.folder = configured
             if (file := _get_random_state_file(Path(restored))).exists():

@@ -32,6 +32,10 @@ STATE_FILE = "trainer_state.json"
 TOKENIZER_BYTES = 32 * 2**20
 _LIBRARIES = ("transformers", "trl", "peft", "swift", "llamafactory")
 """The callbacks of these packages keep nothing in a checkpoint that a resume needs."""
+_LOADERS = (
+    *("_load_from_checkpoint", "deepspeed_load_checkpoint", "load_from_json", "_load_callback_state"),
+    *("_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
+)
 _CHECKPOINT_FILE = re.compile(r"(^|/)checkpoint-\d+/(rng_state(_\d+)?\.pth|training_args\.bin)$")
 
 
@@ -50,13 +54,15 @@ class _Session:
     # --- Stages ---
 
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        checkpoint = self._begin_stage(trainer, get_argument(args, kwargs, 0, "resume_from_checkpoint"))
+        trial = get_argument(args, kwargs, 1, "trial")
+        checkpoint = self._begin_stage(trainer, get_argument(args, kwargs, 0, "resume_from_checkpoint"), trial)
         self.is_resumed = checkpoint is not None
         if checkpoint is not None:
             args, kwargs = replace_argument(args, kwargs, 0, "resume_from_checkpoint", checkpoint)
-        outer_loop, self._loop = self._loop, _Loop(trainer, get_argument(args, kwargs, 1, "trial"), self)
+        outer_loop, self._loop = self._loop, _Loop(trainer, trial, self)
         try:
-            result = original(trainer, *args, **kwargs)
+            with checkpoints.loading(*_LOADERS):
+                result = original(trainer, *args, **kwargs)
         finally:
             self._loop = outer_loop
             save_requests.withdraw()
@@ -64,7 +70,7 @@ class _Session:
         return result
 
     @guarded
-    def _begin_stage(self, trainer: Any, requested: object) -> str | None:
+    def _begin_stage(self, trainer: Any, requested: object, trial: object) -> str | None:
         if self.reports_saves:
             self.watch_saves(type(trainer))
         arguments = trainer.args
@@ -74,10 +80,11 @@ class _Session:
             _list_settings(trainer),
             requested=requested,
             reports_saves=self.reports_saves and arguments.save_strategy != "no",
+            is_trial=trial is not None,
+            has_whole_state=_has_whole_state,
         )
         _warn_about_settings(arguments)
-        # Without this file, the script has saved by other means and must load by them too.
-        return checkpoint if checkpoint and Path(checkpoint, STATE_FILE).is_file() else None
+        return checkpoint
 
     def get_batch_samples(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Withhold data from a finished stage. The Trainer checks `max_steps` only after a step, so it would take one more."""
@@ -353,6 +360,12 @@ def _find_save_path(trainer: Any, trial: object) -> Path | None:
     return None
 
 
+def _has_whole_state(checkpoint: Path) -> bool:
+    """Return whether the Trainer has saved a checkpoint with its optimizer, which DeepSpeed puts into `global_step<N>`."""
+    has_optimizer = any(checkpoint.glob("*optimizer*")) or any(checkpoint.glob("global_step*"))
+    return has_optimizer and (checkpoint / STATE_FILE).is_file()
+
+
 def _list_settings(trainer: Any) -> list[object]:
     """Return the settings that usually differ between stages but stay the same after a restart."""
     settings = [type(trainer).__name__, getattr(trainer.args, "learning_rate", None)]
@@ -370,7 +383,7 @@ def _warn_about_settings(arguments: Any) -> None:
         )
     if getattr(arguments, "save_only_model", False):
         checkpoints.warn(
-            "A resumed Trainer starts with a new optimizer and scheduler because save_only_model is set.",
+            "A restart loses all steps, because the Trainer saves no optimizer with save_only_model.",
             "Remove that option.",
             affects_resume=True,
         )

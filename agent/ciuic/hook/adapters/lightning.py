@@ -36,6 +36,9 @@ _SHUFFLE, _RESTORED_SHUFFLE = "_deepseekjob_shuffle", "_deepseekjob_restored_shu
 """The attributes of a wrapped sampler with the random state from which this epoch's order was drawn, or must be drawn."""
 
 
+_LOADERS = ("_restore_modules_and_callbacks", "restore_training_state", "_load_combined_loader_states")
+
+
 class _File(NamedTuple):
     path: str
     is_resumable: bool
@@ -58,7 +61,8 @@ class _Session:
     def run(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         was_running = self._has_stage  # A callback may validate or test within `fit`.
         try:
-            result = original(trainer, *args, **kwargs)
+            with checkpoints.loading(*_LOADERS):
+                result = original(trainer, *args, **kwargs)
             if self._has_stage and not was_running:
                 checkpoints.end_stage()
             return result
@@ -89,6 +93,14 @@ class _Session:
         model = trainer.lightning_module
         self._has_stage = True
         self._loop = _Loop(trainer, callback, self.reports_saves)
+
+        def has_whole_state(checkpoint: Path) -> bool:
+            if callback is not None:
+                return self.reports_saves or checkpoint.suffix == ".ckpt"
+            # Any other file is one that the script has saved by other means, and it must load it by them too.
+            saves_weights = any(getattr(item, "save_weights_only", False) for item in trainer.checkpoint_callbacks)
+            return checkpoint.suffix == ".ckpt" and not saves_weights
+
         checkpoint = checkpoints.begin_stage(
             NAME,
             None if callback is None else callback.dirpath,
@@ -96,6 +108,7 @@ class _Session:
             requested=requested,
             reports_saves=self.reports_saves and callback is not None,
             has_generated_directory=is_generated,
+            has_whole_state=has_whole_state,
         )
         if callback is None:
             checkpoints.warn(
@@ -104,9 +117,7 @@ class _Session:
             )
         elif is_generated:
             self._continue_in_directory(trainer, callback.dirpath, checkpoints.stage_directory)
-        # Any other file is one that the script has saved by other means, and it must load it by them too.
-        is_ours = checkpoint is not None and (checkpoint.endswith(".ckpt") or (self.reports_saves and callback))
-        return checkpoint if is_ours else None
+        return checkpoint
 
     @staticmethod
     def _continue_in_directory(trainer: Any, generated: str, directory: str | None) -> None:

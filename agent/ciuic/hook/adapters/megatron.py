@@ -256,7 +256,8 @@ class MegatronLoop:
 
     def set_up(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._begin_stage()
-        result = original(*args, **kwargs)
+        with checkpoints.loading("load_checkpoint"):
+            result = original(*args, **kwargs)
         self._is_prepared = checkpoints.require(NAME, sys.modules[_TRAINING], "training_log")
         return result
 
@@ -272,7 +273,9 @@ class MegatronLoop:
                 "Set --save to a directory and --save-interval to a number of steps.",
             )
         reports_saves = _can_observe_saves(settings, module, module)
-        restored = checkpoints.begin_stage(NAME, save or None, reports_saves=reports_saves)
+        restored = checkpoints.begin_stage(
+            NAME, save or None, reports_saves=reports_saves, has_whole_state=lambda _: not settings.get("no_save_optim")
+        )
         is_same_directory = bool(save and load) and Path(load).resolve() == Path(save).resolve()
         loads_own_checkpoint = is_same_directory and not settings.get("finetune")
         lost = _list_lost_state(settings, loads_own_checkpoint=loads_own_checkpoint, separator="-")
@@ -477,35 +480,20 @@ def _can_observe_swift_saves(trainer: Any) -> bool:
 def _load_swift_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     settings = Settings(trainer.args)
     restored = checkpoints.begin_stage(
-        SWIFT, settings.get("output_dir"), (type(trainer).__name__,), reports_saves=_can_observe_swift_saves(trainer)
+        SWIFT,
+        settings.get("output_dir"),
+        (type(trainer).__name__,),
+        reports_saves=_can_observe_swift_saves(trainer),
+        has_whole_state=lambda path: not settings.get("no_save_optim") and any(path.glob("iter_*/.metadata")),
     )
     for cause, remedy in _list_lost_state(settings, loads_own_checkpoint=False, separator="_"):
         checkpoints.warn(cause, remedy, affects_resume=True)
     if restored is None:
         return original(trainer, *args, **kwargs)
     is_adapter = settings.get("tuner_type") not in (None, "full")
-    if any(Path(restored).glob("iter_*/.metadata")):
-        source = {"mcore_adapter" if is_adapter else "mcore_model": restored}
-        with _override(settings, finetune=False, **source, **_describe_full_load(settings)):
-            result = original(trainer, *args, **kwargs)
-    else:
-        result = original(trainer, *args, **kwargs)
-        if any(Path(restored).glob("*.safetensors")):
-            _load_swift_weights(trainer, restored, is_adapter=is_adapter)
-    return result
-
-
-def _load_swift_weights(trainer: Any, restored: str, *, is_adapter: bool) -> None:
-    """Resume from a checkpoint that has only Hugging Face weights, the step and the data position (`--no_save_optim`)."""
-    options = {"peft_format": True, "adapter_name": "default"} if is_adapter else {}
-    trainer.bridge.load_weights(trainer.unwrapped_models, restored, **options)
-    trainer.optimizer.reload_model_params()
-    with _override(Settings(trainer.args), model=restored, adapters=[restored]):
-        trainer.state.iteration = trainer._load_iteration()
-    trainer.state.consumed_train_samples = getattr(trainer.args, "consumed_train_samples", 0)
-    scheduler = trainer.opt_param_scheduler
-    scheduler.step(increment=trainer.state.iteration * trainer.args.global_batch_size - scheduler.num_steps)
-    checkpoints.report_load(restored)
+    source = {"mcore_adapter" if is_adapter else "mcore_model": restored}
+    with _override(settings, finetune=False, **source, **_describe_full_load(settings)), checkpoints.loading():
+        return original(trainer, *args, **kwargs)
 
 
 def _save_swift_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:

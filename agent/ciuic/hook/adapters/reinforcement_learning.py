@@ -51,8 +51,10 @@ METRIC_NAMES = {
 # --- The events, which run in every pod ---
 
 
-def _begin_stage(framework: str, directory: str, reports_saves: bool) -> str | None:
-    restored = checkpoints.begin_stage(framework, directory, reports_saves=reports_saves)
+def _begin_stage(framework: str, directory: str, reports_saves: bool, is_whole: bool) -> str | None:
+    restored = checkpoints.begin_stage(
+        framework, directory, reports_saves=reports_saves, has_whole_state=lambda _: is_whole
+    )
     checkpoints.claim(*(f"{directory}/{name}" for name in _SHARED_FILES))
     if not reports_saves:  # The framework resumes from whatever is in the directory, so no other run can share it.
         checkpoints.claim(directory)
@@ -128,7 +130,9 @@ class Loop:
         if self._save is not None:
             self._save()
 
-    def begin_stage(self, framework: str, directory: str, setting: str, reports_saves: bool) -> str | None:
+    def begin_stage(
+        self, framework: str, directory: str, setting: str, reports_saves: bool, *, is_whole: bool = True
+    ) -> str | None:
         """Begin a stage in all pods, and return the restored checkpoint. `setting` is the option for the directory."""
         self.end()
         self.directory, self.reports_saves = str(Path(directory).resolve()), reports_saves
@@ -139,7 +143,7 @@ class Loop:
                 f"Set {setting} to an absolute path.",
                 affects_resume=True,
             )
-        restored: str | None = run_in_all_pods(_begin_stage, framework, self.directory, reports_saves)[0]
+        restored: str | None = run_in_all_pods(_begin_stage, framework, self.directory, reports_saves, is_whole)[0]
         return restored
 
     def begin_training(self, step: int, total_steps: int) -> None:
@@ -220,7 +224,8 @@ def _fit_verl(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any
 
 def _load_verl(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     _begin_verl_stage(trainer)
-    result = original(trainer, *args, **kwargs)
+    with checkpoints.loading():
+        result = original(trainer, *args, **kwargs)
     _begin_verl_training(trainer)
     return result
 
@@ -231,7 +236,10 @@ def _begin_verl_stage(trainer: Any) -> None:
     # With two roles that save in the background, the tracker file only shows that one of them has finished.
     is_ambiguous = _saves_asynchronously(trainer) and trainer.use_critic
     reports_saves = hasattr(trainer, "_save_checkpoint") and not is_ambiguous
-    restored = _loop.begin_stage(VERL, config.default_local_dir, "trainer.default_local_dir", reports_saves)
+    is_whole = not any(_list_missing_contents(trainer))
+    restored = _loop.begin_stage(
+        VERL, config.default_local_dir, "trainer.default_local_dir", reports_saves, is_whole=is_whole
+    )
     _check_verl_settings(trainer)
     if (
         restored is not None

@@ -80,11 +80,12 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
     def doubt(cause: str, advice: str | None) -> Judgment:
         return Judgment(ResumeOutcome.UNVERIFIED, cause, advice, step)
 
+    if findings:
+        cause = join_sentences(*dict.fromkeys(finding.cause for finding in findings))
+        return doubt(cause, findings[0].remedy or "Check the script's log.")
     if any(pod.is_other_stage for pod in evidence):
         cause = f"The script is training in another stage than the one that saved checkpoint {checkpoint.step}."
         return doubt(cause, "If the script is repeating a finished stage, make it skip that stage.")
-    if finding := next((finding for finding in findings if finding.affects_resume), None):
-        return doubt(join_sentences(finding.cause), finding.remedy or "Check the script's log.")
     every_rank = "Make every rank load the checkpoint, unless the script sends the loaded state to the others."
     if unloaded:
         return doubt(f"Rank {min(unloaded)} was not seen to load checkpoint {checkpoint.step}.", every_rank)
@@ -182,16 +183,19 @@ def list_evidence(world: World) -> list[ResumeEvidence]:
 
 def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
     evidence, remedy = list_evidence(world), _describe_remedy(world.job)
-    if (failure := find_disagreement(evidence) or find_earlier_start(evidence, remedy)) is not None:
+    uses = [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
+    findings = [finding for use in uses for finding in use.findings if finding.affects_resume]
+    # An earlier start that has a known cause is reported with that cause. Another attempt would not change it.
+    failure = find_disagreement(evidence) or (None if findings else find_earlier_start(evidence, remedy))
+    if failure is not None:
         return _apply(resume, failure)
     if not evidence or resume.outcome is ResumeOutcome.FAILED:
         return resume
-    uses = [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
     is_complete = len(evidence) == world.job.nodes and not world.stale_agents
     continued = [pod.has_continued for pod in evidence]
     if not is_complete or not (any(continued) or world.has_script_stepped):
         return resume
-    judgment = judge_continued(evidence, [finding for use in uses for finding in use.findings], remedy)
+    judgment = judge_continued(evidence, findings, remedy)
     if any(continued) and resume.continued_time is None:
         resume = resume.model_copy(update={"continued_time": timestamp(world.now)})
     is_settled = all(continued) or seconds_since(resume.continued_time, world.now) >= SETTLE_SECONDS

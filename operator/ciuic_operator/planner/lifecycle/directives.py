@@ -11,7 +11,17 @@ from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentState, Directive, FinalState, LogPattern, Owner, Peer, Restore, RetentionPolicy
+from ciuic_api.wire.messages import (
+    AgentState,
+    Directive,
+    FinalState,
+    LogPattern,
+    Owner,
+    Peer,
+    PinOrders,
+    Restore,
+    RetentionPolicy,
+)
 from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.model.plan import Plan
@@ -28,6 +38,7 @@ from ciuic_operator.planner.checkpoints.snapshots import (
 )
 from ciuic_operator.planner.preflight.gate import get_selected_interface
 from ciuic_operator.planner.recovery.escalation import find_containers_to_restart
+from ciuic_operator.planner.recovery.load_fallback import has_abandoned_resumes, order_pins
 from ciuic_operator.planner.recovery.warm_restart import is_warm
 from ciuic_operator.planner.stop import (
     POLICIES,
@@ -179,6 +190,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
     else:
         grace_period_seconds = rank_grace_seconds(world)
     request = get_pending_request(status)
+    pins = order_pins(status) if job.capabilities.has_checkpoint_directory else PinOrders()
     return Directive(
         attempt=status.attempt,
         run=status.ranks_started and not is_finished and not stopping,
@@ -188,6 +200,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         rendezvous=rendezvous,
         per_node=status.launch_mode is LaunchMode.PER_NODE or starts_ray,
         is_warm=is_warm(status),
+        injects_resume=(checkpoint is None or checkpoint.automatic_resume) and not has_abandoned_resumes(status),
         starts_ray=starts_ray,
         has_driver_succeeded=not stopping and world.has_driver_succeeded,
         lineage=merge_attempts(status, run)[-32:],
@@ -198,7 +211,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         prefers_automatic=prefers_automatic_save(world),
         save_request=request.id if request is not None and request.step is None else "",
         wait_for_peers=_waits_for_peers(world, status),
-        keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps)
+        keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps, pins=pins)
         if checkpoint
         else RetentionPolicy(),
         save=select_snapshot_to_flush(world) or (request.snapshot if request is not None else None),

@@ -26,6 +26,7 @@ from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import begin_resume
 from ciuic_operator.planner.checkpoints.selection import StartDecision, merge_attempts, select_checkpoint
 from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight
+from ciuic_operator.planner.recovery.load_fallback import conclude_fallback
 from ciuic_operator.planner.recovery.warm_restart import choose_start
 
 from .directives import get_takeover_uid, lacks_takeover_annotation
@@ -267,12 +268,13 @@ def _start_checked_ranks(world: World) -> Plan:
     if run is not None and run.store is StoreState.OK:
         status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)
     selection = select_checkpoint(status, dict(reports), job.nodes, job.has_store, job.local_tier)
+    status, selection = conclude_fallback(status, selection)
     if selection.verdict == StartDecision.FAIL:
         return fail_job(world, status, selection.reason, Notice(selection.message))
     if selection.verdict == StartDecision.WAIT:
         return make_blocked_plan(world, selection.reason, selection.message)
     restored = selection.checkpoint
-    if selection.reason in (Reason.NO_CHECKPOINT_YET, Reason.CHECKPOINT_NOT_KEPT):
+    if selection.reason in (Reason.NO_CHECKPOINT_YET, Reason.CHECKPOINT_NOT_KEPT, Reason.RESUME_ABANDONED):
         status = update_status(status, highest_step=0, last_checkpoint=None)
     elif restored is not None:
         status = update_status(status, highest_step=min(status.highest_step, restored.step))

@@ -22,6 +22,7 @@ from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.placement.pods import get_termination_deadline
 from ciuic_operator.planner.recovery.fault_rules import find_rollback_request, record_rollback
+from ciuic_operator.planner.recovery.load_fallback import reconsider_checkpoints
 from ciuic_operator.planner.stop import POLICIES, StopResult, assess_checkpoint, wait_for_checkpoint
 
 from .validation import find_spec_problem
@@ -128,7 +129,7 @@ def retry_failed_job(world: World) -> Plan | None:
         remaining = (pod for pod in world.pods if not pod.deleting)
         actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="the job is retried") for pod in remaining)
         return keep_state(world, actions=actions)
-    status = update_status(status, completion_time=None)
+    status = update_status(reconsider_checkpoints(status), completion_time=None)
     if status.goodput is not None and job.status.completion_time is not None:
         status = update_status(
             status, goodput=record_suspension(status.goodput, parse_time(job.status.completion_time))

@@ -28,7 +28,7 @@ from .warm_restart import is_warm
 
 class Fallback(NamedTuple):
     status: JobStatus
-    """The status in which the automatic saves are quarantined."""
+    """The status that records which checkpoints are given up."""
     fault: Fault
 
 
@@ -87,7 +87,6 @@ def _reject_automatic_saves(status: JobStatus, automatic_saves: Set[CheckpointId
         quarantined=(*status.quarantined, *entries),
         last_checkpoint=unless_rejected(status.last_checkpoint),
         last_committed=unless_rejected(status.last_committed),
-        backoff=None,
     )
     return Fallback(
         status, Fault(reason=Reason.AUTOMATIC_SAVE_UNUSABLE, slot=None, cause=cause, fingerprint="automatic")

@@ -52,6 +52,7 @@ from .backoff import (
     is_excused_by_outage,
 )
 from .escalation import Escalation, escalate, lacks_other_node
+from .load_fallback import check_load_failure
 from .warm_restart import blame_warm_restart, is_warm, may_be_caused_by_warm_restart
 
 CRASH_LOOP_FAILURES = 3
@@ -68,6 +69,7 @@ MAX_UNCOUNTED_RESTARTS = 3
 MISSED_HEARTBEAT_SECONDS = 1.0
 """A pod may be lost if both the operator and a peer have missed its heartbeats for this long."""
 POD_FAULT_REASONS = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reason.AGENT_RESTARTED})
+FALLBACK_REASONS = frozenset({Reason.AUTOMATIC_SAVE_UNUSABLE, Reason.LOAD_FAILED})
 ROLLBACKS_ALLOWED = 2
 OLD_CAUSE_CHARACTERS = 300
 
@@ -154,14 +156,14 @@ def fail_without_retry(world: World, fault: Fault, note: str = "") -> Plan:
     return fail_job(world, _record_failure(world, world.job.status, fault), fault.reason, fault.to_notice(note))
 
 
-def fall_back_from_automatic_save(world: World) -> Plan | None:
-    """Restart from an older checkpoint if an automatic save is damaged or the script has not loaded it."""
-    fallback = check_restored_automatic_save(world)
+def fall_back_from_checkpoint(world: World) -> Plan | None:
+    """Restart if the restored checkpoint is a damaged automatic save, or the script cannot load it."""
+    fallback = check_restored_automatic_save(world) or check_load_failure(world)
     return _fall_back(world, fallback) if fallback is not None else None
 
 
 def _fall_back(world: World, fallback: Fallback) -> Plan:
-    status, fault = fallback
+    status, fault = update_status(fallback.status, backoff=None), fallback.fault
     plan = _begin_restart(world, _record_failure(world, status, fault), fault)
     # Whatever this attempt has saved does not continue the run.
     return replace(plan, status=update_status(plan.status, parent=status.parent))
@@ -427,7 +429,7 @@ def _find_last_setback(history: Sequence[Failure]) -> tuple[int, ...]:
             continue  # The ranks were not started again after this failure.
         step = entry.restored.step if entry.restored is not None else 0
         # A script that always fails in the step after an automatic save must not start over forever.
-        is_disruption = not entry.counts_toward_limit and entry.reason != Reason.AUTOMATIC_SAVE_UNUSABLE
+        is_disruption = not entry.counts_toward_limit and entry.reason not in FALLBACK_REASONS
         if is_disruption and step < previous_step:
             setback = (previous_index, index)
         previous_index, previous_step = index, step

@@ -54,6 +54,8 @@ def _find_doubt(world: World, status: JobStatus) -> str | None:
     last = history[-1]
     if last.reason == Reason.RESTART_REQUESTED:
         return "A requested restart runs the whole command again."
+    if last.reason == Reason.LOAD_FAILED:
+        return "The checkpoint could not be loaded."
     if last.reason == Reason.WARM_RESTART_FAILED:
         return "The warm restart before it has failed."
     if sum(entry.reason == Reason.WARM_RESTART_FAILED for entry in history) >= MAX_FAILED_WARM_RESTARTS:

@@ -44,6 +44,7 @@ from ciuic_operator.planner.placement import quota, spares
 from ciuic_operator.planner.placement.flagged_nodes import check_node_signals
 from ciuic_operator.planner.placement.node_exclusion import describe_replacement
 from ciuic_operator.planner.preflight.gate import check_preflight
+from ciuic_operator.planner.recovery.load_fallback import check_abandoned_resumes
 from ciuic_operator.planner.waits import check_stuck_pods
 
 from .checkpoint_risks import (
@@ -373,6 +374,7 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.VOLUME_BLOCKED: _check_volumes,
     Reason.RESUME_UNVERIFIED: partial(check_resume, ResumeOutcome.UNVERIFIED),
     Reason.RESUME_FAILED: partial(check_resume, ResumeOutcome.FAILED),
+    Reason.RESUME_ABANDONED: check_abandoned_resumes,
     Reason.AUTOMATIC_SAVES_STOPPED: check_automatic_saves,
     Reason.CHECKPOINT_AT_RISK: check_findings,
     Reason.OUTPUTS_NOT_SAVED: check_outputs,

@@ -180,6 +180,15 @@ def test_setting_that_defeats_the_resume_makes_it_unverified() -> None:
     assert script.outcome is ResumeOutcome.UNVERIFIED
 
 
+def test_start_from_the_beginning_is_reported_with_its_known_cause() -> None:
+    script, finding = (
+        Script().restart(),
+        Finding(cause="It is a trial.", remedy="Store the study.", affects_resume=True),
+    )
+    script.report(1, at_step(0, 0), at_step(0, 1), use={"findings": (finding,)})
+    assert get_warning_text(script.status, "ResumeUnverified") == "It is a trial. Store the study."
+
+
 def test_late_report_of_one_pod_causes_no_warning() -> None:
     script, late = Script().restart(), UNREAD | {"has_continued": False}
     script.report(1, READ, late)

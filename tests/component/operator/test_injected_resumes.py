@@ -1,0 +1,84 @@
+"""Runs scripts that must not be resumed, with a real operator, agent and S3 server. Each crashes once."""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support import WORKLOADS
+from tests.support.processes.kubelet import Pods
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.processes.s3_server import S3Server
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.suite("components")
+
+Run = Callable[..., Awaitable[tuple[dict[str, Any], list[str]]]]
+
+
+@pytest.fixture
+async def run(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> AsyncIterator[Run]:
+    s3 = S3Server(tmp_path / "s3")
+    s3.start()
+    pods = Pods(job, tmp_path, s3.environment(), None)
+    await operator.start()
+    kubelet = asyncio.create_task(pods.run())
+
+    async def complete(case: str, *, has_store: bool = True) -> tuple[dict[str, Any], list[str]]:
+        """Return the final status, and the checkpoints that are both pinned and in the store."""
+        checkpoint: dict[str, Any] = {"directory": str(tmp_path / "output"), "automaticSaves": {"enabled": False}}
+        if has_store:
+            store = {"endpoint": s3.endpoint, "region": "us-east-1"}
+            checkpoint |= {"path": f"s3://{s3.bucket}/runs", "s3": store, "keep": {"last": 2}}
+        command = [sys.executable, str(WORKLOADS / "unresumable.py"), case, str(tmp_path)]
+        job.apply(nodes=1, command=command, checkpoint=checkpoint)
+        for attempt in range(2, 8):  # Each start has its own deadline.
+            await eventually(
+                f"attempt {attempt} or the end",
+                lambda attempt=attempt: job.status().get("attempt", 0) >= attempt or "completionTime" in job.status(),  # type: ignore[misc]
+                pause=0.5,
+            )
+        status = await job.wait_for_status("the job completes", state="Complete")
+        pins, manifests = (
+            {".".join(name.split(".")[:2]) for name in s3.objects(f"runs/{job.namespace}/{job.name}/{directory}")}
+            for directory in ("pins", "manifests")
+        )
+        return status, sorted(pins & manifests)
+
+    yield complete
+    kubelet.cancel()
+    pods.stop()
+    s3.stop()
+    print(job.status(), pods.log())
+
+
+def list_warnings(status: dict[str, Any]) -> dict[str, str]:
+    return {warning["reason"]: warning["cause"] for warning in status.get("warnings", ())}
+
+
+def read_abandoned(base: Path) -> set[str]:
+    return {path.read_text() for path in base.glob(".ciuic-output/*/abandoned/*/*/weights")}
+
+
+async def test_trainer_that_cannot_load_its_checkpoints_completes(run: Run, tmp_path: Path) -> None:
+    status, pinned = await run("partial-save")
+    assert [entry["reason"] for entry in status["failureHistory"]] == ["RankKilled", *["LoadFailed"] * 3]
+    assert "AttributeError" in list_warnings(status)["ResumeAbandoned"]
+    assert pinned == ["4.a1", "8.a1"]
+    assert (tmp_path / "result").read_text() == "steps 1 to 12"
+
+
+async def test_trainer_that_saves_no_optimizer_starts_again(run: Run, tmp_path: Path) -> None:
+    status, pinned = await run("only-model")
+    assert (status["attempt"], pinned) == (2, ["8.a1"])
+    assert "save_only_model" in list_warnings(status)["ResumeUnverified"]
+    assert (tmp_path / "result").read_text() == "steps 1 to 12"
+
+
+async def test_abandoned_checkpoints_stay_on_the_volume_without_a_store(run: Run, tmp_path: Path) -> None:
+    await run("own-framework", has_store=False)
+    assert read_abandoned(tmp_path) == {"step 4 of attempt 1", "step 8 of attempt 1"}
