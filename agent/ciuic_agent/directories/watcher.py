@@ -471,6 +471,7 @@ class AttemptWatcher:
     def _list_outputs(self) -> dict[str, Path]:
         """Return what the script has left, other than numbered checkpoints, on the volumes that this pod leads."""
         outputs = {}
+        workspace = self._config.working_directory
         stage_directories = {stage.directory for stage in self._stages.values()}
         roots = [str(volume.root) for volume in self.volumes]
         base = Path(os.path.commonpath(roots)) if roots else Path()
@@ -478,7 +479,8 @@ class AttemptWatcher:
             if volume.list_slots(self.number)[:1] != (self.slot,):
                 continue
             since_ns = min(self._started_ns, volume.get_start_ns() or self._started_ns)
-            is_own_directory = str(volume.root) in stage_directories and volume.was_empty()
+            is_in_workspace = workspace is not None and volume.root.is_relative_to(Path(workspace).resolve())
+            is_own_directory = is_in_workspace or (str(volume.root) in stage_directories and volume.was_empty())
             for path, version in volume.list_files(is_whole=is_own_directory).items():
                 restored = self.plan.files.get(path) if self.plan else None
                 is_checkpoint = self._tracker.parse(path).evidence is SeriesEvidence.CHECKPOINT

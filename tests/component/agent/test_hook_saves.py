@@ -135,7 +135,7 @@ def test_finished_stage_is_loaded_and_takes_no_further_step(seen: Any) -> None:
 
 def test_accelerate_reports_its_state_and_no_real_step(seen: Any) -> None:
     observed = seen["accelerate"]
-    assert (observed["directories"], observed["save"]["path"]) == (["state"], "state")
+    assert observed["save"]["path"] == "state" and "state" in observed["claims"]
     assert "state" in observed["loaded"]
     assert (observed["progress"], observed["first_steps"]) == (["COUNTED", 1, True], {})
 
