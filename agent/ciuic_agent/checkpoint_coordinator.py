@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
 
+from ciuic.ipc.save_requests import Orders
 from ciuic_agent.automatic_saves.source import AutomaticSaveSource
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.outputs import OutputUploader
@@ -62,7 +63,9 @@ class CheckpointCoordinator:
         self.store, store_error = _open_store(pod)
         self.scanner = RunScanner(pod.config, pod.boot_id, self.store, store_error)
         self.restorer = Restorer(ThreadPoolExecutor(1, "restore"), on_change)
-        self.requests = SaveRequester(pod.config.save_overhead_fraction)
+        self.requests = SaveRequester(
+            Orders(overhead_fraction=pod.config.save_overhead_fraction, runs_user_hooks=pod.config.runs_user_hooks)
+        )
         self._source, layout = self._create_source()
         self.replicator = Replicator(pod.config, layout)
         self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)

@@ -474,8 +474,8 @@ class Reason(enum.StrEnum):
         Text("An automatic save is damaged, or the script did not load it.", "自动保存已损坏，或脚本未加载它。"),
         effect=Text("The job falls back to the previous checkpoint.", "任务回退到上一个检查点。"),
         remedy=Text(
-            "If this happens again, set checkpoint.automaticSaves.enabled to false.",
-            "如果再次发生，请将 checkpoint.automaticSaves.enabled 设为 false。",
+            "If this happens again, set checkpoint.automaticSaves.mode to Never.",
+            "如果再次发生，请将 checkpoint.automaticSaves.mode 设为 Never。",
         ),
     )
     LOAD_FAILED = Entry(

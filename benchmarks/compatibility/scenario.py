@@ -190,7 +190,9 @@ async def start_run(
         "path": f"s3://{s3.bucket}/{directory.name}",
         "s3": {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True},
     }
-    checkpoint = {**program.spec.get("checkpoint", {}), **store, "automaticSaves": {"enabled": has_automatic_saves}}
+    checkpoint = {**program.spec.get("checkpoint", {}), **store}
+    if not has_automatic_saves:
+        checkpoint["automaticSaves"] = {"mode": "Never"}
     job.apply(**{**program.spec, "checkpoint": checkpoint, "watchdog": {"timeouts": {"stepSeconds": 600}}})
     kubelet = asyncio.create_task(pods.run())
     try:

@@ -16,6 +16,7 @@ Invariants
 ----------
 - All ranks save at the same step, or none does. An order that is late in one pod delays the others by seconds at most.
 - The schedule changes only through the outcome of a meeting, so it is equal on all ranks.
+- An automatic save runs no save hook of the user without permission. One rank's hook stops the saves of all.
 - An automatic save never raises an error in the script. A requested one does, like the script's own saves.
 """
 
@@ -27,7 +28,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -46,6 +47,7 @@ from .heartbeats import heartbeats
 from .launcher_support import read_topology
 from .meetings import Meetings, Tally
 from .patching import after_fork, guarded, log
+from .save_hooks import find_user_code
 
 REQUEST_TIMEOUTS_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """A rank waits this long at consecutive steps for the others to get an order. A user's request then fails."""
@@ -89,6 +91,9 @@ class Saver:
     """Returns an upper bound of what this rank writes in an automatic save. It is called after the first step."""
     wait_for_saves: Callable[[], None] = _do_nothing
     """Completes the script's own asynchronous saves. It is called before a requested save, or instead of it."""
+    list_hooks: Callable[[], Iterable[object]] = tuple
+    """Returns the functions that `save_automatically` calls and that a script can define. If one is the user's own, it is only
+    called with `automaticSaves.mode: Always`."""
     is_alone: bool = False
     """Whether this process is a driver that saves for the whole job, so that there are no other ranks to agree with."""
 
@@ -118,6 +123,7 @@ class Decision(NamedTuple):
     next_meeting: int
     request_id: str = ""
     is_stop: bool = False
+    user_hook: str = ""
 
 
 class Schedule:
@@ -258,6 +264,7 @@ class _Loop:
         self._missed_meetings = self._failed_saves = 0
         self._request_tries = 0
         self._total_seconds = 0.0
+        self._has_inspected_hooks = False
 
     # --- Deciding ---
 
@@ -289,6 +296,7 @@ class _Loop:
             "request": request_id,
             "has saved": "yes" if checkpoints.has_saved_step(step) else "",
             "no automatic": "" if self._has_room() else "yes",
+            "user hook": self._find_user_hook(),
             "prefers automatic": "yes" if orders.prefers_automatic else "",
         }
         request_timeout = REQUEST_TIMEOUTS_SECONDS[min(self._request_tries, len(REQUEST_TIMEOUTS_SECONDS) - 1)]
@@ -315,15 +323,38 @@ class _Loop:
 
     def _has_room(self) -> bool:
         directory = self._orders.automatic_directory
-        if directory is None or self._saver.save_automatically is None or self._failed_saves >= MAX_FAILURES:
+        if directory is None or self._schedule is None or self._failed_saves >= MAX_FAILURES:
             return False
         return not any(Path(directory).glob("*"))
+
+    def _find_user_hook(self) -> str:
+        """Inspect the hooks at the first meeting, for the status, and before each save, because a script can add one later."""
+        if (
+            self._schedule is None
+            or self._orders.runs_user_hooks
+            or (self._has_inspected_hooks and not self._has_room())
+        ):
+            return ""
+        self._has_inspected_hooks = True
+        try:
+            return find_user_code(self._saver.list_hooks())[:MAX_ERROR_CHARACTERS]
+        except Exception as error:  # noqa: BLE001 - requested saves still work
+            return f"save hooks that cannot be inspected ({error!r:.100})"
+
+    def _stop_automatic_saves(self, user_hook: str) -> None:
+        self._saver, self._schedule = replace(self._saver, save_automatically=None), None
+        obstacle = Finding(
+            f"An automatic save would call {user_hook}, which is not from a known library and may have side effects.",
+            "If it is safe to call at any step, set checkpoint.automaticSaves.mode to Always.",
+        )
+        self._publish(has_automatic_saves=False, automatic_obstacle=obstacle, estimated_bytes=None)
 
     def _choose(self, step: int, tally: Tally) -> Decision:
         """Decide for all ranks. The last one to arrive calls this."""
         schedule, now = self._schedule, time.monotonic()
         is_stop, request_id = tally("stop") is not None, tally("request") or ""
-        has_saved, has_room = tally("has saved") is not None, tally("no automatic") is None
+        has_saved, user_hook = tally("has saved") is not None, tally("user hook") or ""
+        has_room = tally("no automatic") is None and not user_hook
         if is_stop and not request_id and has_room and tally("prefers automatic"):
             kind = Kind.AUTOMATIC
         elif is_stop or request_id:
@@ -332,7 +363,7 @@ class _Loop:
             kind = Kind.AUTOMATIC
         else:
             kind = Kind.NONE
-        return Decision(kind, schedule.plan_meeting(step, now) if schedule else 0, request_id, is_stop)
+        return Decision(kind, schedule.plan_meeting(step, now) if schedule else 0, request_id, is_stop, user_hook)
 
     def _handle_cancellation(self, step: int, is_scheduled: bool, request_id: str) -> None:
         self._request_tries += 1
@@ -349,6 +380,8 @@ class _Loop:
     # --- Saving ---
 
     def execute(self, decision: Decision, step: int) -> None:
+        if decision.user_hook:
+            self._stop_automatic_saves(decision.user_hook)
         kind, schedule = Kind(decision.kind), self._schedule
         if schedule is not None:
             schedule.next_meeting = decision.next_meeting

@@ -28,6 +28,8 @@ class Orders:
     """Whether SIGTERM has been sent. The script then continues, so that its own handler takes effect."""
     overhead_fraction: float = 0.0
     """The share of the training time that automatic saves may take. It is equal in all pods, and 0 turns them off."""
+    runs_user_hooks: bool = False
+    """Whether an automatic save may call save hooks from the user's own code."""
     automatic_directory: str | None = None
     """The directory for automatic saves, or None while there is no room. A save begins only if it is empty."""
 

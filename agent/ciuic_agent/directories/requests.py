@@ -25,8 +25,8 @@ _URGENCY = (StopSave.SAVING, StopSave.POSSIBLE, StopSave.SAVED, StopSave.IMPOSSI
 class SaveRequester:
     """The requests of one pod. Other threads may set `automatic_directory` and `automatic_obstacle`."""
 
-    def __init__(self, overhead_fraction: float) -> None:
-        self._initial = self._orders = Orders(overhead_fraction=overhead_fraction)
+    def __init__(self, initial: Orders) -> None:
+        self._initial = self._orders = initial
         self._written: Orders | None = None
         self._attempt_dir: Path | None = None
         self._errors = OnceLogger(logger)

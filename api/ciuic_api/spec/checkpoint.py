@@ -1,5 +1,6 @@
 """Models for `spec.checkpoint`, which configures checkpoint storage, frequency and retention."""
 
+import enum
 from typing import Annotated
 
 from pydantic import ConfigDict, Field
@@ -64,12 +65,19 @@ class MemoryTier(Schema):
     with `peers`. With less, the built-in trainer keeps 2 snapshots or uses the pod's disk."""
 
 
+class AutomaticSaveMode(enum.StrEnum):
+    AUTO = "Auto"
+    ALWAYS = "Always"
+    NEVER = "Never"
+
+
 class AutomaticSaves(Schema):
     """Automatic saves between those of a `command`, which limit the work that a crash loses. They stay in the memory or on the
     disk of the pods, and need a supported framework."""
 
-    enabled: bool = True
-    """Set to `false` to make no automatic saves. A drain or a suspension still saves the last step."""
+    mode: AutomaticSaveMode = AutomaticSaveMode.AUTO
+    """`Auto` makes them only if they call no save hook from your own code, such as `on_save_checkpoint` or an override of
+    `_save_checkpoint`. `Always` calls those hooks too. With `Never`, a drain or a suspension still saves the last step."""
     overhead_percent: Annotated[int, bounded("checkpoint.automaticSaves.overheadPercent", 1, 50, "2 is common")] = 2
     """The share of the training time that automatic saves may take. Their interval follows from the measured time of one."""
 
@@ -204,7 +212,11 @@ class Checkpoint(Schema):
     keep: RetentionPolicy = RetentionPolicy()
 
     @property
+    def automatic_save_mode(self) -> AutomaticSaveMode:
+        return (self.automatic_saves or AutomaticSaves()).mode
+
+    @property
     def save_overhead_fraction(self) -> float:
         """The share of the training time that automatic saves may take, or 0 if they are turned off."""
         settings = self.automatic_saves or AutomaticSaves()
-        return settings.overhead_percent / 100 if settings.enabled else 0.0
+        return 0.0 if settings.mode is AutomaticSaveMode.NEVER else settings.overhead_percent / 100

@@ -105,6 +105,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The words to append to `command` when a checkpoint was restored."""
     save_overhead_fraction: float = 0.0
     """The share of the training time that a script's automatic saves may take. With 0, there are none."""
+    runs_user_hooks: bool = False
+    """Whether automatic saves may call save hooks from the user's own code."""
     checkpoint_every_steps: int = 0
     memory_every_steps: int = 0
     memory_tier_bytes: int = 0

@@ -88,6 +88,12 @@ def prepare_on_gpus(prepare: Callable[[Path], Program], directory: Path) -> Prog
     return start_in_shell(program, *program.spec["args"])
 
 
+def prepare_megatron(directory: Path) -> Program:
+    """Allow save hooks, because the entry script replaces the optimizer's `state_dict`."""
+    program = prepare_on_gpus(partial(simulated_gpus.prepare_megatron, (f"--load={OUTPUT}",)), directory)
+    return replace(program, spec={**program.spec, "checkpoint": {"automaticSaves": {"mode": "Always"}}})
+
+
 define = partial(Framework, is_interrupted=True, imitated="Nothing.")
 FRAMEWORKS = (
     define(
@@ -111,7 +117,7 @@ FRAMEWORKS = (
         title="Megatron",
         packages=("megatron-core", "torch"),
         imitated=simulated_gpus.MEGATRON_IMITATED,
-        prepare=partial(prepare_on_gpus, partial(simulated_gpus.prepare_megatron, (f"--load={OUTPUT}",))),
+        prepare=prepare_megatron,
     ),
     define(
         name="torchtitan-saves",

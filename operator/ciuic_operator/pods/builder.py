@@ -17,7 +17,7 @@ from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.schedulers import LABEL_DOMAINS
 from ciuic_api.schema import quantity_bytes
-from ciuic_api.spec.checkpoint import PVC_SCHEME, Checkpoint
+from ciuic_api.spec.checkpoint import PVC_SCHEME, AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.fingerprint import build_archived_spec, build_fingerprint
 from ciuic_api.spec.host_memory import read_snapshot_space
 from ciuic_api.spec.job import Prefork, StartupHook
@@ -603,6 +603,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         save_overhead_fraction=checkpoint.save_overhead_fraction
         if checkpoint and job.capabilities.has_checkpoint_directory
         else 0.0,
+        runs_user_hooks=checkpoint is not None and checkpoint.automatic_save_mode is AutomaticSaveMode.ALWAYS,
         completion_marker=checkpoint.completion_marker if checkpoint else None,
         checkpoint_pattern=checkpoint.pattern if checkpoint else None,
         excluded_paths=(checkpoint.exclude or ()) if checkpoint else (),

@@ -104,7 +104,9 @@ def run_lightning() -> None:
     module = Regression()
     module.model = model
     callback = lightning.pytorch.callbacks.ModelCheckpoint("out", every_n_epochs=2)
-    lightning.Trainer(max_epochs=STEPS, callbacks=[callback], logger=False, accelerator="cpu").fit(module, [BATCH])
+    lightning.Trainer(max_epochs=STEPS, callbacks=[callback], logger=False, accelerator="cpu").fit(
+        module, torch.utils.data.DataLoader(BATCH, batch_size=2)
+    )
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from typing import Any
 from unittest import mock
 
 from ciuic.hook.checkpoints import checkpoints
+from ciuic.hook.save_hooks import find_user_code
 from ciuic.hook.save_requests import Saver, save_requests
 
 
@@ -62,6 +63,9 @@ class Requester:
         import torch
 
         assert saver.save_automatically is not None
+        # `megatron_workarounds` replaces a method of the optimizer.
+        hooks = [hook for hook in saver.list_hooks() if getattr(hook, "__name__", "") != "get_state_dict"]
+        assert not (hook := find_user_code(hooks)), f"{hook} would prevent automatic saves"
         directory = Path(os.environ["AUTOMATIC_DIRECTORY"], str(step))
         directory.mkdir(parents=True, exist_ok=True)
         is_full = str(step) == os.environ.get("FULL_DISK_STEP")

@@ -108,6 +108,8 @@ class Rank:
 
     get_orders: Callable[[int], Orders]
     has_full_disk: bool = False
+    hook_step: int = STEPS + 1
+    """The step from which the script has a save hook of its own."""
     state: SaverState = field(default_factory=SaverState)
     saves: list[tuple[str, int]] = field(default_factory=list)
     step: int = 0
@@ -128,7 +130,10 @@ class Rank:
             collective.wait()
             self.saves.append(("requested", self.step))
 
-        loop = protocol._Loop(protocol.Saver("test", save, self.save_automatically), meetings, self.publish)
+        saver = protocol.Saver(
+            "test", save, self.save_automatically, list_hooks=lambda: [save] * (self.step >= self.hook_step)
+        )
+        loop = protocol._Loop(saver, meetings, self.publish)
         for self.step in range(1, STEPS + 1):
             collective.wait()
             if (decision := loop.decide(self.step, is_resumable=True)) is not None:
@@ -209,6 +214,26 @@ def test_an_automatic_save_that_fails_on_one_rank_counts_nowhere_and_a_stop_stil
         assert (rank.saves, rank.state.stop) == ([("requested", 4)], StopSave.SAVED)
         assert "No space left" in rank.state.automatic_error
     assert not list(tmp_path.glob("*/*"))
+
+
+@pytest.mark.parametrize(
+    ("hook_step", "is_allowed", "automatic_steps"), [(0, False, []), (5, False, [3, 4]), (0, True, [3, 4, 5, 6])]
+)
+def test_a_hook_in_one_rank_stops_automatic_saves_in_all_unless_it_is_allowed(
+    run_ranks: Callable[..., None], tmp_path: Path, hook_step: int, is_allowed: bool, automatic_steps: list[int]
+) -> None:
+    def make_rank(hook_step: int) -> Rank:
+        directory = str(tmp_path / str(hook_step))
+        orders = Orders(overhead_fraction=0.02, runs_user_hooks=is_allowed, automatic_directory=directory)
+        return Rank(lambda step: replace(orders, is_stopping=step >= 7), hook_step=hook_step)
+
+    ranks = make_rank(hook_step), make_rank(STEPS + 1)
+    run_ranks(*ranks)
+    for rank in ranks:
+        expected = [*(("automatic", step) for step in automatic_steps), ("requested", 7)]
+        assert [save for save in rank.saves if save[1] <= 7] == expected
+        obstacle = rank.state.automatic_obstacle
+        assert is_allowed or (obstacle and "<locals>.save" in obstacle.cause and "mode to Always" in obstacle.remedy)
 
 
 @pytest.mark.parametrize(("step_seconds", "save_seconds"), [(0.1, 0.01), (0.5, 3.0), (40.0, 2.0), (2.0, 60.0)])

@@ -21,7 +21,7 @@ import posixpath
 import re
 import sys
 from collections import ChainMap
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, log, wrap
 from ..pipeline_metrics import pipeline_metrics
+from ..save_hooks import list_state_hooks
 from ..save_requests import Saver, save_requests
 from . import pytorch, saving
 from .adapter import BuiltInAdapter
@@ -222,6 +223,7 @@ class TorchtitanLoop:
                 save_automatically=partial(self._save_automatically, manager),
                 estimate_bytes=partial(_estimate_bytes, manager),
                 wait_for_saves=partial(self._wait_for_saves, manager),
+                list_hooks=partial(_list_hooks, manager),
             )
             save_requests.offer(saver)
             self._is_offered = True
@@ -303,6 +305,10 @@ def _write_random_state(checkpoint: Path) -> None:
     os.makedirs(checkpoint, exist_ok=True)  # noqa: PTH103 - `deferring_errors` covers this function
     with checkpoints.hiding_saves():
         sys.modules["torch"].save(saving.capture_random_state(), _get_random_state_file(checkpoint))
+
+
+def _list_hooks(manager: Any) -> Iterator[object]:
+    return list_state_hooks(*manager.states.values(), *getattr(manager.states["model"], "model", ()))
 
 
 def _estimate_bytes(manager: Any) -> int:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import functools
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,7 @@ from ciuic.ipc.progress import Phase
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import get_argument, guarded, replace_argument, wrap
+from ..save_hooks import find_user_code, list_methods, list_state_hooks
 from ..save_requests import Saver, save_requests
 from . import deepspeed, saving
 from .adapter import BuiltInAdapter
@@ -30,11 +31,13 @@ from .adapter import BuiltInAdapter
 NAME = "Hugging Face Trainer"
 STATE_FILE = "trainer_state.json"
 TOKENIZER_BYTES = 32 * 2**20
-_LIBRARIES = ("transformers", "trl", "peft", "swift", "llamafactory")
-"""The callbacks of these packages keep nothing in a checkpoint that a resume needs."""
 _LOADERS = (
     *("_load_from_checkpoint", "deepspeed_load_checkpoint", "load_from_json", "_load_callback_state"),
     *("_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
+)
+_SAVE_METHODS = (
+    *("_save_checkpoint", "save_model", "_save", "_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state"),
+    *("_get_output_dir", "_rotate_checkpoints", "store_flos"),
 )
 _CHECKPOINT_FILE = re.compile(r"(^|/)checkpoint-\d+/(rng_state(_\d+)?\.pth|training_args\.bin)$")
 
@@ -218,7 +221,13 @@ class _Loop:
                 "A callback has both on_save and on_train_begin, so a resume may need files that it writes.",
                 "Keep its state with ExportableState instead of on_save, or lower save_steps.",
             )
-        saver = Saver(NAME, self._save, self._save_automatically, lambda: _estimate_bytes(self.trainer))
+        saver = Saver(
+            NAME,
+            self._save,
+            self._save_automatically,
+            lambda: _estimate_bytes(self.trainer),
+            list_hooks=lambda: _list_hooks(self.trainer),
+        )
         save_requests.offer(saver, limitation=limitation, automatic_obstacle=automatic_obstacle)
         self._is_offered = True
 
@@ -277,7 +286,7 @@ class _Loop:
         self._conclude()
 
     def _save_automatically(self, directory: Path) -> Path:
-        """Run the script's own `_save_checkpoint`, which may add files, with copies of the arguments and the state."""
+        """Run `_save_checkpoint`, which a subclass may extend, with copies of the arguments and the state."""
         trainer = self.trainer
         arguments, state = copy.copy(trainer.args), copy.copy(trainer.state)
         arguments.output_dir, arguments.push_to_hub, arguments.save_total_limit = str(directory), False, None
@@ -315,13 +324,18 @@ def _find_sampler(loader: Any) -> Any:
 
 def _has_callback_with_files(trainer: Any) -> bool:
     """Return whether a callback of the script may write its state in `on_save` and read it when training begins."""
+    return any(
+        all(find_user_code(list_methods([callback], event)) for event in ("on_save", "on_train_begin"))
+        for callback in trainer.callback_handler.callbacks
+    )
 
-    def is_custom(callback: object, event: str) -> bool:
-        module = getattr(getattr(callback, event, None), "__module__", None) or _LIBRARIES[0]
-        return module.partition(".")[0] not in _LIBRARIES
 
-    callbacks = trainer.callback_handler.callbacks
-    return any(is_custom(callback, "on_save") and is_custom(callback, "on_train_begin") for callback in callbacks)
+def _list_hooks(trainer: Any) -> Iterator[object]:
+    """Yield what `_save_checkpoint` calls. That includes neither `on_save` nor the hooks of Accelerate's `save_state`."""
+    yield from list_methods([trainer], *_SAVE_METHODS)
+    yield from list_methods(trainer.callback_handler.callbacks, "state")
+    yield from list_methods([trainer.model, getattr(trainer, "processing_class", None)], "save_pretrained")
+    yield from list_state_hooks(trainer.model, trainer.optimizer, trainer.lr_scheduler)
 
 
 def _estimate_bytes(trainer: Any) -> int:

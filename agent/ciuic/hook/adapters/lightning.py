@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,6 +25,7 @@ from ciuic.ipc.progress import Phase
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, replace_argument, wrap
+from ..save_hooks import list_methods, list_state_hooks
 from ..save_requests import Saver, save_requests
 from . import deepspeed, pytorch, saving
 from .adapter import BuiltInAdapter
@@ -261,7 +262,12 @@ class _Loop:
                 "Remove it, or save more often.",
             )
         saver = Saver(
-            NAME, self._save, self._save_automatically, lambda: _estimate_bytes(trainer), self._wait_for_saves
+            NAME,
+            self._save,
+            self._save_automatically,
+            lambda: _estimate_bytes(trainer),
+            self._wait_for_saves,
+            lambda: _list_hooks(trainer),
         )
         save_requests.offer(saver, limitation=limitation, automatic_obstacle=automatic_obstacle)
         self._is_offered = True
@@ -428,6 +434,18 @@ def _find_loader_limitation(fit_loop: Any) -> tuple[str, str] | None:
 def _get_synchronous_plugin(trainer: Any) -> Any:
     plugin = trainer.strategy.checkpoint_io
     return plugin.checkpoint_io if hasattr(plugin, "_executor") else plugin
+
+
+def _list_hooks(trainer: Any) -> Iterator[object]:
+    """Yield what `dump_checkpoint` and the strategy's save call."""
+    model, strategy, loaders = trainer.lightning_module, trainer.strategy, trainer.fit_loop._combined_loader.flattened
+    owners = (model, trainer.datamodule, *trainer.callbacks, trainer.precision_plugin, strategy)
+    yield from list_methods(
+        owners, "on_save_checkpoint", "save_checkpoint", "lightning_module_state_dict", "optimizer_state"
+    )
+    data = [getattr(loader, name, None) for loader in loaders for name in ("dataset", "sampler", "batch_sampler")]
+    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+    yield from list_state_hooks(*owners, *trainer.optimizers, *schedulers, *loaders, *data)
 
 
 def _estimate_bytes(trainer: Any) -> int:

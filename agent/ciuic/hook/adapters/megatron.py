@@ -46,6 +46,7 @@ from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import before_call, guarded, wrap
 from ..pipeline_metrics import pipeline_metrics
+from ..save_hooks import list_methods, list_state_hooks
 from ..save_requests import Saver, save_requests
 from . import saving
 from .adapter import BuiltInAdapter
@@ -321,11 +322,20 @@ class MegatronLoop:
                 "--verify-integrity needs the files of all pods in one directory.",
                 "Remove it, or lower --save-interval.",
             )
-        saver = Saver(NAME, self._save, self._save_automatically, self._estimate_bytes, self._wait_for_saves)
+        saver = Saver(
+            NAME, self._save, self._save_automatically, self._estimate_bytes, self._wait_for_saves, self._list_hooks
+        )
         save_requests.offer(saver, automatic_obstacle=automatic_obstacle)
 
     def _estimate_bytes(self) -> int:
         return _estimate_bytes(self._boundary["model"], self._boundary["optimizer"], Settings.from_globals())
+
+    def _list_hooks(self) -> Iterator[object]:
+        named = self._boundary
+        modules = (sys.modules[_TRAINING], sys.modules[_CHECKPOINTING])  # Forks and scripts replace their functions.
+        yield from list_methods(modules, "save_checkpoint_and_time", "save_checkpoint", "generate_state_dict")
+        yield from list_methods([getattr(named.get("train_data_iterator"), "iterable", None)], "save_state")
+        yield from list_state_hooks(*named["model"], named["optimizer"], named.get("opt_param_scheduler"))
 
     def _call_save(self, **changes: object) -> None:
         function = sys.modules[_TRAINING].save_checkpoint_and_time
@@ -533,7 +543,10 @@ def _offer_swift_saves(trainer: Any) -> None:
     else:
         estimate = partial(_estimate_bytes, trainer.wrapped_models, trainer.optimizer, settings)
         save, save_automatically = partial(_save_swift, trainer), partial(_save_swift_automatically, trainer)
-        save_requests.offer(Saver(SWIFT, save, save_automatically, estimate, partial(_wait_for_swift_saves, trainer)))
+        hooks = partial(list_state_hooks, *trainer.wrapped_models, trainer.optimizer, trainer.opt_param_scheduler)
+        save_requests.offer(
+            Saver(SWIFT, save, save_automatically, estimate, partial(_wait_for_swift_saves, trainer), hooks)
+        )
         wrap(trainer, "run_train_step", partial(_run_swift_step, trainer))
 
 
