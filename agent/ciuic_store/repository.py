@@ -1,6 +1,7 @@
 """Commits, reads and deletes the checkpoints of one run in a store. All calls block. The run's prefix contains:
 
 claims/                                       the jobs that have owned the run
+starts/<attempt>                              a new run began here, and lower attempts belong to completed runs
 pins/                                         the checkpoints that users, forks, exports and jobs keep from being deleted
 code/                                         the code snapshots of jobs with `spec.code`, and their package versions
 fingerprint.json                              the settings of the last job that started its ranks; it can be overwritten
@@ -81,6 +82,7 @@ from ciuic_store.retention import (
     find_stale_uploads,
     find_unneeded_attempts,
 )
+from ciuic_store.run_archive import RunArchive
 from ciuic_store.shards import ChecksumReader, ShardReader, ShardStream
 from ciuic_store.volume_watch import watch_volume
 
@@ -105,6 +107,7 @@ class CheckpointRepository:
         self._job_uid = job_uid
         self._claims = ClaimLog(store, prefix)
         self.pins = PinSet(store, prefix)
+        self.archive = RunArchive(store, prefix)
         self._committed: dict[CheckpointId, str] | None = None
         """The name in the store of each checkpoint that was committed at the time of the last listing."""
         self._store = store
@@ -491,6 +494,7 @@ class CheckpointRepository:
         self._traits = traits
         return Inventory(
             tip=tip,
+            run_start=self.archive.read_run_start(),
             attempts=merge_attempts(self.list_attempts(), lineage),
             committed=traits,
             uploaded=uploaded.keys(),

@@ -2,9 +2,10 @@
 
 In all functions, `tip` is the attempt whose lineage is current and `attempts` are the known links of that lineage.
 
-A committed checkpoint is retained for one of these reasons. Only the first two let a run grow with time.
+A committed checkpoint is retained for one of these reasons. Only the first three let the store grow with time.
 
 - It is pinned.
+- It belongs to a completed run, after which a new one has started under the same name.
 - It is the first at or after a multiple of `keep.everySteps`.
 - It is among the newest `keep.last` readable ones on the lineage, or has the lowest evaluation loss.
 - An attempt has restored it, and fewer than `keep.last` checkpoints have been committed on the lineage since.
@@ -50,6 +51,8 @@ class Inventory:
     tip: int
     attempts: Sequence[Attempt]
     committed: Mapping[CheckpointId, Traits]
+    run_start: int = 0
+    """The first attempt of the current run."""
     uploaded: Set[CheckpointId] = frozenset()
     """The checkpoints that have at least one shard in the store."""
     protected: Set[CheckpointId] = frozenset()
@@ -80,7 +83,7 @@ def select_deletions(run: Inventory, keep: RetentionPolicy) -> dict[CheckpointId
         expired += [item for item in on_lineage if run.committed[item].is_damaged and item < oldest_recent]
 
     last_writer = max((checkpoint.attempt for checkpoint in intact), default=0)
-    abandoned = [item for item in find_abandoned(run.old, tip, attempts) if item.attempt < last_writer]
+    abandoned = [item for item in find_abandoned(run.old, tip, attempts) if run.run_start <= item.attempt < last_writer]
 
     uncommitted = run.uploaded - run.committed.keys()
     limit = max(filter(None, (oldest_recent, run.superseded_before)), default=None)

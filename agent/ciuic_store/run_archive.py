@@ -105,6 +105,26 @@ class RunArchive:
     def __init__(self, store: Store, prefix: str) -> None:
         self._store = store
         self._prefix = f"{prefix}/archive"
+        self._starts = f"{prefix}/starts/"
+
+    # --- Completed runs ---
+
+    def has_completed(self, job_uid: str) -> bool:
+        summary = self._read(f"{self._prefix}/jobs/{job_uid}.json", RunSummary)
+        return summary is not None and summary.state == "Complete"
+
+    def put_run_start(self, attempt: int) -> None:
+        self._store.put(f"{self._starts}{attempt}", b"Lower attempts belong to completed runs.\n")
+
+    def read_run_start(self) -> int:
+        """Return the first attempt of the current run, or 0 if no completed run precedes it."""
+        names = (entry.key.removeprefix(self._starts) for entry in self._store.list(self._starts))
+        return max((int(name) for name in names if re.fullmatch(r"[0-9]{1,18}", name)), default=0)
+
+    def list_earlier_jobs(self) -> set[str]:
+        """Return the UIDs of the jobs that belong to completed runs before the current one."""
+        start = self.read_run_start()
+        return {summary.uid for summary in self.list_summaries() if summary.attempt < start} if start else set()
 
     # --- Summaries and curves ---
 
@@ -121,8 +141,10 @@ class RunArchive:
         self._store.put(f"{self._prefix}/jobs/{summary.uid}.json", msgspec.json.encode(summary))
 
     def read_history(self) -> History:
-        """Return the curves of all jobs of the run. They have no GPU samples, because no pod sees all GPUs."""
-        histories = (self._read(entry.key, History) for entry in self._store.list(f"{self._prefix}/history/"))
+        """Return the curves of all jobs of the current run. They have no GPU samples, because no pod sees all GPUs."""
+        earlier = {f"{self._prefix}/history/{uid}.json.gz" for uid in self.list_earlier_jobs()}
+        entries = self._store.list(f"{self._prefix}/history/")
+        histories = (self._read(entry.key, History) for entry in entries if entry.key not in earlier)
         with_samples = [history for history in histories if history is not None and history.samples]
         return reduce(extend_history, sorted(with_samples, key=lambda history: history.samples[0].time), History())
 

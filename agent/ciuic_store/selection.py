@@ -27,9 +27,9 @@ def list_current_checkpoints(run: CheckpointRepository) -> list[CheckpointId]:
 
 
 def find_last_attempt(run: CheckpointRepository) -> int:
-    """Return the last attempt that has recorded its lineage or committed a checkpoint, or 0 if none has."""
+    """Return the last attempt that has recorded its lineage or committed a checkpoint, or else the run's first or 0."""
     writers = [checkpoint.attempt for checkpoint in run.list_checkpoints()]
-    return max([*writers, *(link.attempt for link in run.list_attempts())], default=0)
+    return max([run.archive.read_run_start(), *writers, *(link.attempt for link in run.list_attempts())])
 
 
 def find_best_checkpoint(run: CheckpointRepository) -> CheckpointId | None:
@@ -63,6 +63,10 @@ def select_checkpoint(run: CheckpointRepository, requested: CheckpointSelector) 
         scope = " on the current lineage" if isinstance(requested, int) else ""
         available = ", ".join(map(str, committed)) or "none"
         raise ExportError(f"checkpoint {requested} does not exist{scope}; the run has {available}")
+    if not matches and committed and run.archive.read_run_start():
+        raise ExportError(
+            f"the current run has no checkpoint; to use a completed run, pass a name such as --checkpoint {committed[0]}"
+        )
     if not matches:
         raise ExportError(
             "there is no checkpoint under this path; expected <checkpoint.path>/<namespace>/<job> or"

@@ -187,6 +187,14 @@ class Reason(enum.StrEnum):
             "训练进程已启动，Operator 没有可恢复的检查点。",
         ),
     )
+    STARTING_NEW_RUN = Entry(
+        "StartingNewRun",
+        Severity.INFO,
+        Text(
+            "An earlier job with this name has completed. This job starts from step 0, and the earlier results are kept.",
+            "同名的早期任务已完成。本任务从第 0 步开始，之前的结果会保留。",
+        ),
+    )
     LAUNCH_MODE_CHANGED = Entry(
         "LaunchModeChanged",
         Severity.INFO,

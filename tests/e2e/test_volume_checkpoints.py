@@ -55,4 +55,5 @@ def test_new_job_resumes_from_a_volume(apply: Apply, deepseek: Command, namespac
     assert "requested crash" in output and "pvc://shared/ckpts" in output
 
     job.delete()
+    body["spec"]["checkpoint"]["run"] = f"{namespace}/volume"  # The default name would start a new run.
     assert apply(body).wait_state("Complete")["restarts"] == jobs.restarts()

@@ -69,6 +69,8 @@ class RunScanner:
         self._claimed_attempt = 0
         self._checked: dict[CheckpointId, _ManifestCheck] = {}
         self._checked_attempt = -1
+        self._run_start: tuple[str, int] | None = None
+        """The UID of an owner and the first attempt of its run, which is recorded before its claim."""
         self._claim_lock = threading.Lock()
         self._store_error = store_error
         self.directive: Directive | None = None
@@ -115,6 +117,9 @@ class RunScanner:
             return False
         with self._claim_lock:
             is_claimed = self._claimed_attempt >= directive.attempt
+            if directive.run_start and not self._claimed_attempt:
+                # This precedes the claim, or the next job could take the completed run for this job's unfinished one.
+                store.archive.put_run_start(directive.run_start)
             other = None if is_claimed else store.claim(self._build_owner(directive.attempt), directive.take_over)
             if other is not None:
                 owner_name = "a later attempt of this job" if other.uid == self._config.job_uid else f"job {other.uid}"
@@ -185,12 +190,17 @@ class RunScanner:
         except RunNotOwnedError as error:
             logger.warning("%s", error)
         owner = store.read_owner()
-        attempts = store.list_attempts()
-        valid, errors, compatibility_key = self._check_manifests(store, attempts, attempt)
+        owner_uid = owner.uid if owner is not None else ""
+        if self._run_start is None or self._run_start[0] != owner_uid:
+            self._run_start = owner_uid, store.archive.read_run_start()
+        run_start = max(self._run_start[1], self.directive.run_start if self.directive else 0)
+        attempts = [link for link in store.list_attempts() if link.attempt >= run_start]
+        valid, errors, compatibility_key = self._check_manifests(store, attempts, attempt, run_start)
         return RunState(
             store=StoreState.OK,
             has_create_if_absent=self._has_create_if_absent,
             owner=owner,
+            has_completed=attempt == 0 and store.archive.has_completed(owner_uid),
             attempts=tuple(attempts[-MAX_REPORTED_ATTEMPTS:]),
             manifests=tuple(valid),
             automatic_manifests=tuple(checkpoint for checkpoint in valid if self._checked[checkpoint].is_automatic),
@@ -199,11 +209,11 @@ class RunScanner:
             changed_settings=describe_differences(store.read_fingerprint(), self._config.fingerprint),
             scanned_attempt=attempt,
             claimed_attempt=self._claimed_attempt,
-            highest_attempt=store.highest_attempt() if attempt == 0 else 0,
+            highest_attempt=max(store.highest_attempt(), run_start - 1) if attempt == 0 else 0,
         )
 
     def _check_manifests(
-        self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int
+        self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int, run_start: int
     ) -> tuple[list[CheckpointId], list[str], str]:
         """Return the valid checkpoints in restore order, the errors of invalid ones, and the first compatibility key."""
         if self._checked_attempt != attempt:  # the failure of the previous attempt may also have destroyed checkpoints
@@ -213,7 +223,7 @@ class RunScanner:
         tip = directive.parent if directive is not None else None
         if tip is None:
             tip = max((link.attempt for link in attempts), default=0)
-        checkpoints = set(store.list_checkpoints())
+        checkpoints = {checkpoint for checkpoint in store.list_checkpoints() if checkpoint.attempt >= run_start}
         self._checked = {checkpoint: self._checked[checkpoint] for checkpoint in self._checked.keys() & checkpoints}
         valid: list[CheckpointId] = []
         errors: list[str] = []

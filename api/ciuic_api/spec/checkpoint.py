@@ -146,7 +146,8 @@ class Checkpoint(Schema):
         ),
     ] = None
     """The name of the training run that owns the checkpoints. A run outlives the job, so a new job can resume it.
-    Defaults to `<namespace>/<name>`. A new job with the default name stops if the run was trained with other settings."""
+    Defaults to `<namespace>/<name>`. With the default name, a new job starts a new run if the earlier job has completed,
+    and stops if an unfinished run was trained with other settings. With an explicit name, it always continues."""
     directory: Annotated[
         str | None,
         Field(

@@ -1672,8 +1672,9 @@ spec:
                   run:
                     type: string
                     description: The name of the training run that owns the checkpoints. A run outlives the job, so a new
-                      job can resume it. Defaults to `<namespace>/<name>`. A new job with the default name stops if the run
-                      was trained with other settings.
+                      job can resume it. Defaults to `<namespace>/<name>`. With the default name, a new job starts a new run
+                      if the earlier job has completed, and stops if an unfinished run was trained with other settings. With
+                      an explicit name, it always continues.
                     minLength: 1
                     maxLength: 256
                     x-kubernetes-validations:
@@ -1748,11 +1749,16 @@ spec:
                     description: Automatic saves between those of a `command`, which limit the work that a crash loses. They
                       stay in the memory or on the disk of the pods, and need a supported framework.
                     properties:
-                      enabled:
-                        type: boolean
-                        description: Set to `false` to make no automatic saves. A drain or a suspension still saves the last
-                          step.
-                        default: true
+                      mode:
+                        type: string
+                        description: '`Auto` makes them only if they call no save hook from your own code, such as `on_save_checkpoint`
+                          or an override of `_save_checkpoint`. `Always` calls those hooks too. With `Never`, a drain or a
+                          suspension still saves the last step.'
+                        default: Auto
+                        enum:
+                        - Auto
+                        - Always
+                        - Never
                       overheadPercent:
                         type: integer
                         description: The share of the training time that automatic saves may take. Their interval follows
@@ -3230,6 +3236,10 @@ spec:
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
+                  runStart:
+                    type: integer
+                    description: The attempt with which this job has started a new run, because it found a completed one under
+                      its default name. The checkpoints and outputs of lower attempts belong to completed runs, and are kept.
                   stored:
                     type: object
                     description: The committed checkpoints of the run in the store, as the job last saw them.

@@ -32,6 +32,7 @@ from .store import open_run_store
 class CheckpointState(enum.StrEnum):
     AVAILABLE = "Available"
     ABANDONED = "Abandoned"
+    EARLIER_RUN = "EarlierRun"
     DAMAGED = "Damaged"
 
 
@@ -71,9 +72,9 @@ def open_repository(cluster: Cluster, location: RunLocation) -> Iterator[Checkpo
 def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
     """Return the committed checkpoints, newest first. Shards are checked for their size but not read."""
     times, current, best = run.list_commit_times(), list_current_checkpoints(run), find_best_checkpoint(run)
-    pins = _read_active_pins(run).values()
+    pins, run_start = _read_active_pins(run).values(), run.archive.read_run_start()
     entries = []
-    for checkpoint in sorted(times, reverse=True):
+    for checkpoint in sorted(times, key=lambda checkpoint: (checkpoint.attempt >= run_start, checkpoint), reverse=True):
         entry = CheckpointEntry(
             checkpoint=str(checkpoint),
             step=checkpoint.step,
@@ -82,6 +83,8 @@ def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
             best=checkpoint == best,
             pins=tuple(pin.describe() for pin in pins if pin.checkpoint == checkpoint),
         )
+        if checkpoint.attempt < run_start:
+            entry.state = CheckpointState.EARLIER_RUN
         try:
             manifest = run.get_manifest(checkpoint)
             entry.shards, entry.size_bytes = manifest.world_size, manifest.size_bytes
@@ -125,11 +128,18 @@ def find_last_job(cluster: Cluster, location: RunLocation) -> Json | None:
 
 
 def prune_checkpoints(
-    run: CheckpointRepository, keep: RetentionPolicy, status: JobStatus | None, *, abandoned: bool, delete: bool
+    run: CheckpointRepository,
+    keep: RetentionPolicy,
+    status: JobStatus | None,
+    *,
+    abandoned: bool,
+    delete: bool,
+    earlier_runs: bool = False,
 ) -> Iterator[Deletion]:
     """Yield the checkpoints that `keep` does not retain. With `delete`, each has been deleted when it is yielded.
 
-    `status` is that of the run's job, if it exists. `abandoned` includes recent abandoned checkpoints. Raises CliError.
+    `status` is that of the run's job, if it exists. `abandoned` includes recent abandoned checkpoints, and
+    `earlier_runs` those of completed runs before the current one. Raises CliError.
     """
     owner, now = run.read_owner(), datetime.now(UTC)
 
@@ -153,6 +163,9 @@ def prune_checkpoints(
             if in_use is not None:
                 protected.add(CheckpointId(in_use.step, in_use.attempt))
     inventory = replace(inventory, committed=committed, protected=protected)
+    if earlier_runs:
+        earlier = {checkpoint for checkpoint in committed if checkpoint.attempt < inventory.run_start}
+        inventory = replace(inventory, run_start=0, old={*inventory.old, *earlier})
     causes = select_deletions(inventory, keep)
     for checkpoint in run.delete_checkpoints(causes, is_unchanged) if delete else causes:
         size_bytes = committed[checkpoint].size_bytes if checkpoint in committed else None

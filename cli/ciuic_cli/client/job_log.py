@@ -85,8 +85,10 @@ class LogFilter:
 
 
 def read_archived_log(archive: RunArchive, selection: LogFilter, tail: int | None = None) -> Iterator[LogLine]:
-    """Yield the stored log of all jobs of a run, or its last `tail` lines. Raises StoreError."""
-    pods = groupby(archive.list_segments(), lambda segment: (segment.job_uid, segment.incarnation))
+    """Yield the stored log of all jobs of the current run or of one attempt, or its last `tail` lines. Raises StoreError."""
+    hidden = archive.list_earlier_jobs() if selection.attempt is None else set()
+    shown = (segment for segment in archive.list_segments() if segment.job_uid not in hidden)
+    pods = groupby(shown, lambda segment: (segment.job_uid, segment.incarnation))
     logs = [_read_stored(archive, list(segments), selection, tail) for _, segments in pods]
     return _finish([*logs, archive.list_notices()], selection, tail)
 

@@ -17,6 +17,7 @@ from ciuic_store.archive import StoredFile, is_archive, list_saved_files
 from ciuic_store.backends.base import PART_BYTES, ObjectInfo, Store
 from ciuic_store.local_files import write_files
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.run_archive import RunArchive
 from ciuic_store.selection import CheckpointSelector, hold_checkpoint
 from ciuic_store.shards import ShardReader
 
@@ -37,11 +38,16 @@ def download_outputs(
             " checkpoint directory and, if `run` has created the job, from the working directory;"
             " `--checkpoint latest` downloads the newest checkpoint"
         )
-    attempt, available = attempt or max(directories), ", ".join(map(str, sorted(directories)))
+    available = ", ".join(map(str, sorted(directories)))
+    if attempt is None and max(directories) < RunArchive(store, location.prefix).read_run_start():
+        raise CliError(
+            f"the current run has no outputs; for those of a completed run, set --attempt to one of {available}"
+        )
+    attempt = attempt or max(directories)
     if attempt not in directories:
         raise CliError(f"attempt {attempt} has no outputs; set --attempt to one of {available}")
     if location.job is not None and directories[attempt][2] not in (None, location.job["metadata"]["uid"]):
-        print_warning("these outputs are from an earlier job of the same run, not from the current job")
+        print_warning("these outputs are from an earlier job, not from the current job")
     if len(directories) > 1:
         print_hint(f"Attempts {available} have outputs; --attempt selects one.")
     prefix += f"{directories[attempt][0]}/"

@@ -323,6 +323,9 @@ def prune_run(
     abandoned: Annotated[
         bool, typer.Option("--abandoned", help="Include the abandoned checkpoints of the last 24 hours.")
     ] = False,
+    earlier_runs: Annotated[
+        bool, typer.Option("--earlier-runs", help="Include completed runs before the current one.")
+    ] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Delete the checkpoints instead of showing them.")] = False,
     run: RunName = None,
     store_path: StorePath = None,
@@ -348,7 +351,10 @@ def prune_run(
     keep = RetentionPolicy(last=keep_last or policy.last, every_steps=keep_every_steps)
     verb, count = "Deleted" if delete else "Would delete", 0
     with open_repository(cluster, location) as repository:
-        for deletion in checkpoints.prune_checkpoints(repository, keep, status, abandoned=abandoned, delete=delete):
+        deletions = checkpoints.prune_checkpoints(
+            repository, keep, status, abandoned=abandoned, delete=delete, earlier_runs=earlier_runs
+        )
+        for deletion in deletions:
             size = "" if deletion.size_bytes is None else f", {format_bytes(deletion.size_bytes)}"
             out.print(f"{verb} {deletion.checkpoint} ({deletion.cause.lower()}{size})")
             count += 1

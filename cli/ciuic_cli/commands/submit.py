@@ -158,8 +158,8 @@ def _apply(cluster: Cluster, document: Json, force: bool) -> None:
     except ApiRejectedError as error:
         if state == State.COMPLETE and error.causes:
             raise CliError(
-                f"{name} has finished ({state}) and cannot be changed; delete it and submit it again to resume from"
-                " its newest checkpoint"
+                f"{name} has finished ({state}) and cannot be changed; delete it and submit it again. That starts a new"
+                " run, unless checkpoint.run names the run to continue"
             ) from error
         raise CliError(explain_rejection(error, document)) from error
     except ApiUnreachableError as error:

@@ -183,6 +183,8 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         elif job.ranks_started and job.capabilities.resumes_exactly:
             start = ", from step 0"
         table.add_row("attempt", f"{job.attempt}{start}")
+    if job.run_start:
+        table.add_row("run", f"new since attempt {job.run_start}; the completed run of an earlier job is kept")
     failure = job.last_failure
     is_fresh = failure is not None and failure.attempt >= job.attempt - 1 and has_nothing_to_resume(failure)
     if job.start is not None and job.start.attempt == job.attempt and not is_fresh:

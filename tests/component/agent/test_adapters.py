@@ -15,28 +15,12 @@ from ciuic.hook.adapters.adapter import BuiltInAdapter
 from ciuic.ipc import processes
 from ciuic.ipc.progress import Phase
 from ciuic.protocol.records import AdapterState
-from tests.support import ROOT, environments, simulated_gpus, workloads
+from tests.support import environments, simulated_gpus, workloads
+from tests.support.adapter_example import EXAMPLE, GUIDE, install_example
 from tests.support.processes.hooked import HookedAttempt
 from tests.support.simulated_gpus.frameworks import install_megatron
 
-GUIDE = (ROOT / "docs/scripts/adapters.md").read_text()
-EXAMPLE: dict[str, str] = dict(re.findall(r"```\w+\n# ([\w.]+)\n(.*?)```", GUIDE, re.DOTALL))
 PROGRAMS = Path(workloads.__file__).with_name("conforming_programs.py")
-
-
-@pytest.fixture(scope="module")
-def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Build the guide's package with its real build backend, and return the project. It is installed in `site`."""
-    project = tmp_path_factory.mktemp("example")
-    source = project / "source"
-    source.mkdir()
-    for name, text in EXAMPLE.items():
-        (project if name == "train.py" else source).joinpath(name).write_text(text)
-    build = "from setuptools import build_meta; build_meta.build_wheel('dist')"
-    subprocess.run([sys.executable, "-c", build], cwd=source, check=True, capture_output=True)
-    (wheel,) = source.glob("dist/*.whl")
-    subprocess.run([sys.executable, "-m", "zipfile", "-e", wheel, project / "site"], check=True)
-    return project
 
 
 def read_states(attempt: HookedAttempt) -> dict[str, AdapterState]:
@@ -61,9 +45,10 @@ def break_example(old: str, new: str) -> str:
 # --- Conformance ---
 
 
-def test_example_conforms(example: Path) -> None:
-    command = [sys.executable, "-m", "ciuic.adapters.conformance", "minitrain", sys.executable, example / "train.py"]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(example / "site")}, check=True)  # type: ignore[arg-type]
+def test_example_conforms(tmp_path: Path) -> None:
+    environ = os.environ | {"PYTHONPATH": str(install_example(tmp_path))}
+    command = [sys.executable, "-c", EXAMPLE["train.py"]]
+    subprocess.run([sys.executable, "-m", "ciuic.adapters.conformance", "minitrain", *command], env=environ, check=True)
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,11 @@
 """Resubmits and restarts a script with the real operator, a real agent and a real store."""
 
 import asyncio
+import json
 import re
 import shutil
 import sys
+import tempfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -82,19 +84,97 @@ async def experiment(operator: OperatorProcess, job: LiveJob, tmp_path: Path) ->
 @pytest.mark.suite("components")
 async def test_changed_experiment_stops_and_both_choices_work(experiment: Experiment) -> None:
     job = experiment.job
-    experiment.apply("--lr", "0.01", resumeArgs=RESUME_ARGS)
-    await job.wait_for_status("the first job completes", state="Complete")
+    experiment.apply("--lr", "0.01", "--pause", resumeArgs=RESUME_ARGS)
+    await eventually("a stored checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
     for option, warnings in (("--new-run", []), ("--same-run", ["NothingToTrain", "SettingsChanged"])):
         experiment.delete()
         experiment.apply("--lr", "0.1", resumeArgs=RESUME_ARGS)
         status = await job.wait_for_status("the changed job stops", state="Failed", reason="RunHasOtherSettings")
-        assert "`--lr 0.01` is now `--lr 0.1`" in status["message"]
+        assert "`--lr 0.01 --pause` is now `--lr 0.1`" in status["message"]
         experiment.run_choice(option)
         status = await job.wait_for_status("it completes", state="Complete")
-        assert [warning["reason"] for warning in status.get("warnings", ())] == warnings
+        reasons = [warning["reason"] for warning in status.get("warnings", ())]
+        assert [reason for reason in reasons if reason != "ResourcePressure"] == warnings  # That one is about the host.
+
+
+NIGHTLY = """
+import os, pathlib, sys, time
+from ciuic import progress
+
+output, restored = pathlib.Path(os.environ["CIUIC_CHECKPOINT_DIR"]), os.environ["CIUIC_RESUME_FROM"]
+day, behavior = pathlib.Path(sys.argv[1]).read_text().split()
+print("started on", day, flush=True)
+time.sleep(600 * (behavior == "hangs"))
+if restored:
+    weights = pathlib.Path(restored, "weights").read_text()
+    progress.restored(5)
+else:
+    weights = day
+    progress.step(5)
+    (output / "step-5").mkdir(parents=True, exist_ok=True)
+    (output / "step-5/weights").write_text(weights)
+    (output / "step-5/DONE").touch()
+time.sleep(600 * (behavior == "saves"))
+(output / "model.txt").write_text(weights)
+"""
+
+
+@pytest.mark.suite("components")
+async def test_completed_run_is_kept_and_only_an_unfinished_or_named_one_continues(experiment: Experiment) -> None:
+    job, s3, data = experiment.job, experiment.s3, experiment.directory / "data"
+    store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
+    settings = store | {"directory": str(experiment.directory / "output"), "completionMarker": "DONE"}
+
+    def submit(text: str, **checkpoint: str) -> None:
+        data.write_text(text)
+        job.apply(nodes=1, command=[sys.executable, "-c", NIGHTLY, str(data)], checkpoint=settings | checkpoint)
+
+    async def complete() -> dict[str, Any]:
+        status = await job.wait_for_status("the job completes", state="Complete")
+        await eventually(
+            "the agent exits", lambda: [pod["status"]["phase"] for pod in job.pods().values()] == ["Succeeded"]
+        )
+        experiment.delete()
+        return status
+
+    def run_plugin(*arguments: str) -> str:
+        options = ("--store", str(store["path"]), "--store-endpoint", s3.endpoint, "--store-secret", "keys")
+        return bind_command(sys.executable, job.api.kubeconfig)(
+            "-m", "ciuic_cli", *arguments, "-n", job.namespace, *options
+        ).stdout
+
+    def download_model(*options: str) -> str:
+        directory = Path(tempfile.mkdtemp(dir=experiment.directory))
+        run_plugin("download", job.name, str(directory), *options)
+        return (directory / "model.txt").read_text()
+
+    keys = (f"--from-literal={name}={value}" for name, value in s3.environment().items())
+    job.kubectl("create", "secret", "generic", "keys", *keys)
+    submit("monday completes")
+    assert "runStart" not in (await complete())["checkpoints"]
+
+    submit("tuesday hangs")  # It is deleted before its first checkpoint, so the next job has nothing to resume.
+    await eventually("the script starts", lambda: "started on tuesday" in experiment.pods.log())
+    assert job.status()["checkpoints"]["runStart"] == 2
+    await eventually("the event", lambda: "StartingNewRun" in dict(job.events()))
     experiment.delete()
-    experiment.apply("--lr", "0.1", resumeArgs=RESUME_ARGS)
-    await job.wait_for_status("the accepted settings are now those of the run", state="Complete")
+    submit("wednesday saves")
+    await eventually("a stored checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
+    assert "restored" not in job.status()["checkpoints"]
+    experiment.delete()
+    submit("thursday completes")
+    assert (await complete())["checkpoints"]["restored"] == {"step": 5, "attempt": 3}
+    assert (download_model(), download_model("--attempt", "1")) == ("wednesday", "monday")
+    listed = json.loads(run_plugin("checkpoints", "list", job.name, "-o", "json"))["checkpoints"]
+    assert [(item["checkpoint"], item["state"]) for item in listed] == [("5.a3", "Available"), ("5.a1", "EarlierRun")]
+    log = run_plugin("logs", job.name)
+    assert "thursday" in log and "monday" not in log
+    prune = ("checkpoints", "prune", job.name, "--keep-last=2", "--keep-every-steps=0")
+    assert "5.a1" not in run_plugin(*prune, "--abandoned") and "5.a1" in run_plugin(*prune, "--earlier-runs")
+
+    submit("friday completes", run=f"{job.namespace}/{job.name}")
+    status = await job.wait_for_status("the named run continues", state="Complete")
+    assert status["checkpoints"]["restored"] == {"step": 5, "attempt": 3}
 
 
 async def test_script_that_starts_again_runs_on_with_a_warning(experiment: Experiment) -> None:

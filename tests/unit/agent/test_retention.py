@@ -93,6 +93,14 @@ def test_abandoned_checkpoints_stay_until_a_later_attempt_has_committed() -> Non
     assert not select_deletions(Inventory(tip=2, attempts=attempts, committed=committed, old=set(committed)), KEEP)
 
 
+def test_checkpoints_of_a_completed_run_outlast_the_next_run() -> None:
+    completed, abandoned, current = CheckpointId(10, 1), CheckpointId(10, 2), CheckpointId(10, 3)
+    committed = dict.fromkeys((completed, abandoned, current), Traits())
+    attempts = [FIRST, attempt_link(2), attempt_link(3, 2)]
+    run = Inventory(tip=3, run_start=2, attempts=attempts, committed=committed, old=set(committed))
+    assert select_deletions(run, KEEP) == {abandoned: Cause.ABANDONED}
+
+
 def test_recent_shards_are_deleted_only_if_the_committing_pod_has_given_them_up() -> None:
     skipped, waiting, newest = (CheckpointId(step, 1) for step in (20, 30, 40))
     fields: dict[str, Any] = {"committed": {OLDEST: Traits()}, "uploaded": {skipped, waiting, newest}}

@@ -197,6 +197,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         slot=SPARE,
         nodes=job.nodes if job.spec.elastic is not None else 0,
         parent=status.parent,
+        run_start=status.run_start or 0,
         rendezvous=rendezvous,
         per_node=status.launch_mode is LaunchMode.PER_NODE or starts_ray,
         is_warm=is_warm(status),

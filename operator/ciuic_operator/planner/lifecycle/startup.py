@@ -2,6 +2,7 @@
 
 import zlib
 
+from ciuic_api.names import default_run
 from ciuic_api.reasons import Reason, suggest_run_choices
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, State
 from ciuic_api.status.waits import WaitKind
@@ -67,6 +68,9 @@ def prepare_first_attempt(world: World) -> Plan | None:
         return make_blocked_plan(
             world, Reason.RUN_OWNED, Notice(message, remedy="Choose another checkpoint.run or delete that job.")
         )
+    is_own_run = run.owner is not None and run.owner.uid == job.uid  # The job's status was deleted.
+    if run.has_completed and not job.has_explicit_run and not is_own_run:
+        return _start_new_run(world, run)
     if run.manifests or run.refused:
         training = job.spec.training
         if run.compatibility_key and training is not None:
@@ -74,10 +78,21 @@ def prepare_first_attempt(world: World) -> Plan | None:
             if mismatch:
                 message = f"The run's checkpoints are incompatible with this job: {mismatch}."
                 return fail_job(world, status, Reason.CHECKPOINT_INCOMPATIBLE, Notice(message))
-        is_own_run = run.owner is not None and run.owner.uid == job.uid  # The job's status was deleted.
         if run.changed_settings and not job.has_explicit_run and not is_own_run:
             return _offer_run_choices(world, run)
     return _number_first_attempt(world, run)
+
+
+def _start_new_run(world: World, run: RunState) -> Plan:
+    """Leave a completed run as it is. The data may have changed, which the fingerprint cannot show."""
+    job, attempt = world.job, _find_unused_attempt(world, run)
+    message = (
+        "An earlier job with this name has completed, so this job starts a new run from step 0. The earlier checkpoints and"
+        f" outputs are kept, with attempts below {attempt}. To continue a completed run instead, set checkpoint.run to"
+        f" {default_run(job.namespace, job.name)} when you submit the job."
+    )
+    status = update_status(job.status, attempt=attempt, run_start=attempt)
+    return make_plan(world, status, State.PENDING, Reason.STARTING_NEW_RUN, message, urgent=True)
 
 
 def _offer_run_choices(world: World, run: RunState) -> Plan:
@@ -135,21 +150,29 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
     return make_blocked_plan(world, Reason.RUN_OWNED, Notice(cause, remedy=remedy))
 
 
+def _list_writers(run: RunState) -> list[int]:
+    return [*(link.attempt for link in run.attempts), *(checkpoint.attempt for checkpoint in run.manifests)]
+
+
+def _find_unused_attempt(world: World, run: RunState | None) -> int:
+    used_numbers = [0, *(report.attempt for report in world.reports.values())]
+    if run is not None:
+        used_numbers += [run.owner.attempt if run.owner else 0, run.highest_attempt, *_list_writers(run)]
+    return max(used_numbers) + 1
+
+
 def _number_first_attempt(world: World, run: RunState | None) -> Plan:
     status = world.job.status
-    used_numbers = [report.attempt for report in world.reports.values()]
     parent: int | None = None
     if run is not None:
-        writers = [*(link.attempt for link in run.attempts), *(checkpoint.attempt for checkpoint in run.manifests)]
-        used_numbers += [run.owner.attempt if run.owner else 0, run.highest_attempt, *writers]
         if run.manifests or run.refused:
             # Manifests count as well as attempt records, because a partially copied run may lack some records.
             # Records without manifests set no parent: deleted checkpoints would look as if they had never been written.
-            parent = max(writers, default=None)
+            parent = max(_list_writers(run), default=None)
         # If the status was deleted during training, the ranks may have committed checkpoints since slot 0 scanned the run.
         committed = (report.upload.committed for report in world.reports.values())
         parent = max([commit.attempt for commit in committed if commit is not None], default=parent)
-    status = update_status(status, attempt=max([0, *used_numbers]) + 1, parent=parent)
+    status = update_status(status, attempt=_find_unused_attempt(world, run), parent=parent)
     if run is not None:
         links = trace_lineage(parent, run.attempts)[-MAX_LINEAGE_LINKS:] if parent is not None else []
         status = update_status(status, lineage=tuple(links))

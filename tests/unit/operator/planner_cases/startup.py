@@ -37,6 +37,10 @@ from tests.unit.operator.planner_cases.fixtures import (
     runs,
 )
 
+COMPLETED_RUN = run_state(
+    0, owner=None, has_completed=True, manifests=(checkpoint(8),), changed_settings=("image: changed",)
+)
+
 CASES: tuple[Case, ...] = (
     # Startup
     Case(
@@ -307,6 +311,32 @@ CASES: tuple[Case, ...] = (
             ("checkpoints of another experiment", (checkpoint(8),), False, Reason.RUN_HAS_OTHER_SETTINGS),
             ("an explicit run resumes with other settings", (checkpoint(8),), True, Reason.WAITING_FOR_AGENTS),
             ("other settings without checkpoints", (), False, Reason.WAITING_FOR_AGENTS),
+        )
+    ),
+    *(
+        Case(
+            name,
+            world(
+                replace(job(NEW_STATUS), has_explicit_run=has_explicit_run),
+                PODS,
+                {0: quiesced_report(0, 0, run=COMPLETED_RUN), 1: quiesced_report(1, 0)},
+            ),
+            reason,
+            check,
+        )
+        for name, has_explicit_run, reason, check in (
+            (
+                "a completed run with the default name is left as it is",
+                False,
+                Reason.STARTING_NEW_RUN,
+                lambda p: (p.status.attempt, p.status.run_start, p.status.parent) == (2, 2, None),
+            ),
+            (
+                "a completed run with an explicit name continues",
+                True,
+                Reason.WAITING_FOR_AGENTS,
+                lambda p: (p.status.attempt, p.status.run_start, p.status.parent) == (2, None, 1),
+            ),
         )
     ),
     Case(
