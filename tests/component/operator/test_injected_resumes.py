@@ -69,14 +69,20 @@ async def test_trainer_that_cannot_load_its_checkpoints_completes(run: Run, tmp_
     assert [entry["reason"] for entry in status["failureHistory"]] == ["RankKilled", *["LoadFailed"] * 3]
     assert "AttributeError" in list_warnings(status)["ResumeAbandoned"]
     assert pinned == ["4.a1", "8.a1"]
-    assert (tmp_path / "result").read_text() == "steps 1 to 12"
+    assert (tmp_path / "result").read_text() == "12 steps"
 
 
 async def test_trainer_that_saves_no_optimizer_starts_again(run: Run, tmp_path: Path) -> None:
     status, pinned = await run("only-model")
     assert (status["attempt"], pinned) == (2, ["8.a1"])
     assert "save_only_model" in list_warnings(status)["ResumeUnverified"]
-    assert (tmp_path / "result").read_text() == "steps 1 to 12"
+    assert (tmp_path / "result").read_text() == "12 steps"
+
+
+async def test_folds_in_one_directory_never_load_each_other(run: Run, tmp_path: Path) -> None:
+    status, _ = await run("folds")
+    assert status["attempt"] == 2 and "another stage has saved" in list_warnings(status)["ResumeUnverified"]
+    assert (tmp_path / "result").read_text() == "24 steps"
 
 
 async def test_abandoned_checkpoints_stay_on_the_volume_without_a_store(run: Run, tmp_path: Path) -> None:

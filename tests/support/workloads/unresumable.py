@@ -1,4 +1,4 @@
-"""Trains for 12 steps with saves from which it cannot resume, and is killed after step 10 of the first attempt."""
+"""Trains for 12 steps with saves from which it cannot resume, and is killed once: after step 10, or after two folds."""
 
 import os
 import signal
@@ -12,11 +12,16 @@ OUTPUT = BASE / "output"
 steps: list[int] = []
 
 
+def crash_once() -> None:
+    if os.environ["CIUIC_ATTEMPT"] == "1":
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
 def complete_step(step: int) -> None:
     steps.append(step)
     time.sleep(0.3)
-    if step == 10 and os.environ["CIUIC_ATTEMPT"] == "1":
-        os.kill(os.getpid(), signal.SIGKILL)
+    if step == 10 and CASE != "folds":
+        crash_once()
 
 
 def train_with_own_framework() -> None:
@@ -54,16 +59,22 @@ def train_with_hugging_face() -> None:
             Path(output_dir).mkdir(parents=True, exist_ok=True)
             torch.save(model.encoder.state_dict(), Path(output_dir, "pytorch_model.bin"))
 
-    model, only_model = Model(), CASE == "only-model"
-    arguments = TrainingArguments(
-        str(OUTPUT), max_steps=12, save_steps=4, save_only_model=only_model, use_cpu=True, report_to="none"
-    )
-    trainer = Trainer if only_model else EncoderTrainer
-    trainer(model, arguments, train_dataset=[{"x": torch.ones(4)}] * 128, callbacks=[Steps()]).train()
+    for _ in range(2 if CASE == "folds" else 1):
+        arguments = TrainingArguments(
+            str(OUTPUT),
+            max_steps=12,
+            save_steps=4,
+            save_only_model=CASE == "only-model",
+            use_cpu=True,
+            report_to="none",
+        )
+        model, trainer = Model(), EncoderTrainer if CASE == "partial-save" else Trainer
+        trainer(model, arguments, train_dataset=[{"x": torch.ones(4)}] * 128, callbacks=[Steps()]).train()
 
 
 if CASE == "own-framework":
     train_with_own_framework()
 else:
     train_with_hugging_face()
-(BASE / "result").write_text(f"steps {steps[0]} to {steps[-1]}")
+crash_once()
+(BASE / "result").write_text(f"{len(steps)} steps")
