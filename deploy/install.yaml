@@ -1623,9 +1623,9 @@ spec:
                 - Ray
               prefork:
                 type: string
-                description: '`Auto` restarts warm where that is safe: each worker is forked again from the point before it
-                  initialized anything, so the shell, the launcher and the imports are not repeated. `Never` runs the whole
-                  command again.'
+                description: '`Auto` restarts warm where that is safe: each worker is forked again from the point after its
+                  imports and before its own code, so the shell, the launcher and the imports are not repeated. `Never` runs
+                  the whole command again.'
                 default: Auto
                 enum:
                 - Auto

@@ -729,8 +729,8 @@ class Reason(enum.StrEnum):
         "StageSizeMismatch",
         Severity.WARNING,
         Text(
-            "A later stage of the command does not train with nodes x ranksPerNode workers.",
-            "命令的后续阶段没有使用 nodes x ranksPerNode 个训练进程。",
+            "A stage of the command does not train with nodes x ranksPerNode workers.",
+            "命令的某个阶段没有使用 nodes x ranksPerNode 个训练进程。",
         ),
         remedy=Text(
             "Unless this is intended, start that stage with torchrun, without options for the number of workers.",

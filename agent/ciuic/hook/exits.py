@@ -27,6 +27,7 @@ from ciuic.ipc.exits import get_own_code_file
 from ciuic.ipc.processes import ProcessRecord, Program, Role
 from ciuic.system import procfs
 
+from . import shell_scripts
 from .patching import after_fork, before_call, guarded, wrap
 
 MAX_TEXT_CHARACTERS = 16 * 1024
@@ -64,7 +65,8 @@ class ExitRecorder:
             is_background = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # A shell does this for `command &`.
             self._program = Program(started_at=time.monotonic(), is_background=is_background)
             self._watch_exit()
-        processes.publish(self._directory, program=replace(self._program, role=role, local_rank=local_rank))
+        program = replace(self._program, role=role, local_rank=local_rank)
+        processes.publish(self._directory, program=program, is_tolerated=bool(shell_scripts.is_failure_tolerated()))
 
     def _watch_exit(self) -> None:
         path = get_own_code_file(self._directory, self._pid)

@@ -1,21 +1,24 @@
-"""Finds the last moment at which a worker can be forked without changing what its script does. See docs/design/scripts.md.
+"""Forks a worker after its imports and before its own code computes anything. See docs/design/scripts.md.
 
 Lifecycle
 ---------
-1. `install` puts temporary wrappers around the functions that lead to state which a fork cannot copy, or that differs between
-   attempts. The worker then runs its own code, with its real environment.
-2. The first such call is the fork point. The wrappers are removed, and the process becomes a `forking.Parent`.
-3. Each worker continues with that call, after it has received its attempt's variables and registered with the agent.
+1. `install` traces the program's own modules, and the worker runs them with its real environment.
+2. The fork point is the first statement that is not inert (see `statements`), or the first call of one of the program's
+   functions. There the process becomes a `forking.Parent`.
+3. Installed packages are not traced. Temporary guards move the fork point into their import if they start a thread, initialize
+   CUDA or use something that changes between attempts.
+4. Each worker continues from there, after it has received its attempt's variables and registered with the agent.
+5. At the first restart, the parent also imports the packages that its worker has imported later (see `imports`). Doing that
+   earlier would take memory from the running worker.
 
 Invariants
 ----------
-- Everything that the parent has observed is either the same in every attempt, or is recorded. The agent compares the recorded
-  files and directories before a warm restart, so a checkpoint directory that it does not know yet is safe too.
-- While an installed package is being imported, it may start programs, write its caches and scan the environment. Almost all of
-  them do. Whatever is left of that at the fork point is an obstacle, and the process then continues without a parent.
+- The parent holds nothing that the program has computed.
+- An installed package may start programs, write its caches and scan the environment during its import. Almost all of them do.
+  Whatever is left of that at the fork point is an obstacle, and the process then continues without a parent.
 """
 
-# ruff: noqa: PTH100, PTH113, PTH116, PTH120, PTH204
+# ruff: noqa: PTH100, PTH113, PTH204
 
 from __future__ import annotations
 
@@ -23,12 +26,12 @@ import _thread
 import builtins
 import ctypes
 import functools
+import importlib
+import inspect
 import io
 import os
-import pathlib
-import signal
+import posix
 import socket
-import stat
 import sys
 import threading
 import time
@@ -40,32 +43,16 @@ from typing import Any
 
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, processes
 from ciuic.ipc.attempt_directory import read_instruction
-from ciuic.ipc.files import write_json
-from ciuic.ipc.fork_points import Access, ForkPlan, Request
+from ciuic.ipc.files import read_file, write_json
+from ciuic.ipc.fork_points import ForkPlan, Request
 from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
-from . import forking, registration
-from .patching import after_import, before_call, get_argument, log, run_fork_callbacks
+from . import forking, imports, registration, shell_scripts, statements
+from .patching import after_import, before_call, log, run_fork_callbacks
 
-MAX_RECORDED_PATHS = 4096
-MAX_RECORDED_FILE_BYTES = 1 << 20
-"""A larger file is data, which the parent should not keep in memory."""
 SCRIPT_SUFFIXES = (".sh", ".bash", ".py", ".yaml", ".yml", ".toml")
 STORE_WAIT_SECONDS = 10.0
-_STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
-_OWN_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
-_CODE_READERS = ("importlib.metadata", "importlib_metadata", "linecache")
-_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
-_EFFECTS = (
-    *("fork", "forkpty", "system", "posix_spawn", "posix_spawnp", "pipe", "urandom"),
-    *("mkdir", "rmdir", "remove", "unlink", "rename", "replace", "link", "symlink", "truncate"),
-)
-"""These functions of `os` have an effect or a result that each start of the script must have again."""
-_ARGUMENT_METHODS = (
-    *("__getitem__", "__setitem__", "__delitem__", "__iter__", "__len__", "__contains__", "__eq__", "__repr__"),
-    *("__add__", "__iadd__", "__reversed__", "append", "extend", "insert", "pop", "remove", "index", "count", "copy"),
-)
 
 
 def install(attempt_dir: Path, restart: Callable[[Path, int], None], *, is_first_stage: bool) -> None:
@@ -76,27 +63,28 @@ def install(attempt_dir: Path, restart: Callable[[Path, int], None], *, is_first
     names = (procfs.read_file(pid, "comm").strip() for pid in procfs.list_ancestors(os.getpid()))
     if fork_points.PROCESS_NAME.encode() in names:
         return
-    if is_first_stage:
+    if obstacle := _find_shell_obstacle(is_first_stage):
+        processes.publish(attempt_dir, fork_point=ForkPoint(obstacle=obstacle))
+        _serve_agent()
+    else:
         _ForkPoint(plan, attempt_dir, local_rank, restart).watch()
-    else:  # A restore may remove what the earlier stage has left, and the command would not create it again.
-        processes.publish(attempt_dir, fork_point=ForkPoint(obstacle="it belongs to a later stage of the command"))
 
 
-def _is_installed(filename: str) -> bool:
-    return "-packages/" in filename or filename.startswith((_STANDARD_LIBRARY, _OWN_PACKAGE, "<"))
+def _find_shell_obstacle(is_first_stage: bool) -> str | None:
+    """Return why the shells above this worker must see its failure or run again."""
+    if not is_first_stage:  # A restore may remove what the earlier stage has left.
+        return "it belongs to a later stage of the command"
+    if shell_scripts.is_failure_tolerated():
+        return "the shell script handles its failure"
+    if expression := shell_scripts.find_changing_value():
+        return f"the shell script uses {expression}..., which may have another value in each attempt"
+    return None
 
 
-def _is_package_loading() -> bool:
-    """Return whether the caller works for the import of an installed package, or only looks up code or its version."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        module, code = str(frame.f_globals.get("__name__")), frame.f_code
-        if module.startswith(_CODE_READERS):
-            return True
-        if code.co_name == "<module>" and not code.co_filename.startswith("<"):
-            return module != "__main__" and _is_installed(code.co_filename)
-        frame = frame.f_back
-    return False
+def _serve_agent() -> None:
+    with suppress(OSError):
+        flight_recorder.start_dump_server(os.environ)
+        fault_injection.install_handler(os.environ)
 
 
 def _find_caller() -> CodeType:
@@ -144,40 +132,78 @@ class _ForkPoint:
         self._descriptors = set(forking.list_descriptors())
         self._rendezvous = {name: os.environ.get(name) for name in fork_points.RENDEZVOUS_VARIABLES}
         self._volatile = {form(path) for path in plan.volatile_paths for form in (os.path.abspath, os.path.realpath)}
-        self._inputs: dict[tuple[str, Access], str] = {}
+        self._inputs: dict[str, str] = {}
         self._patches: list[tuple[Any, str, Any, Any]] = []
         self._scanners: set[CodeType] = set()
         self._seeded: set[str] = set()
+        self._unseeded: dict[int, Any] = {}
+        """The instances of `random.Random` that installed packages have seeded from system entropy, by ID."""
         self._torch_seed: int | None = None
-        self._arguments: list[str] = sys.argv
-        self._is_watching = True
+        self._computing_lines = functools.cache(statements.find_computing_lines)
+        self._imports_file = fork_points.get_imports_file(Path(plan.directory), local_rank)
+        self._request: Request | None = None
+        self._worker_pid = 0
+        self._is_watching = False
         self._is_observing = False
 
-    # --- The wrappers ---
+    # --- The program's own code ---
 
     def watch(self) -> None:
         fault_injection.install_handler(os.environ)
         self._record_command_files()
-        self._watch_files()
+        os.getppid = _Builtin(os.getppid, self._get_launcher_pid)
+        self._install_guards()
+        self._resume_tracing()
+
+    def _resume_tracing(self) -> None:
+        if self._is_watching and sys.gettrace() is not None:  # A debugger or a coverage tool needs it.
+            self._fork()
+        if self._is_watching:
+            sys.settrace(self._trace)
+
+    def _trace(self, frame: FrameType, _event: str, _argument: object) -> Any:
+        filename = frame.f_code.co_filename
+        is_generated = filename.startswith("<") and frame.f_back is not None  # This excludes `python -c`.
+        if is_generated or (frame.f_globals.get("__name__") != "__main__" and imports.is_installed(filename)):
+            return None
+        self._check(self._is_computing, (frame,), {})
+        return self._trace if self._is_watching else None
+
+    def _is_computing(self, frame: FrameType) -> bool:
+        is_function = bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
+        return is_function or frame.f_lineno in self._computing_lines(frame.f_code.co_filename)
+
+    def _load_untraced(self, _name: str, load: Callable[[], Any]) -> Any:
+        """Import an installed package at full speed."""
+        sys.settrace(None)
+        try:
+            return load()
+        finally:
+            self._resume_tracing()
+
+    def _get_launcher_pid(self) -> int:
+        """Replace `os.getppid`. The workers of one launcher may use the result to find each other."""
+        stat = procfs.read_stat(self._pid) if os.getpid() == self._worker_pid else None
+        return posix.getppid() if stat is None else stat.parent
+
+    # --- The guards for installed packages ---
+
+    def _install_guards(self) -> None:
+        self._is_watching, self._importer = True, imports.ImportWatcher(self._load_untraced)
+        self._observe(sys.modules["_frozen_importlib_external"].SourceLoader, "get_code", self._is_own_plugin)
         self._watch_variables()
-        if self._plan.has_resume_args:
-            self._watch_arguments()
-        for name in _EFFECTS:
-            self._observe(os, name, self._is_scripts_call)
-        for owner, name in ((socket.socket, "__init__"), (signal, "alarm"), (signal, "setitimer")):
-            self._observe(owner, name, self._is_scripts_call)
-        self._observe(os, "getpid", _may_keep_pid)
+        if self._volatile:
+            self._watch_files()
         self._observe(threading.Thread, "start", _always)
         self._observe(_thread, "start_new_thread", _always)
         for module, name in ((registration, "get"), (processes, "publish")):
             self._observe(module, name, _always)  # The hook is about to record something for this attempt.
-        after_import("subprocess", lambda module: self._observe(module.Popen, "__init__", self._is_scripts_call))
         after_import("random", self._watch_generator)
         after_import("numpy.random", self._watch_generator)
         after_import("torch.cuda", self._watch_cuda)
         after_import("torch._dynamo.device_interface", self._answer_triton_query)
         after_import("torch.distributed.distributed_c10d", self._watch_process_groups)
-        after_import("torch", self._watch_torch)
+        after_import("torch", self._note_torch_seed)
 
     def _replace(self, owner: Any, name: str, call: Callable[..., Any]) -> None:
         """Replace a function with `call` until the fork point."""
@@ -219,55 +245,21 @@ class _ForkPoint:
         if is_reached:
             self._fork()
 
-    def _is_scripts_call(self, /, *_args: object, **_kwargs: object) -> bool:
-        return not _is_package_loading()
+    def _is_own_plugin(self, loader: Any, *_args: object) -> bool:
+        return self._importer.is_loading and not imports.is_installed(loader.path)
 
     def _watch_files(self) -> None:
-        def check_path(access: Access) -> Callable[..., bool]:
-            return lambda path=".", *_args, **_kwargs: self._note_path(path, access)
+        for name in ("open", "stat", "lstat", "listdir", "scandir"):
+            self._observe(os, name, self._is_volatile)
+        for name in ("open", "stat", "exists", "iterdir", "glob", "rglob"):  # pathlib may bypass the module `os`.
+            self._observe(Path, name, self._is_volatile)
+        self._observe(builtins, "open", self._is_volatile)
+        self._observe(io, "open", self._is_volatile)
 
-        def check_open(*args: Any, **kwargs: Any) -> bool:
-            path, mode = get_argument(args, kwargs, 0, "file"), get_argument(args, kwargs, 1, "mode", "r")
-            return self._note_open(path, is_writing=not set(mode) <= set("rbt"))
-
-        def check_os_open(path: Any, flags: int, *_args: Any, **_kwargs: Any) -> bool:
-            return self._note_open(path, is_writing=bool(flags & _WRITE_FLAGS))
-
-        # Before Python 3.11, pathlib keeps its own references to these functions.
-        for owner in filter(None, (os, getattr(pathlib, "_NormalAccessor", None))):
-            for name in ("stat", "lstat", "access", "readlink"):
-                self._observe(owner, name, check_path(Access.FILE))
-            for name in ("listdir", "scandir"):
-                self._observe(owner, name, check_path(Access.LISTING))
-        if sys.version_info[:2] == (3, 10):
-            self._observe(pathlib._NormalAccessor, "open", check_open)
-        self._observe(builtins, "open", check_open)
-        self._observe(io, "open", check_open)
-        self._observe(os, "open", check_os_open)
-
-    def _note_open(self, path: Any, *, is_writing: bool) -> bool:
+    def _is_volatile(self, path: Any = ".", *_args: object, **_kwargs: object) -> bool:
         if isinstance(path, int):
             return False
-        is_data = False
-        with suppress(OSError):
-            status = os.stat(path)
-            is_data = stat.S_ISFIFO(status.st_mode) or status.st_size > MAX_RECORDED_FILE_BYTES
-        if (is_writing or is_data) and not _is_package_loading():
-            return os.fsdecode(path) != os.devnull
-        return self._note_path(path, Access.FILE)
-
-    def _note_path(self, path: Any, access: Access) -> bool:
-        """Record that the script depends on a path, and return whether it must fork before it does."""
-        if isinstance(path, int):
-            return False
-        path = os.path.abspath(os.fsdecode(path))
-        if any(f"{path}/".startswith(f"{volatile}/") for volatile in self._volatile):
-            return True
-        if path.startswith(("/proc/", "/sys/", "/dev/")) and not path.startswith("/dev/shm/"):
-            return False
-        if (path, access) not in self._inputs and not _is_package_loading():
-            self._inputs[path, access] = fork_points.describe_path(path, access)
-        return len(self._inputs) > MAX_RECORDED_PATHS
+        return any(f"{os.path.abspath(os.fsdecode(path))}/".startswith(f"{volatile}/") for volatile in self._volatile)
 
     def _watch_variables(self) -> None:
         def note_scan(environ: object) -> Iterator[Any]:
@@ -277,35 +269,27 @@ class _ForkPoint:
         def check_read(_environ: object, name: str | bytes) -> bool:
             if os.fsdecode(name) not in fork_points.ATTEMPT_VARIABLES:
                 return False
-            caller = _find_caller()
-            return not (caller in self._scanners and _is_installed(caller.co_filename) and _is_package_loading())
+            return not (self._importer.is_loading and _find_caller() in self._scanners)
 
         environ_class: Any = type(os.environ)
         iterate = environ_class.__iter__
         self._replace(environ_class, "__iter__", note_scan)
         self._observe(environ_class, "__getitem__", check_read)
 
-    def _watch_arguments(self) -> None:
-        def check_use(_arguments: object, *args: object) -> bool:
-            return args[:1] != (0,) and not _is_package_loading()  # Item 0 is the name of the program.
-
-        def delegate(name: str) -> Callable[..., Any]:
-            return lambda *args: getattr(list, name)(*args)
-
-        methods = {name: delegate(name) for name in _ARGUMENT_METHODS}
-        watched = type("list", (list,), {**methods, "__radd__": lambda this, other: [*other, *this]})
-        for name in _ARGUMENT_METHODS:
-            self._observe(watched, name, check_use if name.endswith("item__") else self._is_scripts_call)
-        sys.argv = self._arguments = watched(sys.argv)
-
     def _watch_generator(self, module: Any) -> None:
         for name in ("seed", "setstate", "set_state"):
             self._observe(module, name, lambda *_args, **_kwargs: self._seeded.add(module.__name__))
-        self._observe(module, "_urandom", self._is_scripts_call)  # NumPy seeds new generators with this.
+        if module.__name__ == "random":
+            self._observe(module.Random, "seed", self._note_seed)
 
-    def _watch_torch(self, torch: Any) -> None:
-        self._torch_seed = torch.default_generator.initial_seed()
-        self._observe(torch.nn.Module, "__init__", self._is_scripts_call)  # Computing would start OpenMP's threads.
+    def _note_seed(self, generator: object, a: object = None, *_args: object, **_kwargs: object) -> None:
+        self._unseeded.pop(id(generator), None)
+        if a is None:
+            self._unseeded[id(generator)] = generator
+
+    def _note_torch_seed(self, torch: Any) -> None:
+        if self._torch_seed is None:
+            self._torch_seed = torch.default_generator.initial_seed()
 
     def _watch_process_groups(self, c10d: Any) -> None:
         for name in ("rendezvous", "_new_process_group_helper"):
@@ -347,36 +331,68 @@ class _ForkPoint:
 
     def _fork(self) -> None:
         """Become a parent if that is safe. Returns in each worker."""
-        self._is_watching = False
-        for owner, name, original, wrapper in reversed(self._patches):
-            if vars(owner).get(name) is wrapper:  # Otherwise a library has wrapped it again.
-                setattr(owner, name, original)
-        if sys.argv is self._arguments and self._plan.has_resume_args:
-            sys.argv = list(sys.argv)
-        directory, process = Path(self._plan.directory), registration.get()
+        self._remove_guards()
+        process = registration.get()
         process.stop_monitor()
         try:
             if (obstacle := forking.find_obstacle(self._descriptors)) is None:
-                self._write_inputs(directory)
-                parent = forking.Parent(directory, self._local_rank, self._plan.agent_pid)
+                self._write_inputs()
+                parent = forking.Parent(Path(self._plan.directory), self._local_rank, self._plan.agent_pid)
         except Exception as error:  # noqa: BLE001 - the script must run even if the hook cannot
             obstacle = f"the startup hook has failed with {error!r}"
         if obstacle is not None:
             log(f"restarts will be cold, because {obstacle}")
-            attempt_dir, fork_point = self._attempt_dir, ForkPoint(obstacle=obstacle)
-            process.start_monitor()
-        else:
-            process.resign()
-            attempt_dir, fork_point = self._attempt_dir, parent.fork_point
-            if (request := parent.serve(attempt_dir)) is not None:
-                attempt_dir = Path(request.attempt_dir)
-                self._enter_attempt(request)
-            run_fork_callbacks()
-            self._restart(attempt_dir, self._local_rank)
+            if self._request is None:
+                process.start_monitor()
+                self._announce(ForkPoint(obstacle=obstacle))
+            else:
+                self._start_worker(ForkPoint(obstacle=obstacle))
+            return
+        process.resign()
+        self._request = parent.serve(self._attempt_dir, self._imports_file.exists) or self._request
+        if self._request is not None:
+            self._attempt_dir = Path(self._request.attempt_dir)
+        if os.getpid() == self._pid:
+            self._import_late_packages()
+            return
+        self._worker_pid = os.getpid()
+        self._start_worker(parent.fork_point)
+        if self._request is None and not self._importer.is_loading:
+            imports.record_late_imports(self._imports_file)
+
+    def _remove_guards(self) -> None:
+        self._is_watching = False
+        if sys.gettrace() == self._trace:
+            sys.settrace(None)
+        self._importer.stop()
+        while self._patches:
+            owner, name, original, wrapper = self._patches.pop()
+            if vars(owner).get(name) is wrapper:  # Otherwise a library has wrapped it again.
+                setattr(owner, name, original)
+
+    def _import_late_packages(self) -> None:
+        """Move the fork point behind the imports that the first worker has recorded. Returns in each worker."""
+        names = os.fsdecode(read_file(self._imports_file)).split()
+        self._imports_file.unlink(missing_ok=True)
+        self._install_guards()
+        with suppress(Exception):  # The program's own import raises it again.
+            for name in names:
+                importlib.import_module(name)
+        if self._is_watching:
+            self._fork()
+        imports.check_late_imports(names)
+
+    def _start_worker(self, fork_point: ForkPoint) -> None:
+        if self._request is not None:
+            self._enter_attempt(self._request)
+        run_fork_callbacks()
+        self._restart(self._attempt_dir, self._local_rank)
+        self._announce(fork_point)
+
+    def _announce(self, fork_point: ForkPoint) -> None:
         with suppress(OSError):
-            processes.publish(attempt_dir, fork_point=fork_point)
-            flight_recorder.start_dump_server(os.environ)
-            fault_injection.install_handler(os.environ)
+            processes.publish(self._attempt_dir, fork_point=fork_point)
+        _serve_agent()
 
     def _record_command_files(self) -> None:
         """Record the scripts and configuration files that the shells and launchers above this process may have read."""
@@ -388,20 +404,18 @@ class _ForkPoint:
             if word.endswith(SCRIPT_SUFFIXES) or (os.path.isfile(word) and os.access(word, os.X_OK)):
                 for path in {os.path.abspath(word), f"/proc/{self._plan.agent_pid}/cwd/{word}"}:
                     if os.path.isfile(path):
-                        self._inputs[path, Access.CODE] = fork_points.describe_path(path, Access.CODE)
+                        self._inputs[path] = fork_points.describe_file(path)
 
-    def _write_inputs(self, directory: Path) -> None:
+    def _write_inputs(self) -> None:
         for module in list(sys.modules.values()):
             with suppress(AttributeError, TypeError, OSError):
                 # Any other way to read this attribute would load a lazy module.
                 path = os.path.abspath(object.__getattribute__(module, "__dict__").get("__file__"))
-                is_new = os.path.getmtime(path) > self._started_at
-                if not is_new:
-                    self._inputs.setdefault((path, Access.CODE), fork_points.describe_path(path, Access.CODE))
-                elif not _is_installed(path) and not _is_generated(path):
-                    self._inputs[path, Access.CODE] = "changed while it was imported"
-        inputs = [(path, access, description) for (path, access), description in self._inputs.items()]
-        write_json(fork_points.get_inputs_file(directory, self._local_rank), inputs)
+                if os.path.getmtime(path) <= self._started_at:
+                    self._inputs.setdefault(path, fork_points.describe_file(path))
+                elif not imports.is_installed(path):
+                    self._inputs[path] = "changed while it was imported"
+        write_json(fork_points.get_inputs_file(Path(self._plan.directory), self._local_rank), self._inputs)
 
     def _enter_attempt(self, request: Request) -> None:
         """Give a later worker what a new process would have found."""
@@ -413,10 +427,10 @@ class _ForkPoint:
             if "TORCHELASTIC_USE_AGENT_STORE" in os.environ:
                 os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
             after_import("torch.distributed.rendezvous", lambda m: before_call(m, "_create_c10d_store", _await_store))
-        if self._plan.has_resume_args:
-            lists = {id(item): item for item in (sys.argv, self._arguments, getattr(sys, "orig_argv", []))}
-            for arguments in lists.values():
-                arguments[len(arguments) - len(request.old_resume_args) :] = request.resume_args
+        for arguments in (sys.argv, getattr(sys, "orig_argv", [])):
+            arguments[len(arguments) - len(request.old_resume_args) :] = request.resume_args
+        for generator in self._unseeded.values():
+            generator.seed()
         torch: Any = sys.modules.get("torch")
         if self._torch_seed is None or torch.default_generator.initial_seed() != self._torch_seed:
             self._seeded.add("torch")
@@ -434,18 +448,6 @@ def _has_cuda_driver(*_args: object) -> bool:
     except OSError:
         return bool(sys.modules["torch.version"].hip)
     return True
-
-
-def _may_keep_pid() -> bool:
-    """Return whether the caller of `os.getpid` may rely on the result later, as a `multiprocessing.Process` does."""
-    is_transient = _find_caller().co_filename.startswith((_OWN_PACKAGE, f"{_STANDARD_LIBRARY}logging/"))
-    return not is_transient and not _is_package_loading()
-
-
-def _is_generated(path: str) -> bool:
-    """Return whether a module is in the temporary directory, where PyTorch generates one during its import."""
-    tempfile: Any = sys.modules.get("tempfile")
-    return tempfile is not None and os.path.dirname(os.path.dirname(path)) == tempfile.tempdir
 
 
 def _await_store(host: str, port: int, rank: int, *_args: object, **_kwargs: object) -> None:

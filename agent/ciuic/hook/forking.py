@@ -28,7 +28,7 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
@@ -56,7 +56,7 @@ def _clone_process() -> int:
     """Fork without Python's fork handlers, and return the child's PID, or 0 in the child. There must be no other thread.
 
     The fork point can be inside any library. Those handlers would wait for a lock that the caller holds, as in
-    `ThreadPoolExecutor.submit`, or reset it, as in `logging.basicConfig`. The handlers of native libraries still run.
+    `ThreadPoolExecutor.submit`, or reset it. The handlers of native libraries still run.
     """
     pid: int = _libc.fork()
     if pid < 0:
@@ -146,11 +146,13 @@ class Parent:
         self._listener.listen()
         self._listener.setblocking(False)
 
-    def serve(self, attempt_dir: Path | None) -> Request | None:
+    def serve(self, attempt_dir: Path | None, is_interrupted: Callable[[], bool] = bool) -> Request | None:
         """Fork a worker for `attempt_dir`, if one is given, and then one for each request. Only the workers return.
 
-        The first worker returns None, and the others their request.
+        The first worker returns None, and the others their request. If `is_interrupted()` is true when a request arrives,
+        the parent itself accepts and returns it, and is an ordinary process again.
         """
+        self._is_interrupted = is_interrupted
         for stream in (sys.stdout, sys.stderr):  # Every worker would print the buffered text again.
             with suppress(Exception):
                 stream.flush()
@@ -193,7 +195,9 @@ class Parent:
             connection.settimeout(REQUEST_TIMEOUT_SECONDS)
             message, descriptors, _, _ = socket.recv_fds(connection, fork_points.MAX_MESSAGE_BYTES, 2)
             request = Request(**json.loads(message))
-            if self._fork(Path(request.attempt_dir)):
+            if is_interrupted := self._is_interrupted():
+                self._stop_serving()
+            if is_interrupted or self._fork(Path(request.attempt_dir)):
                 connection.send(str(os.getpid()).encode())  # This fails if the agent has given up.
                 _use_descriptors(descriptors)
                 return request
@@ -207,16 +211,19 @@ class Parent:
         if child := _clone_process():
             self._children[child] = attempt_dir
             return False
-        self._listener.close()
-        _libc.prctl(_PR_SET_NAME, self._process_name, 0, 0, 0)
+        self._stop_serving()
         if not self._is_standby:
             _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         if is_leader:
             os.setsid()  # A signal to the parent's group would otherwise arrive twice.
         threading.main_thread()._native_id = os.getpid()  # type: ignore[attr-defined]
+        return True
+
+    def _stop_serving(self) -> None:
+        self._listener.close()
+        _libc.prctl(_PR_SET_NAME, self._process_name, 0, 0, 0)
         for descriptor, offset in self._offsets.items():  # An earlier worker has moved them.
             os.lseek(descriptor, offset, os.SEEK_SET)
-        return True
 
     def _forward(self, number: int) -> None:
         self._is_stopping |= number in STOP_SIGNALS

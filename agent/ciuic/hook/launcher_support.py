@@ -18,6 +18,7 @@ from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.exits import record_child_exit
 from ciuic.ipc.launchers import Topology
 
+from . import shell_scripts
 from .patching import after_import, before_call, guarded, log, wrap
 
 DEEPSPEED_HOSTFILE = "/job/hostfile"
@@ -43,9 +44,26 @@ def remove_node_position() -> None:
         os.environ.pop(name, None)
 
 
+def _record_world_size(directory: Path, topology: Topology, world_size: int) -> None:
+    is_first = not Fact.WORLD_SIZE.read(directory)
+    if world_size != topology.world_size and _may_be_smoke_test(directory):
+        Fact.OTHER_WORLD_SIZE.record(directory, world_size)
+        return
+    Fact.WORLD_SIZE.record(directory, world_size)
+    if is_first:
+        Fact.OTHER_WORLD_SIZE.clear(directory)
+
+
+def _may_be_smoke_test(directory: Path) -> bool:
+    """Return whether the command may still start the job's workers after this stage."""
+    if not is_per_node() or Fact.LAUNCHER.read(directory):
+        return bool(Fact.SEVERAL_LAUNCHERS.read(directory))
+    return bool(shell_scripts.count_launchers() or (Fact.KEEPS_MODE.read(directory) and shell_scripts.has_shell()))
+
+
 def check_world_size(directory: Path, topology: Topology, world_size: int) -> None:
     """Record the world size of a worker. This does not return if the first workers of the attempt have the wrong one."""
-    Fact.WORLD_SIZE.record(directory, world_size)
+    _record_world_size(directory, topology, world_size)
     if world_size == topology.world_size:
         return
     if Fact.WORLD_SIZE.read_number(directory) not in (0, topology.world_size):
@@ -80,7 +98,7 @@ def install(directory: Path) -> None:
         wrap(sys, "excepthook", print_torchrun_exception)
         configure_torchrun(topology, config)
         # With the wrong number of nodes, the rendezvous may never complete, so no worker could report this.
-        Fact.WORLD_SIZE.record(directory, config.max_nodes * config.nproc_per_node)
+        _record_world_size(directory, topology, config.max_nodes * config.nproc_per_node)
 
     after_import("torch.distributed.launcher.api", lambda module: before_call(module, "launch_agent", start_torchrun))
     after_import(

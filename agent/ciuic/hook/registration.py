@@ -26,7 +26,7 @@ from ciuic.ipc.processes import ProcessRecord, Program, Role, Stage, Worker
 from ciuic.ipc.rank_env import PROGRESS_FILE
 from ciuic.system import procfs, ptrace
 
-from . import exits
+from . import exits, shell_scripts
 from .activity import ActivitySampler
 from .launcher_support import check_world_size, hold_worker, is_per_node, read_topology, redirect_output
 from .patching import after_fork, guarded, log
@@ -138,6 +138,8 @@ class Registration:
         """Record that this process is a launcher, so neither it nor the front ends above it are workers."""
         if self._stage == Stage.TRAINING or self.has_training_ancestor():
             return
+        if is_per_node() and (shell_scripts.count_launchers() or 0) > 1:
+            Fact.SEVERAL_LAUNCHERS.record(self._directory)
         self._name_launcher(name)
         self._exit_recorder.assume_role(Role.LAUNCHER, self._find_local_rank())
         pids = {self._pid, *procfs.list_ancestors(self._pid)}
@@ -197,7 +199,7 @@ class Registration:
             if holder.pid != self._pid and holder.worker.stage >= worker.stage and procfs.is_running(holder.pid):
                 self._worker = None
                 return
-            processes.publish(self._directory, worker=worker)
+            processes.publish(self._directory, worker=worker, is_tolerated=bool(shell_scripts.is_failure_tolerated()))
             is_new, self._worker = self._worker is None, worker
         if is_new and local_rank < len(environs):
             self._open_rank_files(environs[local_rank])
@@ -245,7 +247,7 @@ class Registration:
             world_size = self._topology.world_size  # Every rank exists, and works by itself on purpose.
         self._check_world_size(world_size)
         if not self._is_job_size(world_size):
-            Fact.LATER_WORLD_SIZE.record(self._directory, world_size)
+            Fact.OTHER_WORLD_SIZE.record(self._directory, world_size)
 
     def _is_spawned_worker(self, rank: int, world_size: int) -> bool:
         """Return whether the parent starts the pod's workers. An inference engine inside a rank also spawns a group."""

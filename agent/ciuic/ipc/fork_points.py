@@ -6,11 +6,8 @@ sends a `Request` and wakes the parent with a signal. The new worker replies wit
 
 from __future__ import annotations
 
-import enum
 import os
 import signal
-import stat
-import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -46,7 +43,6 @@ class ForkPlan:
     command: tuple[str, ...] = ()
     volatile_paths: tuple[str, ...] = ()
     """The files and directories that change between attempts, such as the checkpoint directory."""
-    has_resume_args: bool = False
 
 
 @dataclass(frozen=True)
@@ -60,24 +56,13 @@ class Request:
     resume_args: Sequence[str] = ()
 
 
-class Access(str, enum.Enum):
-    """The way in which a parent has depended on a path."""
-
-    CODE = "code"
-    FILE = "file"
-    """It has read the file or asked whether the path exists."""
-    LISTING = "listing"
-
-
-def describe_path(path: str, access: Access) -> str:
-    """Return a text that changes whenever this access to the path could have another result."""
+def describe_file(path: str) -> str:
+    """Return a text that changes whenever the file does."""
     try:
-        if access is Access.LISTING:
-            return str(zlib.crc32(b"/".join(sorted(os.listdir(os.fsencode(path))))))  # noqa: PTH208
         status = os.stat(path)  # noqa: PTH116 - this runs for thousands of modules
     except (OSError, ValueError):
         return "missing"
-    return "directory" if stat.S_ISDIR(status.st_mode) else f"{status.st_ino} {status.st_size} {status.st_mtime_ns}"
+    return f"{status.st_ino} {status.st_size} {status.st_mtime_ns}"
 
 
 def get_socket(directory: Path, name: object) -> Path:
@@ -85,8 +70,13 @@ def get_socket(directory: Path, name: object) -> Path:
 
 
 def get_inputs_file(directory: Path, name: object) -> Path:
-    """Return the file that lists the path, the `Access` and the description of everything that a parent has depended on."""
+    """Return the file that maps each module and script which a parent has run to its description."""
     return directory / f"{name}.inputs"
+
+
+def get_imports_file(directory: Path, name: object) -> Path:
+    """Return the file in which the first worker of a parent names the modules that it has imported after the fork."""
+    return directory / f"{name}.imports"
 
 
 def has_trained(attempt_dir: Path, pid: int) -> bool:

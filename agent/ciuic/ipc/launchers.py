@@ -51,7 +51,7 @@ def get_output_pipe(attempt_dir: Path, local_rank: int) -> Path:
 
 def list_command_files(attempt_dir: Path, pids: Iterable[int]) -> list[Path]:
     """Return the files that belong to a command and its running processes, and therefore outlive an attempt with them."""
-    shared = {Fact.LAUNCHER.value, Fact.WORLD_SIZE.value}
+    shared = {Fact.LAUNCHER.value, Fact.WORLD_SIZE.value, Fact.SEVERAL_LAUNCHERS.value}
     paths = [path for path in attempt_dir.iterdir() if path.name in shared or path.name.startswith("output-")]
     for pid in pids:
         paths += processes.list_files(attempt_dir, pid)

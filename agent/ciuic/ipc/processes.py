@@ -118,6 +118,8 @@ class ProcessRecord:
     worker: Worker = field(default_factory=Worker)
     trains_for: int = 0
     """The PID of the program that has started this worker with `multiprocessing`. Only it knows whether the work has failed."""
+    is_tolerated: bool = False
+    """Whether a shell above the process continues on purpose if it fails, as with `|| echo skipped`."""
     fork_point: ForkPoint | None = None
     ray: RayProcess = field(default_factory=RayProcess)
     adapters: tuple[AdapterUse, ...] = ()

@@ -162,6 +162,8 @@ class RankGroup:
         self._readers = self._own_readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
         directory = self._launcher.get_attempt_dir(directive.attempt)
         kept = self._kept
+        if directive.keeps_mode:
+            Fact.KEEPS_MODE.record(directory)
         if self._launcher.command:
             self._discovery = WorkerDiscovery(directory, directive.per_node, self._launcher.nodes, time.monotonic())
             exits = ProgramExits(directory, len(specs))

@@ -5,8 +5,8 @@ The startup hook records the role and the end of the command's Python programs. 
 - A worker or a launcher has failed, in any stage of the command.
 - The command has ended without any worker, and its last program has failed. That is how a crash during imports looks.
 
-Other programs may fail, as in `python plot.py || true`. Without a record nothing is concluded, so commands without Python and
-commands without the hook have only their exit code.
+Other programs may fail, and so may any process whose failure the shell tolerates, as in `torchrun a.py || true`. Without a
+record nothing is concluded, so commands without Python and commands without the hook have only their exit code.
 """
 
 import logging
@@ -54,6 +54,8 @@ class ProgramExits:
         """The programs whose `multiprocessing` children have trained."""
         self._ended: set[int] = set()
         """The processes whose exit has been seen and whose record still exists."""
+        self.is_stopping = False
+        """Whether the agent is ending the attempt. A shell's `||` then does not make an interrupted worker a success."""
 
     def poll(self, now: float, children: Container[int | None]) -> list[ProcessRecord]:
         """Return the processes that have just ended. `children` are the agent's own, which cannot hide a failure."""
@@ -102,7 +104,12 @@ class ProgramExits:
         if program.role in (Role.NONE, Role.TOOL):
             return
         is_stopped_service = exit_code < 0 and program.is_background and program.role is Role.PROGRAM
-        ended = ProgramExit(record.pid, program, record.traceback, 0 if is_stopped_service else exit_code, now)
+        is_tolerated = record.is_tolerated and not self.is_stopping
+        if exit_code and is_tolerated:
+            logger.warning("the process with PID %s failed, and the shell script tolerates that", record.pid)
+        if is_stopped_service or is_tolerated:
+            exit_code = 0
+        ended = ProgramExit(record.pid, program, record.traceback, exit_code, now)
         local_rank = program.local_rank % self._ranks_per_node
         self._has_worker = self._has_worker or program.role is Role.WORKER
         if program.started_at >= self._latest.get(local_rank, ended).program.started_at:
@@ -137,6 +144,10 @@ class PerRankProcesses(RankProcesses):
         self._exits = exits
         for rank in self.members.values():
             rank.reset()
+
+    def terminate(self) -> None:
+        self._exits.is_stopping = True
+        super().terminate()
 
     def reap(self, now: float) -> list[RankProcess]:
         exited = super().reap(now)

@@ -7,7 +7,7 @@ Lifecycle of a custom command
 1. A cold start runs the command. Each worker becomes a parent at its fork point, and its child does the rank's work.
 2. When the operator ends the attempt, `CommandParents.keep` decides whether the parents stay. If so, only their descendants are
    killed, and the shells and launchers above them notice nothing.
-3. While the pod adopts the next attempt, `verify` compares the files that the parents have depended on.
+3. While the pod adopts the next attempt, `verify` compares the code that the parents have run.
 4. The operator starts warm only if every pod can, because launchers and shells in different pods depend on each other. Then
    `fork_workers` continues the command. Otherwise `release` kills what was kept, and the command runs again.
 
@@ -36,7 +36,7 @@ from ciuic.ipc import fork_points, launchers, processes
 from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.checkpoint_directory import Observations
 from ciuic.ipc.files import read_file
-from ciuic.ipc.fork_points import Access, ForkPlan, Request
+from ciuic.ipc.fork_points import ForkPlan, Request
 from ciuic.ipc.processes import ProcessRecord, Stage
 from ciuic.system import procfs
 from ciuic_agent.ranks.exit_codes import ExitNotifier, find_exit
@@ -53,7 +53,6 @@ IMPORT_TIMEOUT_SECONDS = 300.0
 """The standby parent is killed if its imports take longer. Ranks then start by exec, where the watchdog detects a hang."""
 RESPONSE_TIMEOUT_SECONDS = 10.0
 RELEASE_TIMEOUT_SECONDS = 60.0
-MAX_VOLATILE_PATHS = 64
 SINGLE_THREAD_ENV = dict.fromkeys(
     ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1"
 )
@@ -184,7 +183,6 @@ class CommandParents:
         self._directory = launcher.scratch_dir / "parents"
         self._origin: _Origin | None = None
         self._attempt_dir = launcher.scratch_dir
-        self._volatile = [config.checkpoint_directory] if config.checkpoint_directory else []
         self._is_decided = True
         self._kept_pids: set[int] = set()
         """All processes of the command that have outlived its last attempt."""
@@ -209,10 +207,13 @@ class CommandParents:
         self._attempt_dir = self._launcher.get_attempt_dir(directive.attempt)
         environs = [spec.environ for spec in specs]
         self._origin = _Origin(directive, self._attempt_dir, environs, self._launcher.expand_resume_args(environs[0]))
-        self._is_decided = False
-        config = self._config
-        plan = ForkPlan(str(self._directory), os.getpid(), config.command, (*self._volatile,), bool(config.resume_args))
-        write_instruction(self._attempt_dir, plan)
+        self._is_decided = not directive.may_fork
+        if directive.may_fork:
+            volatile = tuple(filter(None, [self._config.checkpoint_directory]))
+            plan = ForkPlan(str(self._directory), os.getpid(), self._config.command, volatile)
+            write_instruction(self._attempt_dir, plan)
+        else:
+            self.obstacle = "The previous attempt ran without parents."
 
     def detect_failures(self, ranks: Sequence[RankProcess], now: float) -> None:
         """Record the exits that parents hide from the command, which would otherwise end."""
@@ -280,19 +281,16 @@ class CommandParents:
             self._kept_pids = set(procfs.list_descendants(os.getpid()))
 
     def verify(self) -> str | None:
-        """Return which of the parents' inputs has changed, or None. Later parents fork before they use such a path."""
-        inputs: set[tuple[str, Access, str]] = set()
+        """Return which of the parents' modules or scripts has changed, or None."""
+        inputs: set[tuple[str, str]] = set()
         for local_rank in range(len(self._survivors.parents)):
             content = read_file(fork_points.get_inputs_file(self._directory, local_rank))
             try:
-                inputs |= msgspec.json.decode(content, type=set[tuple[str, Access, str]])
+                inputs.update(msgspec.json.decode(content, type=dict[str, str]).items())
             except (msgspec.DecodeError, UnicodeDecodeError):
                 return "The list of the script's files cannot be read."
-        changed = {path: access for path, access, seen in inputs if fork_points.describe_path(path, access) != seen}
-        if code := [path for path, access in changed.items() if access is Access.CODE]:
-            return redact(f"The code has changed: {min(code, key=len)}.")
-        self._volatile = [*self._volatile, *changed][:MAX_VOLATILE_PATHS]
-        return redact(f"The script had read {min(changed)}, which has changed.") if changed else None
+        changed = [path for path, seen in inputs if fork_points.describe_file(path) != seen]
+        return redact(f"The code has changed: {min(changed, key=len)}.") if changed else None
 
     def release(self, cause: str) -> None:
         """Give up the kept command. `poll_released` then kills it."""
@@ -336,7 +334,7 @@ class CommandParents:
         self._attempt_dir = target
 
     def fork_workers(self, specs: Sequence[RankSpec]) -> None:
-        """Ask each parent for a worker. Raises OSError if one does not respond, or if the restore has changed an input."""
+        """Ask each parent for a worker. Raises OSError if one does not respond, or if the restore has changed the code."""
         origin, pids = self._origin, self._survivors.parents
         assert origin is not None
         try:

@@ -87,15 +87,17 @@ class WorkerDiscovery:
     def describe_launch(self, now: float, has_succeeded: bool) -> Launch | None:
         """Describe the first launch of the attempt. A later one, such as an evaluation, may have any size."""
         found = [] if self._world_size else list(self.find_workers(now).values())
-        # The hook names the launcher before it records the size, so they are read in the opposite order.
+        # The facts are read in the opposite order of that in which the hook changes them.
+        other_world_size = Fact.OTHER_WORLD_SIZE.read_number(self.attempt_dir)
         self._world_size = self._world_size or Fact.WORLD_SIZE.read_number(self.attempt_dir)
         self._launcher = Fact.LAUNCHER.read(self.attempt_dir) or self._launcher
-        if self._per_node and not self._world_size:
+        may_be_smoke_test = other_world_size or Fact.SEVERAL_LAUNCHERS.read(self.attempt_dir)
+        if self._per_node and not self._world_size and not may_be_smoke_test:
             self._world_size = self._infer_world_size(found, has_succeeded)
         launch = Launch(
             launcher=self._launcher,
             world_size=self._world_size,
-            later_world_size=Fact.LATER_WORLD_SIZE.read_number(self.attempt_dir),
+            other_world_size=other_world_size,
             needs_rank=bool(Fact.NEEDS_RANK.read(self.attempt_dir)),
         )
         return launch if launch != Launch() else None
@@ -131,7 +133,9 @@ class WorkerDiscovery:
                     and "LOCAL_RANK" not in _read_rank_environ(parent)
                 ):
                     local_rank, rank, size = (int(environ[name]) for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"))
-                    scan.workers[local_rank] = ProcessRecord(pid, worker=Worker(Stage.STARTED, local_rank, rank, size))
+                    worker = Worker(Stage.STARTED, local_rank, rank, size)
+                    is_tolerated = processes.read_record(self.attempt_dir, parent.pid).is_tolerated
+                    scan.workers[local_rank] = ProcessRecord(pid, worker=worker, is_tolerated=is_tolerated)
         return scan
 
     def _has_hook(self, pid: int) -> bool:
@@ -228,7 +232,7 @@ class LauncherProcesses(RankProcesses):
 
     def terminate(self) -> None:
         """Send SIGTERM to the workers. The launcher gets it after they have exited, because it would kill them too early."""
-        self._is_stopping = True
+        self._is_stopping = self.exits.is_stopping = True
         running = {pid: rank for rank in self.members.values() if (pid := rank.running_pid) is not None}
         if running:
             Fact.STOPPING.record(self._discovery.attempt_dir)
@@ -255,7 +259,7 @@ class LauncherProcesses(RankProcesses):
                 continue  # The failure stands even if the launcher restarts the worker.
             worker, previous = found.get(local_rank), self._workers.get(rank.rank)
             if previous is not None:
-                self._detect_exit(rank, previous.pid, now)
+                self._detect_exit(rank, previous, now)
             if worker is None:
                 continue
             self._workers[rank.rank] = worker
@@ -263,16 +267,17 @@ class LauncherProcesses(RankProcesses):
                 rank.pid, rank.terminated = worker.pid, False
                 rank.reaped_code = rank.exit_code = rank.exited_at = None
                 self._notifier.watch(worker.pid)
-                self._detect_exit(rank, worker.pid, now)
+                self._detect_exit(rank, worker, now)
 
-    def _detect_exit(self, rank: RankProcess, pid: int, now: float) -> None:
-        """Record the exit of a worker. If only the worker itself knows its code, the command's applies."""
-        if rank.reaped_code is not None or (ended := find_exit(self._discovery.attempt_dir, pid, now)) is None:
+    def _detect_exit(self, rank: RankProcess, worker: ProcessRecord, now: float) -> None:
+        """Record the exit of a worker. If only the worker knows its code, or the shell handles it, the command's applies."""
+        if rank.reaped_code is not None or (ended := find_exit(self._discovery.attempt_dir, worker.pid, now)) is None:
             return
         rank.pid, rank.exited_at = None, min(ended.seen_at, rank.exited_at or now)
         # A pool ends its idle processes with SIGTERM.
         is_idle = ended.witness is Witness.KERNEL and ended.code == -signal.SIGTERM and not self._is_stopping
-        if ended.witness is not Witness.SELF and not is_idle:
+        is_tolerated = worker.is_tolerated and not self._is_stopping
+        if ended.witness is not Witness.SELF and not is_idle and not is_tolerated:
             rank.record_exit(ended.code, rank.exited_at)
 
     def _apply_hidden_failures(self, command: RankProcess, now: float) -> None:

@@ -112,7 +112,7 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Describes the compute time of a custom script, which is per step."""
     total_steps: Int64 = 0
     """The step at which the built-in trainer ends, or 0 if it is not known yet."""
-    later_world_size: Int64 = 0
+    other_world_size: Int64 = 0
     needs_rank: bool = False
     """These two fields are never set. `Launch` has the ones that are used."""
     first_step: Int64 | None = None
@@ -595,8 +595,8 @@ class Launch(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The name of the launcher, such as torchrun. It is empty if none was recognized."""
     world_size: Int64 = 0
     """The world size of the workers, or 0 if it is not known yet."""
-    later_world_size: Int64 = 0
-    """The world size with which a later stage of the command trains, if that is not the size of the job."""
+    other_world_size: Int64 = 0
+    """The world size with which another stage of the command trains, if that is not the size of the job."""
     needs_rank: bool = False
     """Whether a program has crashed for lack of the variables that only workers get."""
 
@@ -814,6 +814,10 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the command runs once in the pod and starts the ranks itself."""
     is_warm: bool = False
     """Whether a custom command continues from its fork points. Otherwise it is killed and run again."""
+    may_fork: bool = True
+    """Whether the workers of a custom command may leave parents at their fork points."""
+    keeps_mode: bool = False
+    """Whether the user has chosen the launch mode, so that a program without a launcher cannot change it."""
     starts_ray: bool = False
     """Whether the pod starts a Ray node, and runs the command only if it has slot 0."""
     has_driver_succeeded: bool = False

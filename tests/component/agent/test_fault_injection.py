@@ -56,7 +56,7 @@ async def start_sleeping_rank(agent_server: FakeAgentServer, agent: AgentProcess
 
 
 async def test_crash_faults_give_the_expected_exit_code(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
-    agent = new_agent(command=rank_command("sleep-after-fork-point"), chaos=True)
+    agent = new_agent(command=rank_command("sleep"), chaos=True)
     for attempt, (fault, code) in enumerate(EXIT_CODES.items(), start=1):
         await start_sleeping_rank(agent_server, agent, attempt)
         (pid,) = agent.ranks()
@@ -71,7 +71,7 @@ def is_stalled_in(pid: int, function: str) -> bool:
 
 
 async def test_hang_faults_stall_in_the_expected_function(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
-    agent = new_agent(command=rank_command("sleep-after-fork-point"), chaos=True)
+    agent = new_agent(command=rank_command("sleep"), chaos=True)
     for attempt, (fault, function) in enumerate(STALL_FUNCTIONS.items(), start=1):
         running = await start_sleeping_rank(agent_server, agent, attempt)
         assert inject_fault(agent, fault).returncode == 0

@@ -4,6 +4,7 @@ Each rank of a pod runs another script, so that one agent checks many of them.
 """
 
 import json
+import os
 import re
 import sys
 from collections.abc import Callable, Mapping
@@ -19,7 +20,10 @@ from tests.support import simulated_gpus
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tests.support.processes.api_server import free_ports
-from tests.support.waiting import eventually
+from tests.support.processes.launcher import COVERAGE_VARIABLE
+from tests.support.python_versions import NEWEST, OLDEST, install_python
+from tests.support.waiting import GUARD_SECONDS, eventually
+from tools.localcluster.conda_forge import Package
 
 PROLOGUE = "import os, pathlib, sys, slow\n"
 EPILOGUE = """
@@ -35,11 +39,12 @@ report.with_suffix(".partial").write_text(json.dumps({
         "value": value,
         "environ": dict(os.environ),
         "path": sys.path,
-        "argv": [sys.argv, sys.orig_argv, type(sys.argv) is list],
+        "argv": [sys.argv, getattr(sys, "orig_argv", None)],
         "name": pathlib.Path("/proc/self/comm").read_text(),
         "leader": os.getsid(0) == os.getpid(),
         "signals": [str(signal.getsignal(signal.SIGTERM))[:12], sorted(signal.pthread_sigmask(signal.SIG_BLOCK, ()))],
-        "builtins": [type(function).__name__ for function in (open, os.stat, os.getpid)],
+        "builtins": [type(function).__name__ for function in (open, os.stat, __import__, sys.gettrace())],
+        "launcher": b"app/" in pathlib.Path(f"/proc/{os.getppid()}/cmdline").read_bytes(),
     },
 }))
 report.with_suffix(".partial").rename(report)
@@ -64,6 +69,37 @@ thread.start()
 """,
     "site-packages/connected.py": "import socket\nleft, right = socket.socketpair()",
     "app/settings.py": "import os\nos.environ['HF_HOME'] = '/models'",
+    "site-packages/native.py": """
+import ctypes
+getenv = ctypes.CDLL(None).getenv
+getenv.restype = ctypes.c_char_p
+value = repr(getenv(b"SETTING"))
+""",
+    "site-packages/generators.py": "import random\nrandom.seed(1)\nseeded, unseeded = random.Random(1), random.Random()",
+    "site-packages/finder.py": "import pathlib\nvalue = sorted(path.name for path in pathlib.Path('saved').glob('*'))",
+    "site-packages/opened.py": "file = open('lines.txt', 'rb', 0)\nfile.read(6)",
+    "site-packages/host.py": "import clock",
+    "site-packages/project.py": "import time\nstarted = time.time()",
+    "site-packages/project-1.dist-info/direct_url.json": '{"dir_info": {}}',
+    "site-packages/project-1.dist-info/RECORD": "project.py,,",
+    "app/clock.py": "import time\nstarted = time.time()",
+    "app/model.py": """
+'''Everything here is inert.'''
+import logging, os, sys
+from dataclasses import dataclass, field
+sys.path.append(os.path.join(os.path.dirname(__file__), "lib"))
+logger = logging.getLogger(__name__)
+try:
+    import missing
+except ImportError:
+    missing = None
+@dataclass
+class Options:
+    rate: float = field(default=-1.0, metadata={"help": "text"})
+    @property
+    def double(self):
+        return 2 * self.rate
+""",
     "lines.txt": "first\nsecond\nthird\n",
 }
 NEWEST_CHECKPOINT = """
@@ -72,48 +108,70 @@ pathlib.Path("saved", str(value + 1)).mkdir(parents=True)
 """
 SCRIPTS = {
     "settings and variables": "import settings\nfrom reader import value",
-    "busy import": "import busy\nvalue, late = busy.variables, busy.pid",
-    "copied environment": "value = dict(os.environ)['CIUIC_ATTEMPT']",
+    "inert module, busy import": "import model, busy\nvalue, late = [busy.variables, model.Options().double], busy.pid",
+    "late import": "import time\ndraws = [time.time()]\nimport busy\nvalue, late = 0, busy.pid",
+    "variable before a late import": "os.environ['SETTING'] = os.getenv('CIUIC_ATTEMPT')\nfrom native import value",
+    "patch before a late import": "setattr(os, 'getenv', str)\nfrom reader import value",
+    "clock in another module": "import clock\nvalue, draws = 0, [clock.started]",
+    "newest checkpoint": NEWEST_CHECKPOINT,
+    "generators of a package": """
+import generators, random
+value, draws = [random.random(), generators.seeded.random()], [generators.unseeded.random()]
+""",
+}
+MORE_SCRIPTS = {
+    "copied environment": "value = (os.environ | {})['CIUIC_ATTEMPT']",
     "own port": "os.environ['MASTER_PORT'] = '1'\nvalue = 0",
-    "unseeded": """
-import random, numpy.random
-os.getenv("CIUIC_ATTEMPT")
-value, draws = 0, [random.random(), numpy.random.random()]
+    "clock seed": """
+import random, time
+random.seed(time.time())
+value, draws = 0, [random.random(), random.Random().random()]
 """,
-    "seeded": """
-import random, numpy.random
-random.seed(1), numpy.random.seed(1), random.random(), os.getenv("CIUIC_ATTEMPT")
-numpy.ones((512, 512)) @ numpy.ones((512, 512))
-value = [random.random(), numpy.random.random()]
+    "clock in a default": "import time\ndef f(started=time.time()): return started\nvalue, draws = 0, [f()]",
+    "clock in a class": "import time\nclass Run:\n    started = time.time()\nvalue, draws = 0, [Run.started]",
+    "clock in a callback": """
+import time
+class Base:
+    def __init_subclass__(cls): cls.started = time.time()
+class Run(Base): pass
+value, draws = 0, [Run.started]
 """,
-    "entropy": "import uuid\nvalue, draws = 0, [uuid.uuid4().hex]",
-    "pid": "pid = os.getpid()\nos.getenv('CIUIC_ATTEMPT')\nvalue = pid == os.getpid()",
-    "process": "import multiprocessing\nchild = multiprocessing.Process()\nchild.start(), child.join()\nvalue = child.exitcode",
+    "clock in a plugin": "import host, clock\nvalue, draws = 0, [clock.started]",
+    "clock in the installed project": "import project\nvalue, draws = 0, [project.started]",
+    "parent before the fork": "from os import getppid\nvalue = getppid() == os.getppid()",
+    "process": """
+import multiprocessing
+child = multiprocessing.get_context("fork").Process(target=lambda pid: sys.exit(os.getppid() != pid), args=[os.getpid()])
+child.start(), child.join()
+value = child.exitcode
+""",
     "thread in an import": "import threaded\nvalue = threaded.thread.is_alive()",
-    "thread pool": "from concurrent.futures import ThreadPoolExecutor\nvalue = ThreadPoolExecutor().submit(int).result()",
-    "log file": """
-import logging
-logging.basicConfig(filename="log.txt")
-logging.warning("started")
-value = pathlib.Path("log.txt").read_text()
-""",
-    "socket": "import socket\nserver = socket.create_server(('127.0.0.1', 0))\nvalue = 0",
-    "program": "import subprocess\nvalue = subprocess.getoutput('echo . >> starts; cat starts')",
-    "open file": "file = open('lines.txt', 'rb', 0)\nfile.read(6), os.getenv('CIUIC_ATTEMPT')\nvalue = file.read().decode()",
+    "thread in a late import": "int()\nimport threaded\nvalue = threaded.thread.is_alive()",
+    "attempt in a late import": "int()\nfrom reader import value",
+    "open file": "import opened\nvalue = opened.file.read().decode()",
     "signal handler": "import signal\nsignal.signal(signal.SIGTERM, lambda *_: None)\nvalue = 0",
 }
+NUMPY_SCRIPTS = {
+    "unseeded": "import random, numpy.random\nvalue, draws = 0, [random.random(), numpy.random.random()]",
+    "seeded": """
+import numpy.random
+numpy.random.seed(1)
+numpy.ones((512, 512)) @ numpy.ones((512, 512))
+value = numpy.random.random()
+""",
+}
 TORCH = """
-import torch
+import torch, busy
+late = busy.pid
 torch.cuda.is_available()
-late = __import__("busy").pid
 draws = [torch.nn.Linear(4, 4).weight.tolist()]
 torch.manual_seed(1)
 value = [torch.rand(4).tolist(), torch.ones(1 << 20).sum().item(), torch.__config__.parallel_info()]
 """
 GPU = f"""
-import torch, torchao.prototype.mx_formats.kernels
+import torch, torchao.prototype.mx_formats.kernels, busy
 from torch.utils._triton import has_triton
-late, device = __import__("busy").pid, [has_triton(), torch.cuda.get_device_capability(), torch.cuda.is_bf16_supported()]
+late, device = busy.pid, [has_triton(), torch.cuda.get_device_capability(), torch.cuda.is_bf16_supported()]
 torch.manual_seed(1)
 if os.environ["RANK"] == "0":
     {NEWEST_CHECKPOINT.strip().replace(chr(10), chr(10) + "    ")}
@@ -138,6 +196,8 @@ class Comparison:
     server: FakeAgentServer
     new_agent: NewAgent
     root: Path
+    python: str = sys.executable
+    checkpoint_directory: str | None = None
 
     async def compare(
         self, scripts: Mapping[str, str], attempts: int = 2, environment: Mapping[str, str] = {}
@@ -151,7 +211,7 @@ class Comparison:
             for before, after, obstacle in zip(reports, reports[1:], actual.obstacles, strict=False):
                 assert all(draw != other for draw, other in zip(before["draws"], after["draws"], strict=True)), name
                 assert (before["imported_by"] == after["imported_by"]) == (obstacle is None), name
-                assert after["late"] in (None, after["imported_by"]), name
+                assert after["late"] in (None, after["imported_by"]) or obstacle, name
         return actual.obstacles
 
     async def run(
@@ -161,8 +221,12 @@ class Comparison:
         attempts: int = 2,
         environment: Mapping[str, str] = {},
         edit: Callable[[Path], object] = lambda _: None,
+        last_line: str = "",
     ) -> Run:
-        """Run the scripts in pod 0, which starts them by exec, or in pod 1, which forks them."""
+        """Run the scripts in pod 0, which starts them by exec, or in pod 1, which forks them.
+
+        With `last_line`, the last attempt must log that text instead of a report.
+        """
         directory = self.root / f"pod-{pod}"
         sources = {f"app/{rank}.py": PROLOGUE + script + EPILOGUE for rank, script in enumerate(scripts.values())}
         for name, source in (FILES | sources).items():
@@ -172,7 +236,8 @@ class Comparison:
         agent = self.new_agent(
             pod,
             {"OMP_NUM_THREADS": "2", **environment, "PYTHONPATH": python_path},
-            command=(sys.executable, "app/$(LOCAL_RANK).py", "--flag"),
+            checkpoint_directory=self.checkpoint_directory and str(directory / self.checkpoint_directory),
+            command=(self.python, "app/$(LOCAL_RANK).py", "--flag"),
             ranks_per_node=len(scripts),
             prefork=bool(pod),
         )
@@ -183,8 +248,11 @@ class Comparison:
             if attempt > 1 and fork_point is not None:
                 run.obstacles.append(fork_point.obstacle)
             await self.server.send_directive(pod, start_directive(attempt, self._ports[attempt], is_warm=is_warm))
+            if last_line and attempt == attempts:
+                await agent.wait_for_log(last_line)
+                break
             files = [directory / f"report-{attempt}-{rank}" for rank in range(len(scripts))]
-            await eventually("all ranks report", lambda files=files: all(map(Path.exists, files)), 240)  # type: ignore[misc]
+            await eventually("all ranks report", lambda files=files: all(map(Path.exists, files)), GUARD_SECONDS)  # type: ignore[misc]
             pod_paths = re.compile(f"{directory}|{agent.scratch}")
             texts = (pod_paths.sub("", file.read_text()) for file in files)
             run.reports.append([json.loads(text) for text in texts])
@@ -198,18 +266,33 @@ class Comparison:
 
 @pytest.fixture
 def comparison(agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path) -> Comparison:
+    if COVERAGE_VARIABLE in os.environ:
+        pytest.skip("a worker that is already traced forks before its imports")
     return Comparison(agent_server, new_agent, tmp_path)
 
 
 async def test_warm_restart_matches_exec(comparison: Comparison) -> None:
-    assert await comparison.compare(SCRIPTS) == [None]
+    assert await comparison.compare(SCRIPTS | NUMPY_SCRIPTS) == [None]
 
 
-async def test_script_that_looks_for_its_newest_checkpoint_finds_it(comparison: Comparison) -> None:
-    """The directory is not configured, so the first restart is cold. Later parents fork before they look at it."""
-    first, second = await comparison.compare({"newest": NEWEST_CHECKPOINT}, attempts=3)
-    assert first is not None and "saved, which has changed" in first
-    assert second is None
+@pytest.mark.suite("components")
+@pytest.mark.parametrize("package", [OLDEST, NEWEST], ids=["oldest", "newest"])
+async def test_repeated_warm_restarts_match_exec_on_other_pythons(comparison: Comparison, package: Package) -> None:
+    comparison.python = str(install_python(package))
+    assert await comparison.compare(SCRIPTS | MORE_SCRIPTS, attempts=3) == [None, None]
+
+
+@pytest.mark.suite("components")
+@pytest.mark.parametrize("package", [OLDEST, NEWEST], ids=["oldest", "newest"])
+async def test_package_sees_the_current_checkpoint_directory(comparison: Comparison, package: Package) -> None:
+    comparison.python, comparison.checkpoint_directory = str(install_python(package)), "saved"
+    script = "from finder import value\npathlib.Path('saved', 'log').mkdir(parents=True, exist_ok=True)"
+    assert await comparison.compare({"finder": script}) == [None]
+
+
+async def test_worker_ends_if_an_early_import_turns_out_to_be_visible(comparison: Comparison) -> None:
+    script = "if os.getenv('CIUIC_ATTEMPT') == '2':\n    os.environ['SETTING'] = 'resume'\nfrom native import value"
+    await comparison.run(1, {"only": script}, last_line="has changed settings before it imports native")
 
 
 @pytest.mark.parametrize(
@@ -217,7 +300,6 @@ async def test_script_that_looks_for_its_newest_checkpoint_finds_it(comparison: 
     [
         ("import connected\nvalue = 0", "unused", "a socket or a pipe was already open"),
         ("import settings\nvalue = getattr(settings, 'edited', 0)", "app/settings.py", "The code has changed"),
-        ("value = open('lines.txt').read()", "lines.txt", "lines.txt, which has changed"),
     ],
 )
 async def test_unsafe_or_changed_script_restarts_cold(
@@ -237,6 +319,5 @@ async def test_torch_generator_and_threads_match_exec(comparison: Comparison) ->
 async def test_warm_restart_matches_exec_on_gpus(comparison: Comparison, tmp_path: Path) -> None:
     """Importing torchao would initialize CUDA, and rank 0 looks for its newest checkpoint before it initializes anything."""
     variables = simulated_gpus.build_variables(tmp_path / "gpus")
-    first, second = await comparison.compare({"rank 0": GPU, "rank 1": GPU}, attempts=3, environment=variables)
-    assert first is not None and "saved, which has changed" in first
-    assert second is None
+    obstacles = await comparison.compare({"rank 0": GPU, "rank 1": GPU}, attempts=3, environment=variables)
+    assert obstacles == [None, None]

@@ -44,12 +44,12 @@ class Pod:
     agent: AgentProcess
     attempt: int = 0
 
-    async def start(self, script: str, per_node: bool = True) -> None:
+    async def start(self, script: str, per_node: bool = True, **fields: Any) -> None:
         self.attempt += 1
         await quiesce(self.server, self.agent, self.attempt, slot=1)
         assert not self.agent.children(), "the workers of the last attempt are gone"
         (self.agent.directory / "run.sh").write_text(script)
-        await self.direct(per_node=per_node)
+        await self.direct(per_node=per_node, **fields)
 
     async def direct(self, **fields: Any) -> None:
         await self.server.send_directive(0, start_directive(self.attempt, "127.0.0.1:1", slot=1, **fields))
@@ -122,6 +122,31 @@ async def test_shell_cannot_hide_a_failed_worker(pod: Pod, per_node: bool) -> No
     assert list_exit_codes(await pod.wait_for(has_exited)) == [0, 0]
 
 
+@pytest.mark.parametrize("prefork", [True])
+@pytest.mark.parametrize("per_node", [False, True])
+async def test_failure_that_the_shell_tolerates_does_not_end_the_attempt(pod: Pod, per_node: bool) -> None:
+    python = TORCHRUN if per_node else sys.executable
+    failing = f"{python} -c '{STEP}; raise ValueError(7)'"
+    await pod.start(f"{failing} || echo skipped; {python} worker.py | tee log", per_node)
+    assert (await pod.wait_for(lambda r: r.failure or has_both_steps(r))).failure is None
+    pod.run_in_worker(3, "raise ValueError(8)")
+    failure = (await pod.wait_for(lambda r: r.failure)).failure
+    assert failure is not None and failure.cause == "ValueError: 8"
+
+
+async def test_smoke_test_may_precede_the_launcher(pod: Pod) -> None:
+    for smoke_test in (run_python(STEP), f"PET_NNODES=1 {TORCHRUN} -c '{STEP}'"):
+        await pod.start(f"{smoke_test} && {TORCHRUN} -c '{STEP}'")
+        report = await pod.wait_for(has_exited)
+        assert (list_exit_codes(report), report.launch) == ([0, 0], Launch(launcher="torchrun", world_size=4))
+
+    await pod.start(f"{run_python(STEP)} && PET_NNODES=1 {TORCHRUN} -c '{STEP}'")
+    await pod.wait_for(lambda r: r.launch and r.launch.world_size == 2)
+
+    await pod.start(f"{run_python(STEP)} && echo make train", keeps_mode=True)
+    assert (await pod.wait_for(has_exited)).launch == Launch(other_world_size=1)
+
+
 async def test_shell_cannot_hide_a_failed_launcher(pod: Pod) -> None:
     await pod.start(f"{TORCHRUN} -c '{STEP}'; PET_NNODES=many {TORCHRUN} -c pass 2>&1 | tee log")
     failure = (await pod.wait_for(has_exited)).failure
@@ -141,7 +166,7 @@ async def test_worker_without_a_launcher_is_reported_before_its_first_step(pod: 
     await pod.wait_for(lambda r: r.launch and r.launch.launcher == "mpirun")
 
     await pod.start(f"{TORCHRUN} -c '{STEP}' && {run_python(STEP)}")
-    assert (await pod.wait_for(has_exited)).launch == Launch(launcher="torchrun", world_size=4, later_world_size=1)
+    assert (await pod.wait_for(has_exited)).launch == Launch(launcher="torchrun", world_size=4, other_world_size=1)
     assert not (pod.agent.directory / "trained").exists()
 
 

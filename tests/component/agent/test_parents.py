@@ -58,12 +58,12 @@ class Pod:
     per_node: bool = False
     attempt: int = 0
 
-    async def restart(self, *, may_be_warm: bool = True) -> str | None:
+    async def restart(self, *, may_be_warm: bool = True, may_fork: bool = True) -> str | None:
         """Start the next attempt as the operator would, and return the obstacle to a warm start."""
         self.attempt += 1
         fork_point = (await quiesce(self.server, self.agent, self.attempt)).fork_point
         assert fork_point is not None
-        await self.direct(is_warm=may_be_warm and fork_point.obstacle is None)
+        await self.direct(is_warm=may_be_warm and fork_point.obstacle is None, may_fork=may_fork)
         await self.wait_for(lambda report: [rank.step for rank in report.ranks] == [10, 10])
         return fork_point.obstacle
 
@@ -160,6 +160,23 @@ async def test_shell_script_restarts_cold_if_its_resume_cannot_be_verified(new_p
     pod = new_pod(LAUNCH, per_node=True)
     await pod.restart()
     assert "the resume cannot be verified" in str(await pod.restart())
+
+
+async def test_shell_script_restarts_cold_if_it_reads_the_clock(new_pod: NewPod) -> None:
+    pod = new_pod(f"{LAUNCH} --output $(date +%s)", per_node=True, **VERIFIED)
+    await pod.restart()
+    assert "the shell script uses $(date" in str(await pod.restart())
+
+
+async def test_workers_see_their_launcher_and_have_no_parents_if_forbidden(new_pod: NewPod) -> None:
+    pod = new_pod(LAUNCH, per_node=True, **VERIFIED)
+    await pod.restart()
+    (launcher,) = {procfs.list_ancestors(parent)[0] for parent in pod.agent.parents()}
+    pod.run_in_worker(1, "print('launcher', os.getppid()); signal.pause()")
+    await pod.agent.wait_for_log(f"launcher {launcher}")
+    await pod.restart(may_be_warm=False, may_fork=False)
+    assert not pod.agent.parents()
+    assert await pod.restart() == "The previous attempt ran without parents."
 
 
 async def test_trainer_ranks_share_a_parent_that_is_replaced_when_it_dies(new_pod: NewPod) -> None:

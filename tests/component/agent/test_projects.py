@@ -281,15 +281,15 @@ def test_pod_that_loses_the_race_installs_the_recorded_versions(
 @pytest.mark.parametrize("prefork", [True])
 async def test_restart_is_warm_unless_the_code_had_to_be_restored(job: Job, image: Image) -> None:
     script = (
-        "import os, time, helper\nfrom ciuic import progress\nprogress.step(1)\n"
-        "print('attempt', os.environ['CIUIC_ATTEMPT'], 'reads', open('rate.txt').read())\ntime.sleep(600)\n"
+        "import os, time, helper, settings\nfrom ciuic import progress\nprogress.step(1)\n"
+        "print('attempt', os.environ['CIUIC_ATTEMPT'], 'reads', settings.RATE)\ntime.sleep(600)\n"
     )
-    job.pack({"train.py": script, "rate.txt": "0.1", "requirements.txt": "helper"})
+    job.pack({"train.py": script, "settings.py": "RATE = 0.1", "requirements.txt": "helper"})
     job.upload()
     pod = job.create_pod(image, command=("python", "train.py"), requirements="requirements.txt")
     for attempt, is_warm in ((1, False), (2, True), (3, False)):
         if attempt == 3:
-            write_file(job.base / "workspace-0/rate.txt", "0.25")
+            write_file(job.base / "workspace-0/settings.py", "RATE = 0.25")
         ready = await quiesce(job.server, pod, attempt)
         assert ready.fork_point is not None and (ready.fork_point.obstacle is None) == is_warm
         await job.server.send_directive(0, start_directive(attempt, ready.rendezvous, is_warm=is_warm))

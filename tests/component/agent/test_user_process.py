@@ -7,8 +7,8 @@ from ciuic_agent.interpreter import build_python_path
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.oldest_python import install_oldest_python
 from tests.support.processes.agents import get_process_name
+from tests.support.python_versions import OLDEST, install_python
 from tests.support.waiting import GUARD_SECONDS
 
 IMPORT_ALL = """
@@ -31,7 +31,7 @@ with progress.phase("eval"):
 
 def test_every_module_imports_on_python_39() -> None:
     subprocess.run(
-        [install_oldest_python(), "-Sc", IMPORT_ALL],
+        [install_python(OLDEST), "-Sc", IMPORT_ALL],
         env={"PYTHONPATH": build_python_path({})},
         check=True,
         timeout=GUARD_SECONDS,
@@ -43,7 +43,7 @@ async def test_a_script_reports_progress_from_python_39(
 ) -> None:
     (tmp_path / "train.py").write_text(REPORT_PROGRESS)
     agent = new_agent(
-        command=(str(install_oldest_python()), str(tmp_path / "train.py")),
+        command=(str(install_python(OLDEST)), str(tmp_path / "train.py")),
         environment={"PYTHONPATH": build_python_path({})},
         prefork=True,
     )

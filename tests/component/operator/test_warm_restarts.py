@@ -19,7 +19,7 @@ import os, pathlib, sys, time
 import torch, torch.distributed as dist
 from ciuic import progress
 
-imported_by = pathlib.Path("/proc/self").resolve().name
+imported_by = pathlib.Path("/proc/self/stat").read_text().split()[3]  # The real parent, unlike os.getppid().
 resume = sys.argv[sys.argv.index("--resume") + 1] if "--resume" in sys.argv else None
 dist.init_process_group("gloo")
 is_warm = pathlib.Path(f"started-{imported_by}").exists()

@@ -31,12 +31,6 @@ def sleep() -> None:
     wait_forever("sleeping")
 
 
-def sleep_after_fork_point() -> None:
-    """Sleep in the forked worker. A fault that is injected into `sleep` can itself become the fork point."""
-    os.urandom(1)
-    sleep()
-
-
 def crash(code: str, *lines: str) -> None:
     for line in lines:
         print(line, flush=True)
@@ -320,7 +314,6 @@ def read(trigger: str) -> None:
 
 MODES: dict[str, Callable[..., None]] = {
     "sleep": sleep,
-    "sleep-after-fork-point": sleep_after_fork_point,
     "crash": crash,
     "crash-on": crash_on,
     "hang": hang,

@@ -39,7 +39,7 @@ from ciuic_operator.planner.checkpoints.snapshots import (
 from ciuic_operator.planner.preflight.gate import get_selected_interface
 from ciuic_operator.planner.recovery.escalation import find_containers_to_restart
 from ciuic_operator.planner.recovery.load_fallback import has_abandoned_resumes, order_pins
-from ciuic_operator.planner.recovery.warm_restart import is_warm
+from ciuic_operator.planner.recovery.warm_restart import has_run_out_of_memory, is_warm
 from ciuic_operator.planner.stop import (
     POLICIES,
     final_upload_seconds,
@@ -202,6 +202,8 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         per_node=status.launch_mode is LaunchMode.PER_NODE or starts_ray,
         is_warm=is_warm(status),
         injects_resume=(checkpoint is None or checkpoint.automatic_resume) and not has_abandoned_resumes(status),
+        may_fork=not has_run_out_of_memory(status),
+        keeps_mode=job.spec.launch_mode is not LaunchMode.AUTO,
         starts_ray=starts_ray,
         has_driver_succeeded=not stopping and world.has_driver_succeeded,
         lineage=merge_attempts(status, run)[-32:],

@@ -11,7 +11,7 @@ The built-in trainer forks every attempt from the same state, including the firs
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.signatures import Scope
+from ciuic_api.signatures import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY, Scope
 from ciuic_api.spec.job import Prefork, StartupHook
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.resume import START_CAUSE_MAX, Start, StartKind
@@ -31,18 +31,22 @@ def choose_start(world: World, status: JobStatus) -> JobStatus:
     is_recovery = failure is not None and follows_failure(status, failure)
     if not is_recovery and not status.lineage:
         return update_status(status, start=None)
-    cause = _find_setting(world) or (_find_doubt(world, status) if is_recovery else None) or _find_obstacle(world)
+    cause = (
+        _find_setting(world, status) or (_find_doubt(world, status) if is_recovery else None) or _find_obstacle(world)
+    )
     kind = StartKind.COLD if cause else StartKind.WARM
     start = Start(attempt=status.attempt, kind=kind, cause=cause and cause[:START_CAUSE_MAX])
     return update_status(update_last_failure(status, start=start) if is_recovery else status, start=start)
 
 
-def _find_setting(world: World) -> str | None:
+def _find_setting(world: World, status: JobStatus) -> str | None:
     spec = world.job.spec
     if spec.prefork is Prefork.NEVER:
         return "prefork is Never."
     if spec.command is not None and spec.startup_hook is StartupHook.DISABLED:
         return "startupHook is Disabled."
+    if spec.command is not None and has_run_out_of_memory(status):
+        return "The job has run out of memory, so its workers run without parents."
     return None if spec.vendor.forkable else f"Ranks are not forked on the accelerator {spec.accelerator}."
 
 
@@ -75,6 +79,12 @@ def _find_obstacle(world: World) -> str | None:
         if report.fork_point.obstacle is not None:
             return f"Pod {slot}: {report.fork_point.obstacle}" if world.job.nodes > 1 else report.fork_point.obstacle
     return None
+
+
+def has_run_out_of_memory(status: JobStatus) -> bool:
+    """Return whether the job lacks memory. A parent keeps its own copy of each page that its worker has changed."""
+    recent = (entry for entry in status.failure_history if entry.at >= (status.start_time or ""))
+    return any(entry.signature in (OUT_OF_MEMORY.name, NODE_OUT_OF_MEMORY.name) for entry in recent)
 
 
 def is_warm(status: JobStatus) -> bool:

@@ -253,11 +253,11 @@ def _check_startup_warning(reason: WarningReason, world: World, status: JobStatu
 
 
 def _check_stage_size(world: World, status: JobStatus) -> Detection:
-    """Report a later stage of the wrong size. It may be a small probe, so unlike the first stage it does not fail the job."""
+    """Report a stage of another size. It may be a smoke test or an evaluation, so it does not fail the job."""
     for report in world.attempt_reports:
-        if report.launch is not None and report.launch.later_world_size:
-            workers = format_count(report.launch.later_world_size, "worker")
-            return Notice(f"A later stage trains with {workers}, but nodes x ranksPerNode is {world.job.world_size}.")
+        if report.launch is not None and report.launch.other_world_size:
+            workers = format_count(report.launch.other_world_size, "worker")
+            return Notice(f"A stage trains with {workers}, but nodes x ranksPerNode is {world.job.world_size}.")
     return KEEP if status.state in TERMINAL else None
 
 

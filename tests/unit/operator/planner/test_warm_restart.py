@@ -6,7 +6,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.resume import Start, StartKind
 from ciuic_api.wire.messages import ForkPoint
-from tests.support.builders import quiesced_report
+from ciuic_operator import planner
+from ciuic_operator.model.status import update_last_failure
+from tests.support.builders import PODS, job, quiesced_report, world
 from tests.unit.operator.planner.test_resume import READ, SAVED, Script, at_step
 
 READY = ForkPoint()
@@ -62,6 +64,17 @@ def test_restarts_stay_cold_after_two_failed_warm_ones(script: Script) -> None:
         assert start(script).kind is StartKind.COLD
         crash(script, step)
     assert start(script).cause == "2 recent warm restarts have failed."
+
+
+@pytest.mark.parametrize(("signature", "may_fork"), [("OutOfMemory", False), ("GpuOutOfMemory", True)])
+def test_workers_have_no_parents_after_running_out_of_memory(script: Script, signature: str, may_fork: bool) -> None:
+    script.status = update_last_failure(script.status, signature=signature)
+    assert (start(script).kind is StartKind.WARM) == may_fork
+    crash(script, 120)
+    assert (start(script).kind is StartKind.WARM) == may_fork
+    reports = {slot: quiesced_report(slot, script.status.attempt) for slot in (0, 1)}
+    plan = planner.plan(world(job(script.status, command=["python", "train.py"]), PODS, reports))
+    assert {directive.may_fork for directive in plan.directives.values()} == {may_fork}
 
 
 def test_last_attempt_before_a_crash_loop_is_cold(script: Script) -> None:

@@ -122,7 +122,7 @@ CASES: tuple[Case, ...] = (
     Case("a launcher with the right world size completes", finished_world(PER_NODE, torchrun(2)), Reason.COMPLETED),
     Case(
         "a later stage of another size completes with a warning",
-        finished_world(PER_NODE, torchrun(2, later_world_size=1, needs_rank=True)),
+        finished_world(PER_NODE, torchrun(2, other_world_size=1, needs_rank=True)),
         Reason.COMPLETED,
         lambda plan: [warning.reason for warning in plan.status.warnings] == [Reason.STAGE_SIZE_MISMATCH],
     ),

@@ -1,0 +1,177 @@
+"""Reads the shell scripts above this process, to learn what they will do after it has ended.
+
+A running shell does not reveal whether `||` or `;` follows a command, or whether a launcher comes next. This is not a complete
+parser: it evaluates nothing, and a word with a variable matches any text.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import functools
+import os
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR
+from ciuic.ipc.files import read_file
+from ciuic.system import procfs
+
+from .patching import guarded
+
+MAX_COMMANDS = 10_000
+_SHELLS = ("sh", "bash", "dash", "busybox", "zsh")
+_SCRIPT_DESCRIPTORS = (255, 10)
+"""Bash and Dash keep their script open as these, also after `cd`."""
+_HERE_DOCUMENT = re.compile(r"""<<-?\s*['"]?(\w+)['"]?([^\n]*)\n.*?^\s*\1$""", re.DOTALL | re.MULTILINE)
+_FUNCTION = re.compile(r"(?:\bfunction +([\w-]+)(?: *\(\))?|\b([\w-]+) *\(\))\s*\{")
+_WORD = r"""(?:\$\((?:[^()]|\([^()]*\))*\)|\\.|'[^']*'|"(?:[^"\\]|\\.)*"|[^\s;&|()<>'"\\])"""
+_TOKEN = re.compile(rf"#[^\n]*|(?:\d*[<>]+&?|&>+) *{_WORD}*|(?:\|[|&]?|&&)\s*|[;&\n()]|{_WORD}+")
+_IGNORED_TOKEN = re.compile(r"#|\d*[<>]|&>")
+_BLOCK_ENDS = {"(": ")", "{": "}", "if": "fi", "case": "esac", "for": "done", "while": "done", "until": "done"}
+_LIST_ENDS = (";", "&", "\n", ")", "}", "fi", "esac", "done", "do", "else", "elif")
+_LAUNCHER = re.compile(
+    r"(\w+=\S* |(env|exec|time|nohup|timeout \S+|uv run|\S*python\S*|-u|-m) )*(\w+=|\S*/)?"
+    r"(torchrun|torch\.distributed\.(run|launch)|accelerate[ -]launch|deepspeed(?= )|mpirun|(llamafactory-cli|axolotl) train"
+    r"|(trl|swift|megatron) (sft|pt|rlhf|dpo|grpo|kto))($| (?!--help|--version))"
+)
+_CHANGING_VALUE = re.compile(r"(\$\((?!\()|`)(?!\s*(dirname|basename|cd|pwd|nproc)\b)\s*\w+|\$\{?(S?RANDOM|EPOCH\w+)")
+
+
+@dataclass(frozen=True)
+class _Command:
+    words: tuple[str, ...]
+    is_tolerated: bool = False
+
+    @property
+    def is_exit(self) -> bool:
+        return self.words[0] in ("exit", "return", "false", "kill") and self.words[1:] != ("0",)
+
+
+def _parse_script(text: str) -> list[_Command]:
+    """Return the simple commands of a script. A call of a function is replaced with the commands of that function."""
+    text = _HERE_DOCUMENT.sub(r"\2", text).replace("\\\n", "")
+    tokens = _TOKEN.findall(_FUNCTION.sub(r"function \1\2 {", text))
+    return _parse_block((token.strip() or token for token in tokens if not _IGNORED_TOKEN.match(token)), "", {})
+
+
+def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Command]]) -> list[_Command]:
+    commands: list[_Command] = []
+    words: list[str] = []
+    list_start = previous_start = 0
+    checked: list[range] = []  # The commands before each `||`. Those after them handle their failure.
+    for token in tokens:
+        if token == "{" and len(words) == 2 and words[0] == "function":
+            functions[words[1]], words = _parse_block(tokens, "}", functions), []
+            continue
+        is_keyword = not words and token in (*_BLOCK_ENDS, *_LIST_ENDS, "then", "!")
+        if not is_keyword and token not in ("||", "&&", "|", "|&", ";", "&", "\n", "(", ")"):
+            words.append(re.sub(r"""['"\\]""", "", token))
+            continue
+        if words and len(commands) < MAX_COMMANDS:
+            commands += functions.get(words[0], [_Command(tuple(words))])
+        words = []
+        if token in _BLOCK_ENDS:
+            commands += _parse_block(tokens, _BLOCK_ENDS[token], functions)
+        elif token == "||":
+            checked.append(range(list_start, len(commands)))
+        elif token == "then":
+            condition = range(previous_start, len(commands))
+            commands += _parse_block(tokens, "fi", functions)
+            _mark_tolerated(commands, condition)
+            return commands
+        elif token in _LIST_ENDS:
+            while checked:
+                _mark_tolerated(commands, checked.pop())
+            if list_start < len(commands):
+                previous_start, list_start = list_start, len(commands)
+            if token == end:
+                break
+    return commands
+
+
+def _mark_tolerated(commands: list[_Command], checked: range) -> None:
+    if not any(command.is_exit for command in commands[checked.stop :]):
+        for index in checked:
+            commands[index] = replace(commands[index], is_tolerated=True)
+
+
+def _measure_match(command: _Command, arguments: list[str]) -> int:
+    """Return how many literal characters of a command match the arguments of a process, or -1 if it is another command."""
+    programs = [argument.rpartition("/")[2] for argument in arguments[:2]]  # The first may be a script's interpreter.
+    words = list(command.words)
+    while words and re.match(r"\w+=", words[0]):
+        del words[0]
+    for start, word in enumerate(words):
+        if (name := word.rpartition("/")[2]) in programs:  # A wrapper, such as `env`, has replaced itself.
+            words, arguments = [name, *words[start + 1 :]], arguments[programs.index(name) :]
+            break
+    pattern = " ".join("*" if re.search(r"[$`*?~{\[]", word) else word for word in words).replace(" *", "*")
+    text = " ".join([arguments[0].rpartition("/")[2], *arguments[1:]])
+    return len(pattern.replace("*", "")) if fnmatch.fnmatchcase(text, pattern) else -1
+
+
+def is_tolerated(script: str, arguments: list[str]) -> bool:
+    """Return whether a script checks the result of the process with these arguments, and continues if it has failed."""
+    matches = [(_measure_match(command, arguments), command.is_tolerated) for command in _parse_script(script + "\n")]
+    length, tolerates = max(matches, default=(-1, False))
+    return length >= 0 and tolerates
+
+
+def _read_arguments(pid: int) -> list[str]:
+    return os.fsdecode(procfs.read_file(pid, "cmdline")).split("\0")[:-1]
+
+
+@functools.cache
+def _list_scripts() -> dict[str, list[str]]:
+    """Return the script of each shell of the command above this process, with the arguments of the child that leads here."""
+    scripts: dict[str, list[str]] = {}
+    child = _read_arguments(os.getpid())
+    for pid in procfs.list_ancestors(os.getpid()):
+        if f"{ATTEMPT_DIR}=".encode() not in procfs.read_file(pid, "environ"):
+            break
+        arguments = _read_arguments(pid)
+        if procfs.read_executable_name(pid) not in _SHELLS:
+            child = arguments
+        elif text := _read_script(pid, arguments):  # A subshell has its parent's script, or has closed it.
+            scripts.setdefault(text, child)
+            child = arguments
+    return scripts
+
+
+def _read_script(pid: int, arguments: list[str]) -> str:
+    for option, text in zip(arguments, arguments[1:]):
+        if re.fullmatch(r"-[a-z]*c", option):
+            return text
+    return os.fsdecode(b"".join(read_file(Path(f"/proc/{pid}/fd/{number}")) for number in _SCRIPT_DESCRIPTORS))
+
+
+@functools.cache
+@guarded
+def is_failure_tolerated() -> bool:
+    """Return whether a shell above this process continues on purpose if it fails, as with `|| echo skipped`."""
+    return any(is_tolerated(text, child) for text, child in _list_scripts().items())
+
+
+def has_shell() -> bool:
+    return bool(_list_scripts())
+
+
+@functools.cache
+@guarded
+def count_launchers() -> int:
+    """Return how many commands start a launcher, in the scripts above this process and in those that they name."""
+    texts = set(_list_scripts())
+    for name in re.findall(r"[\w./-]+\.(?:ba)?sh\b", " ".join(texts)):
+        texts.add(os.fsdecode(read_file(Path(name))))
+    commands = [command for text in texts for command in _parse_script(text + "\n")]
+    return sum(bool(_LAUNCHER.match(" ".join(command.words))) for command in commands)
+
+
+def find_changing_value() -> str | None:
+    """Return the beginning of an expression, such as `$(date`, that a shell above this process would evaluate again."""
+    for text in _list_scripts():
+        if match := _CHANGING_VALUE.search(re.sub(r"(?m)(^|\s)#.*", "", text)):
+            return match[0]
+    return None

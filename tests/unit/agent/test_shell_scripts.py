@@ -1,0 +1,67 @@
+"""Tests what the startup hook concludes from the text of a shell script."""
+
+import pytest
+
+from ciuic.hook import shell_scripts
+
+PROCESS = ["/usr/bin/python3", "/usr/bin/torchrun", "train.py", "--lr", "0.1"]
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "RUN || echo skipped; torchrun train.py",
+        "RUN || exit 0",
+        "torchrun train.py $OTHER; RUN || true",
+        "A=1 env B=2 RUN > 'a log' 2>&1 ||\n  true",
+        "RUN 2>&1 | tee log || continue",
+        "RUN && python evaluate.py || true",
+        'for lr in 1 0.1; do\n  torchrun train.py \\\n    --lr "${lr}" || { echo "$lr failed"; continue; }\ndone',
+        'run() {\n  "$LAUNCHER" train.py "$@"\n}\nrun --lr 0.1 || true',
+        "(cd src; RUN) || true",
+        "if ! RUN; then echo skipped; fi; exit 1",
+        "cat <<EOF\nit's (\nEOF\ncase $1 in\n a) RUN || true ;;\nesac  # don't stop",
+    ],
+)
+def test_failure_is_tolerated(script: str) -> None:
+    assert shell_scripts.is_tolerated(script.replace("RUN", "torchrun train.py --lr 0.1"), PROCESS)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "RUN | tee log",
+        "RUN; true  # || true",
+        "RUN --smoke || true; RUN",
+        "torchrun train.py || true; RUN",
+        "$PIP install wandb || true\nRUN",
+        "$CLEANUP || true\nRUN",
+        "test -e done || RUN",
+        "RUN | tee log || exit 1",
+        'die() { echo "$1"; exit 1; }\nRUN || die failed',
+        "if ! RUN; then exit 1; fi",
+        "if true; then RUN; fi",
+        "RUN\nif true; then echo 'a || b'; fi",
+    ],
+)
+def test_failure_is_not_tolerated(script: str) -> None:
+    assert not shell_scripts.is_tolerated(script.replace("RUN", "torchrun train.py --lr 0.1"), PROCESS)
+
+
+@pytest.mark.parametrize(
+    ("script", "launchers", "changing_value"),
+    [
+        ("pip install deepspeed; python train.py --strategy deepspeed  # torchrun a $(date)", 0, None),
+        ("cd $(dirname $0); deepspeed --version; A=1 python -m torch.distributed.run a.py $((1 + 1))", 1, None),
+        ('LAUNCH="accelerate launch"; $LAUNCH a.py --seed $RANDOM', 1, "$RANDOM"),
+        ("run() { torchrun a.py out-$(date +%s); }; run; run", 2, "$(date"),
+    ],
+)
+def test_launchers_and_changing_values_are_found(
+    monkeypatch: pytest.MonkeyPatch, script: str, launchers: int, changing_value: str | None
+) -> None:
+    monkeypatch.setattr(shell_scripts, "_list_scripts", lambda: {script: PROCESS})
+    assert (shell_scripts.count_launchers.__wrapped__(), shell_scripts.find_changing_value()) == (
+        launchers,
+        changing_value,
+    )
