@@ -3243,8 +3243,8 @@ spec:
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                   runStart:
                     type: integer
-                    description: The attempt with which this job has started a new run, because it found a completed one under
-                      its default name. The checkpoints and outputs of lower attempts belong to completed runs, and are kept.
+                    description: The first attempt of the job's run. Absent unless that run was started because an earlier
+                      one of its name had completed. The checkpoints and outputs of lower attempts are kept.
                   stored:
                     type: object
                     description: The committed checkpoints of the run in the store, as the job last saw them.

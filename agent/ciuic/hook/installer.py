@@ -25,7 +25,7 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.rank_env import DISABLED_ADAPTERS
 from ciuic.protocol.records import AdapterState, AdapterUse
 
-from .adapters.adapter import Adapter
+from .adapters.adapter import Adapter, BuiltInAdapter
 from .checkpoints import checkpoints
 from .heartbeats import heartbeats
 from .patching import after_import, guarded, log
@@ -87,7 +87,7 @@ class Installer:
         """The name of the installed package's adapter that was attached last."""
         self._uses: dict[str, AdapterUse] = {}
 
-    def install(self, built_in: Sequence[Adapter]) -> None:
+    def install(self, built_in: Sequence[BuiltInAdapter]) -> None:
         """Wait for the frameworks of all adapters. An installed adapter replaces a built-in one of the same name."""
         entry_points = find_entry_points()
         known = sorted({*entry_points, *(adapter.name for adapter in built_in)})
@@ -98,7 +98,9 @@ class Installer:
             else:
                 self._report(name, AdapterState.UNKNOWN, f"The adapters are {', '.join(known)}.")
         for adapter in built_in:
-            if adapter.name not in (*disabled, *entry_points):
+            # The agent downloads only a part of a checkpoint if it expects an adapter to fetch the rest.
+            is_replaced = adapter.name in entry_points and not adapter.ranged_files
+            if adapter.name not in disabled and not is_replaced:
                 self._watch(adapter)
         for name, target in entry_points.items():
             if name not in disabled:

@@ -200,6 +200,7 @@ class RunScanner:
             store=StoreState.OK,
             has_create_if_absent=self._has_create_if_absent,
             owner=owner,
+            run_start=run_start,
             has_completed=attempt == 0 and store.archive.has_completed(owner_uid),
             attempts=tuple(attempts[-MAX_REPORTED_ATTEMPTS:]),
             manifests=tuple(valid),
@@ -209,7 +210,7 @@ class RunScanner:
             changed_settings=describe_differences(store.read_fingerprint(), self._config.fingerprint),
             scanned_attempt=attempt,
             claimed_attempt=self._claimed_attempt,
-            highest_attempt=max(store.highest_attempt(), run_start - 1) if attempt == 0 else 0,
+            highest_attempt=store.highest_attempt() if attempt == 0 else 0,
         )
 
     def _check_manifests(

@@ -33,9 +33,10 @@ def is_private(path: str) -> bool:
     return any(adapter.private_files and re.search(adapter.private_files, path) for adapter in ADAPTERS)
 
 
-def is_read_by_range(path: str) -> bool:
+def is_read_by_range(path: str, disabled_adapters: tuple[str, ...] = ()) -> bool:
     """Return whether an adapter requests the parts of a file that a rank needs."""
-    return any(adapter.ranged_files and re.search(adapter.ranged_files, path) for adapter in ADAPTERS)
+    enabled = (adapter for adapter in ADAPTERS if adapter.name not in disabled_adapters)
+    return any(adapter.ranged_files and re.search(adapter.ranged_files, path) for adapter in enabled)
 
 
 def is_unfinished(paths: list[str]) -> bool:

@@ -180,7 +180,7 @@ def plan_download(
                 logger.warning("%s is not restored, because a fork has only the files of the save itself", path)
                 continue
             is_bound = is_private(name) and not first.has_moving_workers
-            is_skipped = is_bound or (config.startup_hook and is_read_by_range(name))
+            is_skipped = is_bound or (config.startup_hook and is_read_by_range(name, config.disabled_adapters))
             file = RestoredFile(
                 version=version,
                 is_own=is_own,

@@ -180,7 +180,9 @@ class DirectorySource(CheckpointSource):
             if not self._volumes:  # The volume may have outlived the previous pod.
                 self._announcer.receive(directive.parent)
                 root = self._announcer.incoming.verify_root(PathSigner(directive.path_key))
-                self._open_volumes([self._config.checkpoint_directory, root if root and Path(root).is_dir() else None])
+                self._open_volumes(
+                    directive, [self._config.checkpoint_directory, root if root and Path(root).is_dir() else None]
+                )
             self._inventory.refresh(self._volumes, directive.slot)
         return self.list_local()
 
@@ -200,12 +202,12 @@ class DirectorySource(CheckpointSource):
             watcher.close()
             self._volumes, self._watcher, self._attempt_dir, self._unprotected = watcher.volumes, None, None, iter(())
 
-    def _open_volumes(self, directories: Sequence[str | None]) -> None:
+    def _open_volumes(self, directive: Directive, directories: Sequence[str | None]) -> None:
         """Add directories that no volume contains yet. The volume of the last one becomes the newest."""
         for directory in filter(None, directories):
             resolved = str(Path(directory).resolve())
             volume = next((item for item in self._volumes if is_within(resolved, str(item.root))), None)
-            volume = volume or Volume(Path(resolved), self._config)
+            volume = volume or Volume(Path(resolved), self._config, directive.run_start)
             self._volumes = [*(item for item in self._volumes if item is not volume), volume]
 
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
@@ -227,7 +229,7 @@ class DirectorySource(CheckpointSource):
             roots = [config.checkpoint_directory]
             if plan is not None:
                 roots += [*(stage.directory for stage in plan.stages), *plan.list_other_roots(), plan.root]
-            self._open_volumes(roots)
+            self._open_volumes(directive, roots)
             preparer = DirectoryPreparer(
                 directive=directive,
                 plan=plan,

@@ -74,11 +74,11 @@ class MovedRecord(msgspec.Struct, frozen=True):
 class Volume:
     """Reads and writes the records of one job for one directory. All methods block and may raise OSError."""
 
-    def __init__(self, root: Path, config: AgentConfig) -> None:
+    def __init__(self, root: Path, config: AgentConfig, run_start: int = 0) -> None:
         root.mkdir(parents=True, exist_ok=True)
         self.root = root = root.resolve()
         self.state = find_state_dir(root, config.job_uid)
-        self._run = f"{config.store.bucket}/{config.store.prefix}" if config.store else config.job_uid
+        self._run = f"{config.store.bucket}/{config.store.prefix}@{run_start}" if config.store else config.job_uid
         own_directory = config.checkpoint_directory and str(Path(config.checkpoint_directory).resolve())
         self.is_discovered = not (own_directory and is_within(str(root), own_directory))
         self._excluded = config.excluded_paths

@@ -111,6 +111,7 @@ class AttemptWatcher:
         self._config, self._inventory, self._announcer = config, inventory, announcer
         self.number, self.slot, self.plan, self.loaded = directive.attempt, directive.slot, plan, loaded
         self._signer = PathSigner(directive.path_key)
+        self._run_start = directive.run_start
         self.volumes: list[Volume] = []
         self._tracker = ChangeTracker(FileReader(), config.checkpoint_pattern)
         self._detector = SaveDetector(self._tracker, config.completion_marker, has_automatic_save)
@@ -242,7 +243,7 @@ class AttemptWatcher:
         for directory in directories:
             volume = next((item for item in self.volumes if is_within(directory, str(item.root))), None)
             if volume is None and len(self.volumes) < MAX_STAGES:
-                volume = Volume(Path(directory), self._config)
+                volume = Volume(Path(directory), self._config, self._run_start)
                 self._add_volume(volume, since_ns=self._started_ns)
                 self._join()
                 logger.info("watching %s for checkpoints", directory)

@@ -362,8 +362,8 @@ class CheckpointStatus(Schema):
     last_committed: ObservedCheckpoint | None = None
     """The latest checkpoint in the store that the job can resume from. While it is set, the job never restarts at step 0."""
     run_start: int | None = None
-    """The attempt with which this job has started a new run, because it found a completed one under its default name. The
-    checkpoints and outputs of lower attempts belong to completed runs, and are kept."""
+    """The first attempt of the job's run. Absent unless that run was started because an earlier one of its name had completed.
+    The checkpoints and outputs of lower attempts are kept."""
     stored: StoreUsage | None = None
     restored: CheckpointId | None = None
     """The checkpoint that was restored for the current attempt. `resume` says whether training has continued from it."""

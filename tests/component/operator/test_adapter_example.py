@@ -15,6 +15,11 @@ from tests.support.waiting import eventually
 
 PAUSE = """
 import os, time, minitrain
+load = minitrain.Trainer.load
+def check_pointer(trainer, path):
+    assert (trainer.directory / "latest").read_text() == "step-20.json", "the claimed file was not restored"
+    load(trainer, path)
+minitrain.Trainer.load = check_pointer
 step = minitrain.Trainer.train_step
 def pause(trainer):
     time.sleep(600 * (trainer.step == 25 and os.environ["CIUIC_ATTEMPT"] == "1"))

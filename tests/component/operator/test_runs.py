@@ -114,7 +114,8 @@ else:
     (output / "step-5").mkdir(parents=True, exist_ok=True)
     (output / "step-5/weights").write_text(weights)
     (output / "step-5/DONE").touch()
-time.sleep(600 * (behavior == "saves"))
+while "completes" not in pathlib.Path(sys.argv[1]).read_text():
+    time.sleep(0.1)
 (output / "model.txt").write_text(weights)
 """
 
@@ -150,7 +151,9 @@ async def test_completed_run_is_kept_and_only_an_unfinished_or_named_one_continu
 
     keys = (f"--from-literal={name}={value}" for name, value in s3.environment().items())
     job.kubectl("create", "secret", "generic", "keys", *keys)
-    submit("monday completes")
+    submit("monday saves")
+    await eventually("a stored checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
+    data.write_text("monday completes")
     assert "runStart" not in (await complete())["checkpoints"]
 
     submit("tuesday hangs")  # It is deleted before its first checkpoint, so the next job has nothing to resume.
@@ -160,7 +163,7 @@ async def test_completed_run_is_kept_and_only_an_unfinished_or_named_one_continu
     experiment.delete()
     submit("wednesday saves")
     await eventually("a stored checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
-    assert "restored" not in job.status()["checkpoints"]
+    assert "restored" not in job.status()["checkpoints"] and job.status()["checkpoints"]["runStart"] == 2
     experiment.delete()
     submit("thursday completes")
     assert (await complete())["checkpoints"]["restored"] == {"step": 5, "attempt": 3}

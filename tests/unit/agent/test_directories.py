@@ -318,3 +318,14 @@ def test_only_a_read_before_training_is_a_load(tmp_path: Path, use: str) -> None
     observer.poll_reads(has_stepped=True, running_seconds=61)
     assert observer.describe(ProcessObserver(tmp_path, 1), has_saved=True).was_read == (use == "load")
     observer.close()
+
+
+def test_new_run_does_not_own_the_files_of_the_completed_one(tmp_path: Path) -> None:
+    saved = tmp_path / "output/checkpoint-500"
+    completed = Volume(saved.parent, make_config("first"))
+    completed.join(1, 0)
+    saved.write_text("weights")
+    completed.claim([str(saved)])
+    completed.record_claims()
+    assert list(Volume(saved.parent, make_config("second")).list_files()) == [str(saved)]
+    assert not Volume(saved.parent, make_config("second"), run_start=2).list_files()

@@ -13,6 +13,7 @@ from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.checkpoint_directory import Observations, Scope, TrainingStage
+from ciuic_agent.directories.names import is_read_by_range
 from tests.support.processes.hooked import HookedAttempt
 
 GLOBAL_VARS = """
@@ -161,3 +162,4 @@ def test_the_files_show_an_unfinished_save(paths: str, is_unfinished: bool) -> N
 def test_only_shards_are_fetched_in_ranges() -> None:
     paths = ("step-3/__12_0.distcp", "step-3/.metadata", "iter_0000003/common.pt")
     assert [path for path in paths if re.search(distributed_checkpoint.ADAPTER.ranged_files or "", path)] == [paths[0]]
+    assert is_read_by_range(paths[0]) and not is_read_by_range(paths[0], (distributed_checkpoint.ADAPTER.name,))

@@ -157,7 +157,12 @@ def _list_writers(run: RunState) -> list[int]:
 def _find_unused_attempt(world: World, run: RunState | None) -> int:
     used_numbers = [0, *(report.attempt for report in world.reports.values())]
     if run is not None:
-        used_numbers += [run.owner.attempt if run.owner else 0, run.highest_attempt, *_list_writers(run)]
+        used_numbers += [
+            run.owner.attempt if run.owner else 0,
+            run.highest_attempt,
+            run.run_start - 1,
+            *_list_writers(run),
+        ]
     return max(used_numbers) + 1
 
 
@@ -175,7 +180,7 @@ def _number_first_attempt(world: World, run: RunState | None) -> Plan:
     status = update_status(status, attempt=_find_unused_attempt(world, run), parent=parent)
     if run is not None:
         links = trace_lineage(parent, run.attempts)[-MAX_LINEAGE_LINKS:] if parent is not None else []
-        status = update_status(status, lineage=tuple(links))
+        status = update_status(status, lineage=tuple(links), run_start=run.run_start or None)
     return make_plan(
         world, status, State.PENDING, Reason.WAITING_FOR_AGENTS, f"Preparing attempt {status.attempt}.", urgent=True
     )
