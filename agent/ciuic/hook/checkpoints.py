@@ -134,7 +134,7 @@ class CheckpointEvents:
         location = None if has_generated_directory else records.mask_timestamps(resolved or "")
         stem = str(zlib.crc32(repr((framework, location, settings)).encode()))
         repeats = sum(stage.identity.partition("-")[0] == stem for stage in begun)
-        stage = TrainingStage(f"{stem}-{repeats}", framework, resolved)
+        stage = TrainingStage(f"{stem}-{repeats}", framework, resolved, origin=self._describe_origin())
         restored = self._briefing.stages if self._briefing else ()
         if previous := self._find_restored_stage(stage, restored, begun, str(requested), location):
             stage = replace(stage, identity=previous.identity, offset=previous.offset)
@@ -162,6 +162,10 @@ class CheckpointEvents:
             self._is_loading = True
             return previous.checkpoint
         return None
+
+    def _describe_origin(self) -> str:
+        briefing = self._briefing or Briefing("")
+        return f"{briefing.job_uid}/{briefing.program_checksum}/{os.environ.get('WORLD_SIZE', '')}"
 
     def _find_resume_obstacle(self, stages: Sequence[TrainingStage]) -> tuple[str, str] | None:
         if self._briefing is not None and not self._briefing.injects_resume:
@@ -219,7 +223,8 @@ class CheckpointEvents:
         # In a directory that stages share, such as those of a sweep, another setting means another stage.
         is_shared = any(earlier.directory == last.directory for earlier in restored[:-1] if earlier.directory)
         is_same_place = location in (None, records.mask_timestamps(last.directory or "")) and not is_shared
-        if last.checkpoint == requested or (is_same_place and last.framework in (stage.framework, "")):
+        is_edited = last.origin != stage.origin  # Otherwise the script has drawn new values, as a random search does.
+        if last.checkpoint == requested or (is_edited and is_same_place and last.framework in (stage.framework, "")):
             return last
         return None
 

@@ -54,6 +54,8 @@ class TrainingStage:
     checkpoint: str | None = None
     """The path of the stage's newest checkpoint. Only the agent sets this and `step`."""
     step: int = 0
+    origin: str = ""
+    """Identifies the job, its spec and its size. With the same origin, other settings are the script's own choice."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +113,8 @@ class Briefing:
     automatic_directory: str | None = None
     """The directory with the restored checkpoint if that is an automatic save. It is outside the script's directories."""
     injects_resume: bool = True
+    program_checksum: int = 0
+    """See `AgentConfig.program_checksum`."""
 
 
 def mask_timestamps(path: str) -> str:

@@ -319,7 +319,10 @@ class DirectorySource(CheckpointSource):
                 self._config.job_uid, loaded.stages, tuple(remote), loaded.root if loaded.part.is_automatic else None
             )
         attempt_dir.mkdir(parents=True, exist_ok=True)
-        write_instruction(attempt_dir, dataclasses.replace(briefing, injects_resume=self._injects_resume))
+        briefing = dataclasses.replace(
+            briefing, injects_resume=self._injects_resume, program_checksum=self._config.program_checksum
+        )
+        write_instruction(attempt_dir, briefing)
         self._attempt_dir = attempt_dir
         self._watcher.handle_ranks_starting(attempt_dir)
         self._last_started = self._watcher

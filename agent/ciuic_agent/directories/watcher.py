@@ -396,7 +396,9 @@ class AttemptWatcher:
         for pod in reversed(pods.values()):
             for stage in pod.stages:
                 known = self._stages.get(stage.identity, replace(stage, checkpoint=None, step=stage.offset))
-                self._stages[stage.identity] = replace(known, framework=stage.framework, directory=stage.directory)
+                self._stages[stage.identity] = replace(
+                    known, framework=stage.framework, directory=stage.directory, origin=stage.origin
+                )
             if pod.stages and (pod.is_stage_running or self._detector.has_new_report(pod.activity)):
                 current = pod.stages[-1].identity
         self._stages = dict(sorted(self._stages.items(), key=lambda item: item[1].offset)[-MAX_STAGES:])

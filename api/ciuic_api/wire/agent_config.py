@@ -97,6 +97,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The directory in which the script saves checkpoints. It is empty if it must be discovered, and None if unused."""
     completion_marker: str | None = None
     """A pattern for the name of the file that the script writes last in each save."""
+    program_checksum: int = 0
+    """Changes with the parts of the spec through which a user can give a script other settings."""
     checkpoint_pattern: str | None = None
     """A pattern for the files or directories that are checkpoints."""
     excluded_paths: tuple[str, ...] = ()

@@ -9,6 +9,7 @@ directives, so that ranks restart in the same pods and a spare can take over a s
 from hashes of the user's spec, never by comparing manifests, so an operator upgrade does not restart running jobs.
 """
 
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -570,6 +571,9 @@ def _get_trainer_container(pod: PodBody) -> dict[str, Any]:
     return container
 
 
+_PROGRAM_FIELDS = {"image", "command", "args", "code", "env", "pod_template"}
+
+
 def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> AgentConfig:
     spec, checkpoint = job.spec, job.spec.checkpoint
     return AgentConfig(
@@ -605,6 +609,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         else 0.0,
         runs_user_hooks=checkpoint is not None and checkpoint.automatic_save_mode is AutomaticSaveMode.ALWAYS,
         completion_marker=checkpoint.completion_marker if checkpoint else None,
+        program_checksum=zlib.crc32(spec.model_dump_json(include=_PROGRAM_FIELDS).encode()),
         checkpoint_pattern=checkpoint.pattern if checkpoint else None,
         excluded_paths=(checkpoint.exclude or ()) if checkpoint else (),
         resume_args=build_resume_args(spec),

@@ -25,13 +25,19 @@ class Script:
         self._saved: dict[str, TrainingStage] = {}
         self.restart()
 
-    def restart(self) -> None:
+    def restart(self, *, is_edited: bool = False) -> None:
         self._attempt += 1
         self._directory = self.base / f"attempt-{self._attempt}"
         self._directory.mkdir()
         self._monkeypatch.setenv(ATTEMPT_DIR, str(self._directory))
         write_instruction(
-            self._directory, Briefing("uid", tuple(self._saved.values()), injects_resume=self.injects_resume)
+            self._directory,
+            Briefing(
+                "uid",
+                tuple(self._saved.values()),
+                injects_resume=self.injects_resume,
+                program_checksum=is_edited * self._attempt,
+            ),
         )
         write_instruction(self._directory, processes.Reply(10**6), os.getpid())
         self.start_process()
@@ -85,10 +91,13 @@ def test_new_stage_does_not_resume_a_skipped_one(script: Script) -> None:
     assert script.train("out", 2, requested=script.base / "out/10") == (None, 20)
 
 
-def test_unfinished_stage_resumes_with_a_changed_setting(script: Script) -> None:
+@pytest.mark.parametrize(("is_edited", "expected"), [(True, ("out", 10)), (False, (None, 20))])
+def test_stage_resumes_with_another_setting_only_if_the_user_has_changed_the_job(
+    script: Script, is_edited: bool, expected: tuple[str | None, int]
+) -> None:
     script.train("out", 1, finishes=False)
-    script.restart()
-    assert script.train("out", 2) == ("out", 10)
+    script.restart(is_edited=is_edited)
+    assert script.train("out", 2) == expected
 
 
 @pytest.mark.parametrize(
