@@ -120,7 +120,7 @@ class ChangeTracker:
         """Continue from a restored checkpoint. Call this before reads of its files are monitored."""
         for path in saved:
             self._record_version(path, files[path], None)
-        self.accept(self.files | files, saved, {})
+        self.accept({**self.files, **files}, saved, {})
 
     # --- Names and contents ---
 

@@ -21,7 +21,7 @@ from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import PVC_SCHEME, AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.fingerprint import build_archived_spec, build_fingerprint
 from ciuic_api.spec.host_memory import read_snapshot_space
-from ciuic_api.spec.job import Prefork, StartupHook
+from ciuic_api.spec.job import JobSpec, Prefork, StartupHook
 from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.security import build_security_defaults
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, NumaBinding, RdmaMode
@@ -42,6 +42,7 @@ from ciuic_api.wire.agent_config import (
 )
 from ciuic_operator.model.memoization import cache_per_instance
 from ciuic_operator.model.plan import PodBody
+from ciuic_operator.model.revision import compute_revision
 from ciuic_operator.model.world import Job
 
 from . import automatic_saves
@@ -571,7 +572,10 @@ def _get_trainer_container(pod: PodBody) -> dict[str, Any]:
     return container
 
 
-_PROGRAM_FIELDS = {"image", "command", "args", "code", "env", "pod_template"}
+def _compute_program_checksum(spec: JobSpec) -> int:
+    fields = ("image", "command", "args", "code", "env", "podTemplate")
+    hashes = [item for item in compute_revision(spec, 0).hashes if item.startswith(fields)]
+    return zlib.crc32(" ".join(hashes).encode())
 
 
 def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> AgentConfig:
@@ -609,7 +613,7 @@ def _build_agent_config(job: Job, incarnation: int, platform: Platform) -> Agent
         else 0.0,
         runs_user_hooks=checkpoint is not None and checkpoint.automatic_save_mode is AutomaticSaveMode.ALWAYS,
         completion_marker=checkpoint.completion_marker if checkpoint else None,
-        program_checksum=zlib.crc32(spec.model_dump_json(include=_PROGRAM_FIELDS).encode()),
+        program_checksum=_compute_program_checksum(spec),
         checkpoint_pattern=checkpoint.pattern if checkpoint else None,
         excluded_paths=(checkpoint.exclude or ()) if checkpoint else (),
         resume_args=build_resume_args(spec),
