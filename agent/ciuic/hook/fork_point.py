@@ -196,8 +196,7 @@ class _ForkPoint:
             self._watch_files()
         self._observe(threading.Thread, "start", _always)
         self._observe(_thread, "start_new_thread", _always)
-        for module, name in ((registration, "get"), (processes, "publish")):
-            self._observe(module, name, _always)  # The hook is about to record something for this attempt.
+        self._observe(registration, "get", _always)  # The hook is about to record something for this attempt.
         after_import("random", self._watch_generator)
         after_import("numpy.random", self._watch_generator)
         after_import("torch.cuda", self._watch_cuda)

@@ -103,7 +103,8 @@ def _read_surroundings() -> list[object]:
     if random := sys.modules.get("random"):
         state.append(random.getstate())
     if numpy_random := sys.modules.get("numpy.random"):
-        state.append(repr(numpy_random.get_state()))
+        _, keys, *position = numpy_random.get_state()
+        state += [keys.tobytes(), position]
     if torch := sys.modules.get("torch"):
         state += [torch.default_generator.get_state().tolist(), torch.get_default_dtype()]
     return state
@@ -146,7 +147,8 @@ def _has_surroundings(expected: list[object]) -> bool:
 @guarded
 def check_late_imports(names: Sequence[str]) -> None:
     """End this worker if it changes the surroundings of a package that its parent has imported, and then imports it."""
-    pending = {name for name in names if "." not in name and "-packages/" in repr(sys.modules.get(name))}
+    packages = {name for name in names if "." not in name and "-packages/" in repr(sys.modules.get(name))}
+    pending: set[str] = set()
     originals = builtins.__import__, _bootstrap._gcd_import  # The second one serves `importlib.import_module`.
 
     def check(original: Callable[..., Any], /, name: str, *args: Any, **kwargs: Any) -> Any:
@@ -159,6 +161,7 @@ def check_late_imports(names: Sequence[str]) -> None:
                 builtins.__import__, _bootstrap._gcd_import = originals
         return original(name, *args, **kwargs)
 
-    if pending:
+    if packages:
         builtins.__import__, _bootstrap._gcd_import = (functools.partial(check, function) for function in originals)
         expected = _read_surroundings()
+        pending.update(packages)  # This comes last, because reading the surroundings can import.

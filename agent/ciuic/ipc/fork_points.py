@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from . import checkpoint_directory, fault_injection, flight_recorder, processes, rank_env
-from .attempt_directory import ATTEMPT_DIR
 
 STANDBY_ENV = "CIUIC_STANDBY_DIR"
 """If the built-in trainer finds a parent directory in this variable, it becomes the parent of all ranks of the pod."""
@@ -26,11 +25,14 @@ RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 ATTEMPT_VARIABLES = frozenset(
     {
         *(rank_env.ATTEMPT, rank_env.RANK_ENV, rank_env.PROGRESS_FILE),
-        *(checkpoint_directory.RESUME_ENV, ATTEMPT_DIR),
+        checkpoint_directory.RESUME_ENV,
         *(flight_recorder.ENV, fault_injection.ENV, "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT"),
     }
 )
-"""The variables that change between attempts, so that a parent must not read them."""
+"""The variables that change between attempts, so that a parent must not read them.
+
+The attempt's directory is not among them, because its first path stays a link to the current one.
+"""
 
 
 @dataclass(frozen=True)
