@@ -6,7 +6,8 @@ import time
 
 from workload import train_step
 
-path = f"pod/dataset-{os.getppid()}"
+os.makedirs("pod/cache", exist_ok=True)
+path = f"pod/cache/dataset-{os.getppid()}"
 if os.environ["LOCAL_RANK"] == "0":
     open(path, "w").close()
 deadline = time.time() + 30
