@@ -3,6 +3,7 @@
 import torch
 from regression import Net, Work, make_arguments, make_rows, write_weights
 from transformers import Trainer
+from workload import work
 
 for fold, scale in enumerate((-5.0, 5.0)):
     torch.manual_seed(0)
@@ -10,3 +11,4 @@ for fold, scale in enumerate((-5.0, 5.0)):
     trainer = Trainer(Net(), arguments, train_dataset=make_rows(scale), callbacks=[Work(f"fold {fold} step ")])
     trainer.train()
     write_weights(trainer.model, f"weights-{fold}.txt")
+work("report", seconds=3)
