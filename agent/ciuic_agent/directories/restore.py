@@ -45,6 +45,8 @@ from ciuic_store.volume_watch import watch_volume
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.1
+WITHDRAWN = "withdrawn"
+"""An attempt has this record if its checkpoint was not put back, because the script had deleted it."""
 _reader = FileReader()
 
 
@@ -271,7 +273,8 @@ class DirectoryPreparer:
                 if not self.is_needed():
                     raise TransferCanceledError
                 time.sleep(POLL_SECONDS)
-            if plan is not None:  # The preparer has skipped this pod's private files.
+            if plan is not None and not volume.has_record(attempt, WITHDRAWN):
+                # The preparer has skipped this pod's private files.
                 missing = (path for path in self._list_needed(volume) if read_version(path) is None)
                 self._write_files(volume, [path for path in missing if plan.is_required(path)])
 
@@ -300,7 +303,11 @@ class DirectoryPreparer:
             volume.move_aside(self.directive.attempt, newer.files, step=newer.highest_step)
         if plan is not None and (is_rewound or plan.part.is_training_state):
             volume.remove_empty_directories(newer.is_in_newer_entry, newer.files)
-        self._write_files(volume, self._list_outdated(volume, listing, torn, is_rewound=is_rewound))
+        if plan is not None and not is_rewound and _is_withdrawn(plan, volume, newer):
+            logger.warning("%s is not restored, because the script has deleted it", plan.name)
+            volume.write_record(self.directive.attempt, WITHDRAWN, True)
+        else:
+            self._write_files(volume, self._list_outdated(volume, listing, torn, is_rewound=is_rewound))
         volume.record_unfinished(frozenset())
 
     def _find_unfinished(self, others: Mapping[str, FileVersion], open_saves: Set[str]) -> set[str]:
@@ -441,6 +448,14 @@ def _must_rewind(plan: RestorePlan, volume: Volume, listing: Mapping[str, FileVe
     is_overwritten = [listing[path] != plan.files[path].version for path in main if not newer.is_numbered(path)]
     is_half_overwritten = any(is_overwritten) and not all(is_overwritten)
     return is_loaded_by_adapter or has_other_volumes or is_half_overwritten or not newer.are_complete(plan, listing)
+
+
+def _is_withdrawn(plan: RestorePlan, volume: Volume, newer: _NewerSaves) -> bool:
+    """Return whether the script has deleted a checkpoint without a successor, as a sweep does before its next run."""
+    has_survived = plan.root == str(volume.root) and plan.part.checkpoint in volume.list_parts()
+    is_only_volume = all(part.slots == plan.part.slots for part in plan.parts)
+    is_replaced = any(map(newer.is_in_newer_entry, newer.files))
+    return has_survived and is_only_volume and not (plan.stages or is_replaced or os.path.lexists(plan.name))
 
 
 def _get_saved_ns(plan: RestorePlan | None) -> int:

@@ -103,6 +103,7 @@ class DirectorySource(CheckpointSource):
         self._unprotected: Iterator[None] = iter(())
         """Advancing this iterator copies one file of the restored checkpoint."""
         self._injects_resume = True
+        self._resume_path = ""
         self._error = ""
 
     def start(self, on_work: Callable[[], None]) -> None:
@@ -239,6 +240,8 @@ class DirectorySource(CheckpointSource):
             )
             self._inventory.keep_abandoned(directive.keep.pins.abandoned)
             preparer.prepare(self._volumes)
+            is_withdrawn = any(volume.has_record(directive.attempt, restore.WITHDRAWN) for volume in self._volumes)
+            self._resume_path = plan.name if plan is not None and not is_withdrawn else ""
         with self._access_volume():
             self._inventory.refresh(self._volumes, directive.slot)
             self._serve_ranges(plan, downloader, automatic)
@@ -326,7 +329,7 @@ class DirectorySource(CheckpointSource):
         self._attempt_dir = attempt_dir
         self._watcher.handle_ranks_starting(attempt_dir)
         self._last_started = self._watcher
-        return {DIRECTORY_ENV: self._config.checkpoint_directory or "", RESUME_ENV: plan.name if plan else ""}
+        return {DIRECTORY_ENV: self._config.checkpoint_directory or "", RESUME_ENV: self._resume_path}
 
     def handle_rank_failed(self) -> None:
         if (watcher := self._watcher) is not None:

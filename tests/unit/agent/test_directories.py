@@ -118,6 +118,20 @@ def test_linked_file_that_is_overwritten_is_archived_only_from_a_copy(tmp_path: 
         read_archive(volume, linked)
 
 
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_checkpoint_that_the_script_has_deleted_returns_only_for_a_later_save(
+    tmp_path: Path, has_successor: bool
+) -> None:
+    volume = start_job(tmp_path / "output")
+    record = stage(volume, 10)
+    shutil.rmtree(volume.root / "step-10")
+    (volume.root / "latest").unlink()
+    if has_successor:
+        write_later(volume.root / "step-20/model", "cut")
+    restart(volume, 2, record)
+    assert read_tree(volume.root) == ({"latest": b"step-10", "step-10/model": b"weights 10"} if has_successor else {})
+
+
 def test_restart_moves_later_saves_and_leaves_everything_else(tmp_path: Path) -> None:
     volume = start_job(tmp_path / "output")
     stage(volume, 5)
