@@ -14,36 +14,6 @@ from tests.support.processes.api_server import ApiServer
 from tests.support.processes.operator_process import operator_process
 
 MAX_CONCURRENT_PROGRAMS = 5
-KNOWN_HARMS = {
-    "accelerate_state",
-    "batch_inference",
-    "binary_records",
-    "clock_seed",
-    "evaluation",
-    "folds",
-    "large_checkpoint",
-    "lightning_export",
-    "memory_map",
-    "nightly",
-    "numbered_files",
-    "parent_pid",
-    "process_pool",
-    "quick_saves",
-    "second_copy",
-    "shards",
-    "single_file",
-    "smoke_test_first",
-    "timestamped_run",
-    "tolerant_sweep",
-    "tolerated_failure",
-    "trainer_encoder",
-    "trainer_folds",
-    "trainer_nightly",
-    "trainer_nightly_on_volume",
-    "trainer_only_model",
-    "trainer_search",
-    "work_queue",
-}
 
 Compare = Callable[[Program], Comparison]
 
@@ -83,13 +53,11 @@ def get_comparison(
 
 def for_programs(*names: str) -> pytest.MarkDecorator:
     """Parametrize a test with the named programs, or with all that need no real pod."""
-    parameters = []
-    for program in PROGRAMS:
-        if program.name in names or (not names and program.suite != "pods"):
-            marks = [pytest.mark.suite(program.suite)]
-            if program.name in KNOWN_HARMS:
-                marks.append(pytest.mark.xfail(strict=False, reason="DeepSeekJob still harms this program"))
-            parameters.append(pytest.param(program, id=program.name, marks=marks))
+    parameters = [
+        pytest.param(program, id=program.name, marks=pytest.mark.suite(program.suite))
+        for program in PROGRAMS
+        if program.name in names or (not names and program.suite != "pods")
+    ]
     return pytest.mark.parametrize("program", parameters)
 
 
@@ -110,3 +78,9 @@ def test_checkpoint_has_only_the_files_of_its_own_step(get_comparison: Compare, 
     stored = get_comparison(program).healthy.ours.stored
     sizes = [len(content) for key, content in stored.items() if key.endswith("/rank-00000")]
     assert sizes and all(300_000 < size < 400_000 for size in sizes)
+
+
+@for_programs("clock_seed", "glob_on_newest_python")
+def test_restart_is_warm(get_comparison: Compare, program: Program) -> None:
+    """After a cold start, these programs could not show a value that a parent has kept."""
+    assert '"kind": "Warm"' in get_comparison(program).killed.ours.log

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.suites import DEFAULT
+from tests.support.python_versions import NEWEST, OLDEST
+from tools.localcluster.conda_forge import Package
 
 SCRIPTS = Path(__file__).with_name("programs")
 MIB = 2**20
@@ -21,8 +23,10 @@ class Program:
     name: str
     kill_at: str
     """The label of the unit of work at which a rank is killed."""
+    script: str = ""
+    """A Python script and its arguments. The default is `<name>.py`."""
     shell: str = ""
-    """A shell command, in which `{}` is the directory of the scripts. The default command is `python <name>.py`."""
+    """A shell command to run instead, in which `{}` is the directory of the scripts."""
     directory: str | None = "out"
     """`checkpoint.directory`, relative to the volume."""
     checkpoint: Mapping[str, Any] = field(default_factory=dict)
@@ -40,6 +44,8 @@ class Program:
     memory_bytes: int | None = None
     packages: str | None = None
     """The file in requirements/third-party with the program's packages. The default is the development environment."""
+    python: Package | None = None
+    """Another interpreter, which has only the standard library."""
     suite: str = "components"
     """A program adds about 5 s of CPU time to its suite, or 1 to 2 minutes with PyTorch."""
 
@@ -52,7 +58,8 @@ class Program:
     def command(self) -> list[str]:
         if self.shell:
             return ["bash", "-c", self.shell.replace("{}", str(SCRIPTS))]
-        return ["python", f"{SCRIPTS}/{self.name}.py"]
+        script, *arguments = (self.script or f"{self.name}.py").split()
+        return ["python", str(SCRIPTS / script), *arguments]
 
 
 def describe_framework_program(name: str, kill_at: str, **fields: Any) -> Program:
@@ -70,6 +77,8 @@ PROGRAMS = (
     Program("lock_file", "7"),
     Program("loss_spike", "115"),
     Program("newest_by_glob", "16", suite=DEFAULT),
+    Program("glob_on_oldest_python", "16", script="newest_by_glob.py", python=OLDEST),
+    Program("glob_on_newest_python", "16", script="newest_by_glob.py", python=NEWEST),
     Program("nightly", "10", directory="pod/out", days=2),
     Program("numbered_files", "500"),
     Program("quick_saves", "19"),
@@ -129,8 +138,8 @@ PROGRAMS = (
     describe_framework_program("lightning_export", "85", packages="lightning"),
     describe_framework_program("trainer_encoder", "37", extra_restarts=3),
     describe_framework_program("trainer_folds", "report"),
-    describe_framework_program("trainer_nightly", "35", shell="python {}/trainer_stock.py pod/out", days=2),
-    describe_framework_program("trainer_nightly_on_volume", "35", shell="python {}/trainer_stock.py out", days=2),
-    describe_framework_program("trainer_only_model", "35", shell="python {}/trainer_stock.py out --save-only-model"),
+    describe_framework_program("trainer_nightly", "35", script="trainer_stock.py pod/out", days=2),
+    describe_framework_program("trainer_nightly_on_volume", "35", script="trainer_stock.py out", days=2),
+    describe_framework_program("trainer_only_model", "35", script="trainer_stock.py out --save-only-model"),
     describe_framework_program("trainer_search", "trial 2 step 15", packages="optuna"),
 )

@@ -14,6 +14,7 @@ from tests.support.differential.runs import MAX_PLAIN_RESTARTS, JobEnd, Run
 from tests.support.processes.api_server import ApiServer, free_ports, get_jobs_path
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
+from tests.support.python_versions import install_python
 from tests.support.waiting import GUARD_SECONDS, eventually
 
 POLL_SECONDS = 2.0
@@ -21,8 +22,11 @@ POLL_SECONDS = 2.0
 
 
 def build_environment(run: Run) -> dict[str, str]:
-    packages = run.program.packages
-    programs = environments.install(packages) / "bin" if packages else Path(sys.executable).parent
+    programs = Path(sys.executable).parent
+    if run.program.packages is not None:
+        programs = environments.install(run.program.packages) / "bin"
+    elif run.program.python is not None:
+        programs = install_python(run.program.python).parent
     return run.environment | {"PATH": f"{programs}:/usr/bin:/bin", "HOME": str(run.directory)}
 
 
