@@ -86,6 +86,9 @@ class Volume:
         self._usage = -math.inf, 0
         """The time at which the files were last added up, and their size in bytes."""
         self._claims: set[str] = set()
+        self._read_claims()
+
+    def _read_claims(self) -> None:
         for state in self.state.parent.glob("*"):
             if _read_json(state / "job.json", str) == self._run:
                 self.claim(_read_json(state / "claims.json", set[str]) or ())
@@ -112,6 +115,7 @@ class Volume:
         Exclusive creation elects the pod, because many network file systems do not share locks between nodes. Pass
         `started_ns` if the script is already running, and may have written to the directory.
         """
+        self._read_claims()  # Only the leader has followed the saves of the previous attempt.
         if not self.has_record(attempt, f"slot-{slot}"):
             self.write_record(attempt, f"slot-{slot}", {})
         path = self._get_attempt_dir(attempt) / "preparer"

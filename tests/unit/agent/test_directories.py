@@ -132,6 +132,16 @@ def test_checkpoint_that_the_script_has_deleted_returns_only_for_a_later_save(
     assert read_tree(volume.root) == ({"latest": b"step-10", "step-10/model": b"weights 10"} if has_successor else {})
 
 
+def test_any_pod_moves_the_unfinished_save_that_the_leader_has_seen(tmp_path: Path) -> None:
+    leader, other = (start_job(tmp_path / "output", checkpoint_directory="") for _ in range(2))
+    write_file(leader.root / "step-20/model", "half")
+    leader.claim([f"{leader.root}/step-20"])
+    leader.record_claims()
+    leader.record_unfinished({f"{leader.root}/step-20"})
+    restart(other, 2, None)
+    assert list_moved(tmp_path) == ["2/step-20"]
+
+
 def test_restart_moves_later_saves_and_leaves_everything_else(tmp_path: Path) -> None:
     volume = start_job(tmp_path / "output")
     stage(volume, 5)
