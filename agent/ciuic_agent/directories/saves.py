@@ -333,6 +333,10 @@ class SaveDetector:
         tracker = self._tracker
         is_numbered = tracker.is_numbered(marker)
         newer = tracker.list_newer(tracker.parse(marker).number) if is_numbered else set()
+        for path, version in tracker.select_main(tracker.changes).items():
+            is_elsewhere = not is_within(path, marker.rpartition("/")[0]) and not tracker.is_recurring(path)
+            if is_elsewhere and version.modified_ns > tracker.changes[marker].modified_ns:
+                newer.add(path)  # A final model can follow the last save at once.
         consumed = {path: version for path, version in tracker.list_finished().items() if path not in newer}
         selected, state = tracker.select_save(consumed) | {marker}, tracker.list_state() - newer
         if marker not in consumed or not state <= consumed.keys() or any(map(tracker.is_emptied, selected)):

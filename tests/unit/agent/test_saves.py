@@ -368,6 +368,14 @@ def test_save_is_confirmed_only_when_every_rank_has_made_another_step() -> None:
     assert [save.summary.is_confirmed for save in script.checkpoints] == [True]
 
 
+def test_marked_save_is_taken_although_a_final_model_follows_it_at_once() -> None:
+    script = Script(marker="DONE")
+    for name in ("step-5/weights", "step-5/DONE", "final.bin"):
+        script.write(name)
+    script.scan(Ending.SUCCEEDED)
+    assert script.list_newest() == ["step-5/DONE", "step-5/weights"]
+
+
 def test_late_file_produces_a_checkpoint_that_includes_it() -> None:
     script = Script()
     script.save("flat", 10)
