@@ -40,8 +40,6 @@ REPORT_TEXT_FIELDS = frozenset(
         "problem",
         "refused",
         "changed_settings",
-        "overwritten",
-        "copy",
         "unsaved_outputs",
         "resource_pressure",
         "blocked_volume",

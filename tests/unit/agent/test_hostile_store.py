@@ -81,6 +81,7 @@ def configure(directory: Path | str) -> AgentConfig:
     return Mock(
         checkpoint_pattern=None,
         excluded_paths=(),
+        disabled_adapters=(),
         volume_limits={},
         job_uid="uid",
         nodes=1,

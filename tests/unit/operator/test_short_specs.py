@@ -41,7 +41,9 @@ def build_pod(**fields: Any) -> Json:
 
 def test_env_and_resources_build_the_same_pod_as_the_template(monkeypatch: pytest.MonkeyPatch) -> None:
     encode = agent_config.encode  # The archive keeps the spec as it was written.
-    monkeypatch.setattr(agent_config, "encode", lambda config: encode(replace(config, archived_job=None)))
+    monkeypatch.setattr(
+        agent_config, "encode", lambda config: encode(replace(config, archived_job=None, program_checksum=0))
+    )
     expected = build_pod(podTemplate=template(env=ENV, resources=RESOURCES))
     assert build_pod(env=ENV, resources=RESOURCES) == expected
     rest = template(env=ENV[:1], resources={"limits": {"memory": "4Gi"}})
