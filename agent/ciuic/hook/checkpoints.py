@@ -133,12 +133,18 @@ class CheckpointEvents:
         begun = self._list_begun_stages()
         location = None if has_generated_directory else records.mask_timestamps(resolved or "")
         stem = str(zlib.crc32(repr((framework, location, settings)).encode()))
-        repeats = sum(stage.identity.partition("-")[0] == stem for stage in begun)
-        stage = TrainingStage(f"{stem}-{repeats}", framework, resolved, origin=self._describe_origin())
+        twins = [earlier for earlier in begun if earlier.identity.startswith(f"{stem}-")]
+        if twins and (marker := self._get_marker(twins[0], "repeated")):
+            with suppress(OSError):
+                _touch(marker)
+        stage = TrainingStage(f"{stem}-{len(twins)}", framework, resolved, origin=self._describe_origin())
         restored = self._briefing.stages if self._briefing else ()
+        # A restarted script may skip the folds that it has finished, so their order does not identify them.
+        has_twin = bool(twins) or any(earlier.identity == f"{stem}-1" for earlier in restored)
         if previous := self._find_restored_stage(stage, restored, begun, str(requested), location):
             stage = replace(stage, identity=previous.identity, offset=previous.offset)
-            if has_generated_directory and previous.directory:
+            has_twin = has_twin or self._has_marker(previous, "repeated")
+            if has_generated_directory and previous.directory and not has_twin:
                 stage = replace(stage, directory=previous.directory)
         else:
             stage = replace(stage, offset=max((earlier.step for earlier in (*restored, *begun)), default=0))
@@ -147,7 +153,7 @@ class CheckpointEvents:
         self._has_unsecured_save = False
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
         self._is_loading, self._refusal = False, None
-        self.resume_obstacle = self._find_resume_obstacle((*begun, *stages))
+        self.resume_obstacle = self._find_resume_obstacle((*begun, *stages), has_twin)
         if previous is None or (previous.checkpoint is None and previous.step <= previous.offset):
             if restored and framework.endswith(injection.TRIAL_SUFFIX):
                 self._refusal = self.resume_obstacle
@@ -167,11 +173,12 @@ class CheckpointEvents:
         briefing = self._briefing or Briefing("")
         return f"{briefing.job_uid}/{briefing.program_checksum}/{os.environ.get('WORLD_SIZE', '')}"
 
-    def _find_resume_obstacle(self, stages: Sequence[TrainingStage]) -> tuple[str, str] | None:
+    def _find_resume_obstacle(self, stages: Sequence[TrainingStage], has_twin: bool) -> tuple[str, str] | None:
         if self._briefing is not None and not self._briefing.injects_resume:
             return injection.IS_OFF
-        has_searched = any(stage.framework.endswith(injection.TRIAL_SUFFIX) for stage in stages)
-        return injection.IN_SEARCH if has_searched else None
+        if any(stage.framework.endswith(injection.TRIAL_SUFFIX) for stage in stages):
+            return injection.IN_SEARCH
+        return injection.HAS_TWIN if has_twin else None
 
     def _get_replaced_marker(self, stage: TrainingStage) -> Path:
         """Return the file that exists once another stage of this attempt has saved at the path of a stage's checkpoint."""
@@ -217,7 +224,7 @@ class CheckpointEvents:
             if earlier.identity == stage.identity:
                 return earlier
         # The user may have changed a setting. A script that skips a finished stage looks the same, except for the marker.
-        if not available or available[-1] is not restored[-1] or self._has_finished(restored[-1]):
+        if not available or available[-1] is not restored[-1] or self._has_marker(restored[-1], "finished"):
             return None
         last = restored[-1]
         # In a directory that stages share, such as those of a sweep, another setting means another stage.
@@ -235,13 +242,13 @@ class CheckpointEvents:
     def _get_stages_file(self) -> Path:
         return self._attempt_dir / f"stages-{_read_local_rank() or 0}.json"
 
-    def _get_finished_marker(self, stage: TrainingStage) -> Path | None:
+    def _get_marker(self, stage: TrainingStage, kind: str) -> Path | None:
         if self._briefing is None or stage.directory is None:
             return None
-        return records.find_state_dir(Path(stage.directory), self._briefing.job_uid) / "finished" / stage.identity
+        return records.find_state_dir(Path(stage.directory), self._briefing.job_uid) / kind / stage.identity
 
-    def _has_finished(self, stage: TrainingStage) -> bool:
-        marker = self._get_finished_marker(stage)
+    def _has_marker(self, stage: TrainingStage, kind: str) -> bool:
+        marker = self._get_marker(stage, kind)
         return marker is not None and marker.exists()
 
     @guarded
@@ -260,9 +267,8 @@ class CheckpointEvents:
         Fact.REPORTING_STAGE.clear(self._attempt_dir)
         restored = self._briefing.stages if self._briefing else ()
         for location in (stage, *(earlier for earlier in restored if earlier.identity == stage.identity)):
-            if marker := self._get_finished_marker(location):
-                marker.parent.mkdir(parents=True, exist_ok=True)
-                marker.touch()
+            if marker := self._get_marker(location, "finished"):
+                _touch(marker)
 
     def release_stage(self, framework: str) -> bool:
         """Let the agent infer the saves of a framework whose adapter has failed. Returns False if another one trains."""
@@ -562,6 +568,11 @@ def _choose_directory(save: Path) -> Path:
             break
         directory = parent
     return directory
+
+
+def _touch(marker: Path) -> None:
+    marker.parent.mkdir(parents=True, exist_ok=True)
+    marker.touch()
 
 
 def _read_local_rank() -> int | None:

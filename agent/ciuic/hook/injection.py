@@ -25,6 +25,10 @@ IS_REPLACED = (
     "A training stage starts from the beginning, because another stage has saved over its checkpoint.",
     "Give each stage its own output directory.",
 )
+HAS_TWIN = (
+    "A training stage starts from the beginning, because another one has the same output directory and settings.",
+    "Give each stage its own output directory.",
+)
 LACKS_STATE = (
     "The script starts from the beginning, because its checkpoint lacks the optimizer or other training state.",
     "Save the whole training state.",

@@ -16,6 +16,7 @@ parts/<checkpoint>.json       a part that is complete
 parts/<checkpoint>/           hard links to its files, or copies of those that the script may overwrite
 uploads/<checkpoint>/<k>      pod k has uploaded its share
 finished/<identity>           the startup hook's record of a stage that has finished
+repeated/<identity>           its record of a stage that was followed by one with the same directory and settings
 moved/<n>/                    what was moved aside before attempt n
 
 `remove_old_attempts` limits what is kept in `attempts` and `moved`.

@@ -34,6 +34,7 @@ def derive(base, name, original=None):
 def measure(train, **options):
     shutil.rmtree("automatic", ignore_errors=True)
     write_instruction(here, records.Orders(automatic_directory=str(here / "automatic"), **options))
+    (here / "stages-0.json").unlink(missing_ok=True)  # Each case is the only stage of its script.
     calls.clear()
     train()
     return len(calls), any(here.glob("automatic/*/*"))

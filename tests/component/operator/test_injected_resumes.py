@@ -81,7 +81,7 @@ async def test_trainer_that_saves_no_optimizer_starts_again(run: Run, tmp_path: 
 
 async def test_folds_in_one_directory_never_load_each_other(run: Run, tmp_path: Path) -> None:
     status, _ = await run("folds")
-    assert status["attempt"] == 2 and "another stage has saved" in list_warnings(status)["ResumeUnverified"]
+    assert status["attempt"] == 2 and "the same output directory" in list_warnings(status)["ResumeUnverified"]
     assert (tmp_path / "result").read_text() == "24 steps"
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -67,15 +68,14 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Script:
     return Script(tmp_path, monkeypatch)
 
 
-@pytest.mark.parametrize("second", ["sft", "dpo"])
-def test_each_stage_resumes_when_a_finished_one_runs_again(script: Script, second: str) -> None:
+def test_each_stage_resumes_when_a_finished_one_runs_again(script: Script) -> None:
     assert script.train("sft") == (None, 10)
     script.start_process()
-    assert script.train(second, finishes=False) == (None, 20)
+    assert script.train("dpo", finishes=False) == (None, 20)
     script.restart()
     assert script.train("sft") == ("sft", 10)
     script.start_process()
-    assert script.train(second) == (second, 20)
+    assert script.train("dpo") == ("dpo", 20)
 
 
 def test_stage_resumes_when_the_finished_one_is_skipped(script: Script) -> None:
@@ -143,6 +143,19 @@ def test_stage_is_not_resumed_from_a_path_at_which_another_has_since_saved(scrip
     script.events.end_stage()
     script.start_process()
     assert script.train("out", 2)[0] is None and list_causes(script) == [injection.IS_REPLACED[0]]
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_stages_that_look_the_same_are_not_resumed(script: Script, has_saved: bool) -> None:
+    script.train("out")
+    if has_saved:
+        script.train("out", finishes=False)
+        shutil.rmtree(script.base / ".ciuic-out")  # A new pod has only the checkpoint.
+    else:
+        script.events.begin_stage("Trainer", script.base / "out", [0])
+    script.restart()
+    assert script.train("out")[0] is None and list_causes(script) == [injection.HAS_TWIN[0]]
+    assert script.train("out")[0] is None
 
 
 def test_other_setting_in_a_shared_directory_is_another_stage(script: Script) -> None:
