@@ -79,6 +79,19 @@ class TimingPlugin:
         terminalreporter.line(format_timings(self._timings))
 
 
+class FailurePlugin:
+    """Prints each failure when it happens, because a suite can run for an hour or be interrupted."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        terminal = self._config.pluginmanager.get_plugin("terminalreporter")
+        if report.failed and terminal is not None:
+            terminal.write_line("\n" + format_failures([(report.nodeid, _get_message(report))]))
+
+
 def format_timings(timings: dict[str, Timing]) -> str:
     """Return a table of the tests with the highest wall time and CPU time, followed by the totals."""
     by_wall = sorted(timings, key=lambda test: -timings[test].wall_seconds)
@@ -123,6 +136,7 @@ def pytest_configure(config: pytest.Config) -> None:
     file = config.getoption("timings")
     if file is not None:
         config.pluginmanager.register(TimingPlugin(file))
+        config.pluginmanager.register(FailurePlugin(config))
 
 
 @pytest.hookimpl(trylast=True)
