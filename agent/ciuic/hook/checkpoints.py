@@ -132,7 +132,7 @@ class CheckpointEvents:
             framework += injection.TRIAL_SUFFIX
         begun = self._list_begun_stages()
         location = None if has_generated_directory else records.mask_timestamps(resolved or "")
-        stem = str(zlib.crc32(repr((framework, location, settings)).encode()))
+        stem = str(zlib.crc32(repr((framework, location and _strip_job_directory(location), settings)).encode()))
         twins = [earlier for earlier in begun if earlier.identity.startswith(f"{stem}-")]
         if twins and (marker := self._get_marker(twins[0], "repeated")):
             with suppress(OSError):
@@ -159,6 +159,8 @@ class CheckpointEvents:
                 self._refusal = self.resume_obstacle
         elif self.resume_obstacle is not None:
             self._refusal = self.resume_obstacle
+        elif any(other is not previous and other.offset == previous.offset for other in restored):
+            self._refusal = injection.RANKS_DIFFER  # The other stage ran at the same time, without a checkpoint.
         elif previous.checkpoint is None or self._get_replaced_marker(previous).exists():
             self._refusal = injection.IS_REPLACED
         elif not has_whole_state(Path(previous.checkpoint)):
@@ -555,6 +557,12 @@ class CheckpointEvents:
     def _wait_for_agent(self, timeout_seconds: float) -> None:
         if self._briefing is not None:
             processes.ask(self._attempt_dir, timeout_seconds)
+
+
+def _strip_job_directory(location: str) -> str:
+    """Make a location relative to `checkpoint.directory`, because a checkpoint is restored to wherever that is now."""
+    directory = os.environ.get(records.DIRECTORY_ENV)
+    return location.removeprefix(records.mask_timestamps(str(Path(directory).resolve()))) if directory else location
 
 
 def _choose_directory(save: Path) -> Path:

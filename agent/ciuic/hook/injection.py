@@ -29,6 +29,10 @@ HAS_TWIN = (
     "A training stage starts from the beginning, because another one has the same output directory and settings.",
     "Give each stage its own output directory.",
 )
+RANKS_DIFFER = (
+    "The script starts from the beginning, because its ranks use different output directories or settings.",
+    "Give all ranks the same output directory.",
+)
 LACKS_STATE = (
     "The script starts from the beginning, because its checkpoint lacks the optimizer or other training state.",
     "Save the whole training state.",

@@ -198,8 +198,11 @@ def plan_download(
     def move(path: str | None) -> str | None:
         return root + path.removeprefix(first.root) if path and is_within(path, first.root) else path
 
+    # Pods with their own disks may use different paths, which are part of a stage's identity.
+    own = indexes[slot].part if has_same_topology and len(indexes[slot].part.stages) == len(first.stages) else first
     stages = (
-        replace(stage, directory=move(stage.directory), checkpoint=move(stage.checkpoint)) for stage in first.stages
+        replace(stage, identity=own_stage.identity, directory=move(stage.directory), checkpoint=move(stage.checkpoint))
+        for stage, own_stage in zip(first.stages, own.stages, strict=True)
     )
     parts = tuple(index.part for index in indexes)
     return RestorePlan(

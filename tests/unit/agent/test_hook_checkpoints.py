@@ -68,6 +68,14 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Script:
     return Script(tmp_path, monkeypatch)
 
 
+def test_no_rank_resumes_if_the_ranks_have_different_directories(script: Script) -> None:
+    script.train("rank-0", finishes=False)
+    script.start_process()
+    script.train("rank-1", finishes=False)
+    script.restart()
+    assert script.train("rank-0")[0] is None and list_causes(script) == [injection.RANKS_DIFFER[0]]
+
+
 def test_each_stage_resumes_when_a_finished_one_runs_again(script: Script) -> None:
     assert script.train("sft") == (None, 10)
     script.start_process()

@@ -384,7 +384,8 @@ def _list_settings(trainer: Any) -> list[object]:
     """Return the settings that usually differ between stages but stay the same after a restart."""
     settings = [type(trainer).__name__, getattr(trainer.args, "learning_rate", None)]
     with suppress(Exception):  # A streaming dataset has no length.
-        settings.append(len(trainer.train_dataset))
+        if trainer.args.world_size == 1:  # Otherwise each rank may hold a shard of its own length.
+            settings.append(len(trainer.train_dataset))
     with suppress(AttributeError):
         settings.append([parameter.requires_grad for parameter in trainer.model.parameters()])
     return settings
