@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from ciuic.ipc import rank_env
+from ciuic.ipc import fork_points, rank_env
 from ciuic.system import procfs
 from ciuic_agent.log import write_line
 from ciuic_agent.ranks.known_errors import announces_abort
@@ -302,9 +302,8 @@ def find_sigterm_targets(leader: int) -> list[int]:
     - Wrapper shells without a SIGTERM trap. They would exit first and lose the program's exit code.
     - Pipe readers such as `tee`, if the program handles SIGTERM and may therefore print more.
     """
-    parents = {
-        pid: stat.parent for pid, stat in procfs.scan_processes().items() if stat.is_alive and stat.group == leader
-    }
+    alive = {pid: stat for pid, stat in procfs.scan_processes().items() if stat.is_alive}
+    parents = {pid: stat.parent for pid, stat in alive.items() if stat.group == leader}
     group = list(parents)
     parent_pids = {parents[pid] for pid in group}
     shells = {pid for pid in parent_pids & {*group} if procfs.read_executable_name(pid) in SHELLS}
@@ -314,10 +313,17 @@ def find_sigterm_targets(leader: int) -> list[int]:
         reached += frontier
         frontier = [pid for pid in group if parents[pid] in shells & {*frontier}]
     targets = [pid for pid in reached if pid not in shells]
-    with_handler = [pid for pid in targets if _catches_signal(pid, signal.SIGTERM)]
+    with_handler = [pid for pid in targets if _handles_sigterm(pid, alive)]
     if with_handler:
         targets = [pid for pid in targets if pid in with_handler or not _reads_pipe(pid)]
     return targets + [pid for pid in shells & {*reached} if _has_trap(pid)]
+
+
+def _handles_sigterm(pid: int, processes: Mapping[int, procfs.Stat]) -> bool:
+    """Return whether a program handles SIGTERM. A parent at its fork point passes the signal on to its worker."""
+    if procfs.read_file(pid, "comm").strip() != fork_points.PROCESS_NAME.encode():
+        return _catches_signal(pid, signal.SIGTERM)
+    return any(_catches_signal(child, signal.SIGTERM) for child, stat in processes.items() if stat.parent == pid)
 
 
 def _has_trap(shell: int) -> bool:

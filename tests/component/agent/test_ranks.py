@@ -327,6 +327,7 @@ async def test_graceful_stop_sends_one_sigterm_and_kills_after_the_grace_period(
 async def test_a_late_run_false_does_not_stop_ranks(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
     agent = new_agent(command=rank_command("sleep"))
     await start_ranks(agent_server, agent)
+    await agent.wait_for_log("sleeping")  # The process of the rank changes at its fork point.
     children = agent.ranks()
     await agent_server.send_directive(0, quiesce_directive(1))
     before = len(agent_server.reports[0])
