@@ -22,7 +22,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import processes
+from ciuic.ipc import processes, ray_cluster
+from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.exits import get_own_code_file
 from ciuic.ipc.processes import ProcessRecord, Program, Role
 from ciuic.system import procfs
@@ -50,6 +51,14 @@ def find_recorded_ancestor(directory: Path) -> ProcessRecord | None:
     return next((record for record in records if record.program.role), None)
 
 
+def find_calling_program(directory: Path) -> ProcessRecord | None:
+    """Return the Python program that runs this one as a subprocess and gets its exit code, as a sweep does with a trial."""
+    if Fact.LAUNCHER.read(directory) or ray_cluster.MEMBER_ENV in os.environ:
+        return None
+    caller = find_recorded_ancestor(directory)
+    return caller if caller is not None and caller.program.role in (Role.PROGRAM, Role.TOOL) else None
+
+
 class ExitRecorder:
     """Records the role and the exit of one process. It has no effect in forked children."""
 
@@ -67,6 +76,8 @@ class ExitRecorder:
             self._watch_exit()
         program = replace(self._program, role=role, local_rank=local_rank)
         processes.publish(self._directory, program=program, is_tolerated=bool(shell_scripts.is_failure_tolerated()))
+        if role is Role.WORKER and (caller := find_calling_program(self._directory)):
+            processes.publish(self._directory, is_tolerated=True, trains_for=caller.pid)
 
     def _watch_exit(self) -> None:
         path = get_own_code_file(self._directory, self._pid)

@@ -48,7 +48,7 @@ from ciuic.ipc.fork_points import ForkPlan, Request
 from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
-from . import forking, imports, registration, shell_scripts, statements
+from . import exits, forking, imports, registration, shell_scripts, statements
 from .patching import after_import, before_call, log, run_fork_callbacks
 
 SCRIPT_SUFFIXES = (".sh", ".bash", ".py", ".yaml", ".yml", ".toml")
@@ -63,19 +63,21 @@ def install(attempt_dir: Path, restart: Callable[[Path, int], None], *, is_first
     names = (procfs.read_file(pid, "comm").strip() for pid in procfs.list_ancestors(os.getpid()))
     if fork_points.PROCESS_NAME.encode() in names:
         return
-    if obstacle := _find_shell_obstacle(is_first_stage):
+    if obstacle := _find_shell_obstacle(attempt_dir, is_first_stage):
         processes.publish(attempt_dir, fork_point=ForkPoint(obstacle=obstacle))
         _serve_agent()
     else:
         _ForkPoint(plan, attempt_dir, local_rank, restart).watch()
 
 
-def _find_shell_obstacle(is_first_stage: bool) -> str | None:
+def _find_shell_obstacle(attempt_dir: Path, is_first_stage: bool) -> str | None:
     """Return why the shells above this worker must see its failure or run again."""
     if not is_first_stage:  # A restore may remove what the earlier stage has left.
         return "it belongs to a later stage of the command"
     if shell_scripts.is_failure_tolerated():
         return "the shell script handles its failure"
+    if exits.find_calling_program(attempt_dir):
+        return "another Python program handles its failure"
     if expression := shell_scripts.find_changing_value():
         return f"the shell script uses {expression}..., which may have another value in each attempt"
     return None

@@ -117,9 +117,9 @@ class ProcessRecord:
     program: Program = field(default_factory=Program)
     worker: Worker = field(default_factory=Worker)
     trains_for: int = 0
-    """The PID of the program that has started this worker with `multiprocessing`. Only it knows whether the work has failed."""
+    """The PID of the program that has started this worker as a child process. Only it knows whether the work has failed."""
     is_tolerated: bool = False
-    """Whether a shell above the process continues on purpose if it fails, as with `|| echo skipped`."""
+    """Whether a shell or a program above the process handles its failure, as with `|| echo skipped`."""
     fork_point: ForkPoint | None = None
     ray: RayProcess = field(default_factory=RayProcess)
     adapters: tuple[AdapterUse, ...] = ()

@@ -51,7 +51,7 @@ class ProgramExits:
         self._latest: dict[int, ProgramExit] = {}
         """The most recently started program of each local rank, among those that have ended."""
         self._trainers: set[int] = set()
-        """The programs whose `multiprocessing` children have trained."""
+        """The programs whose children have trained."""
         self._ended: set[int] = set()
         """The processes whose exit has been seen and whose record still exists."""
         self.is_stopping = False
@@ -106,7 +106,9 @@ class ProgramExits:
         is_stopped_service = exit_code < 0 and program.is_background and program.role is Role.PROGRAM
         is_tolerated = record.is_tolerated and not self.is_stopping
         if exit_code and is_tolerated:
-            logger.warning("the process with PID %s failed, and the shell script tolerates that", record.pid)
+            logger.warning(
+                "the process with PID %s failed, and the script that started it decides what follows", record.pid
+            )
         if is_stopped_service or is_tolerated:
             exit_code = 0
         ended = ProgramExit(record.pid, program, record.traceback, exit_code, now)

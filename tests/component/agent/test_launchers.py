@@ -134,6 +134,18 @@ async def test_failure_that_the_shell_tolerates_does_not_end_the_attempt(pod: Po
     assert failure is not None and failure.cause == "ValueError: 8"
 
 
+@pytest.mark.parametrize("prefork", [True])
+async def test_program_that_runs_the_worker_decides_about_its_failure(pod: Pod) -> None:
+    (pod.agent.directory / "trial.py").write_text(f"{STEP}; raise ValueError(7)")
+    sweep = "import subprocess, sys; subprocess.run([sys.executable, 'trial.py'], check=len(sys.argv) > 1)"
+    (pod.agent.directory / "sweep.py").write_text(sweep)
+    await pod.start(f"{sys.executable} sweep.py | tee log", False)
+    assert list_exit_codes(await pod.wait_for(has_exited)) == [0, 0]
+
+    await pod.start(f"{sys.executable} sweep.py --check | tee log", False)
+    assert (await pod.wait_for(has_exited)).failure is not None
+
+
 async def test_smoke_test_may_precede_the_launcher(pod: Pod) -> None:
     for smoke_test in (run_python(STEP), f"PET_NNODES=1 {TORCHRUN} -c '{STEP}'"):
         await pod.start(f"{smoke_test} && {TORCHRUN} -c '{STEP}'")
