@@ -93,7 +93,9 @@ def _read_surroundings() -> list[object]:
     for name, module in list(sys.modules.items()):
         if type(module) is not ModuleType:  # A lazy module caches attributes whenever they are read.
             state.append((name, id(module)))
-        elif not name.startswith(("ciuic", "__main__")) and is_installed(vars(module).get("__file__") or "<built-in>"):
+        elif name.startswith(("ciuic", "__main__", "__mp_main__")):
+            continue  # The script's own module may be part of an installed package.
+        elif is_installed(vars(module).get("__file__") or "<built-in>"):
             state.append(hash(tuple(map(id, vars(module).values()))))
     if logging := sys.modules.get("logging"):
         for logger in (logging.root, *logging.root.manager.loggerDict.values()):
