@@ -302,9 +302,10 @@ class DirectoryPreparer:
                 Path(path).unlink()
         volume.move_aside(self.directive.attempt, unfinished)
         volume.remove_empty_directories(lambda path: any(is_within(path, item) for item in new_saves), unfinished)
-        if is_rewound:
-            volume.move_aside(self.directive.attempt, newer.files, step=newer.highest_step)
-        if plan is not None and (is_rewound or plan.part.is_training_state):
+        # Without a sign of training, the files may be results that the script has already noted as done.
+        if plan is not None and plan.part.is_training_state:
+            if is_rewound:
+                volume.move_aside(self.directive.attempt, newer.files, step=newer.highest_step)
             volume.remove_empty_directories(newer.is_in_newer_entry, newer.files)
         if plan is not None and not is_rewound and _is_withdrawn(plan, volume, newer):
             logger.warning("%s is not restored, because the script has deleted it", plan.name)

@@ -407,8 +407,9 @@ class Volume:
             shutil.move(path, target)
         names = sorted({Path(path).relative_to(self.root).parts[0] for path in moved})
         logger.warning(
-            "moved %s from %s to %s, since it is unfinished or newer than the checkpoint",
+            "moved %s%s from %s to %s, since it is unfinished or newer than the checkpoint",
             names[:10],
+            f" and {len(names) - 10} more" if len(names) > 10 else "",
             self.root,
             directory,
         )

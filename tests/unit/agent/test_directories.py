@@ -192,7 +192,7 @@ def test_second_save_is_recognized_by_a_comparison_with_the_first(tmp_path: Path
 
 
 @pytest.mark.parametrize("is_torn", [False, True])
-def test_results_are_rolled_back_only_if_one_is_torn(tmp_path: Path, is_torn: bool) -> None:
+def test_finished_results_stay_and_only_a_torn_one_is_restored(tmp_path: Path, is_torn: bool) -> None:
     volume, names = start_job(tmp_path / "output"), ["state.json", "shard-1.bin", "results.jsonl"]
     for name in names:
         write_file(volume.root / name, '{"done": 1}\n')
@@ -205,7 +205,6 @@ def test_results_are_rolled_back_only_if_one_is_torn(tmp_path: Path, is_torn: bo
     restart(volume, 2, record)
     if is_torn:
         expected["state.json"] = b'{"done": 1}\n'
-        del expected["shard-2.bin"]
     assert read_tree(volume.root) == expected
 
 
