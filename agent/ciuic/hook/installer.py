@@ -66,7 +66,8 @@ def assess_versions(adapter: Adapter) -> tuple[AdapterState, str]:
     installed: dict[str, str] = {}
     for _, directory in _list_distributions():
         name, _, version = directory.rpartition(".")[0].partition("-")
-        installed.setdefault(_normalize(name), version)
+        if version:  # A build leaves `<name>.egg-info` beside the source.
+            installed.setdefault(_normalize(name), version)
     found = []
     for name, tested in adapter.tested_versions.items():
         if version := installed.get(_normalize(name), ""):
