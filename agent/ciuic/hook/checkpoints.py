@@ -132,7 +132,7 @@ class CheckpointEvents:
             framework += injection.TRIAL_SUFFIX
         begun = self._list_begun_stages()
         location = None if has_generated_directory else records.mask_timestamps(resolved or "")
-        stem = str(zlib.crc32(repr((framework, location and _strip_job_directory(location), settings)).encode()))
+        stem = str(zlib.crc32(repr((framework, location, settings)).encode()))
         twins = [earlier for earlier in begun if earlier.identity.startswith(f"{stem}-")]
         if twins and (marker := self._get_marker(twins[0], "repeated")):
             with suppress(OSError):
@@ -173,7 +173,8 @@ class CheckpointEvents:
 
     def _describe_origin(self) -> str:
         briefing = self._briefing or Briefing("")
-        return f"{briefing.job_uid}/{briefing.program_checksum}/{os.environ.get('WORLD_SIZE', '')}"
+        variables = (os.environ.get(name, "") for name in ("WORLD_SIZE", records.DIRECTORY_ENV))
+        return "/".join((briefing.job_uid, str(briefing.program_checksum), *variables))
 
     def _find_resume_obstacle(self, stages: Sequence[TrainingStage], has_twin: bool) -> tuple[str, str] | None:
         if self._briefing is not None and not self._briefing.injects_resume:
@@ -557,12 +558,6 @@ class CheckpointEvents:
     def _wait_for_agent(self, timeout_seconds: float) -> None:
         if self._briefing is not None:
             processes.ask(self._attempt_dir, timeout_seconds)
-
-
-def _strip_job_directory(location: str) -> str:
-    """Make a location relative to `checkpoint.directory`, because a checkpoint is restored to wherever that is now."""
-    directory = os.environ.get(records.DIRECTORY_ENV)
-    return location.removeprefix(records.mask_timestamps(str(Path(directory).resolve()))) if directory else location
 
 
 def _choose_directory(save: Path) -> Path:
