@@ -80,6 +80,11 @@ accelerator.backward(model(torch.ones(2)).sum())
 optimizer.step()
 accelerator.save_state("state")
 accelerator.load_state("state")
+pathlib.Path("step.txt").write_text("1")
+with open("epoch.tmp", "w"):
+    os.replace("epoch.tmp", "epoch.json")
+accelerator.backward(model(torch.ones(2)).sum())
+pathlib.Path("sample.txt").write_text("no part of a save")
 observe("accelerate")
 
 os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
@@ -136,6 +141,7 @@ def test_finished_stage_is_loaded_and_takes_no_further_step(seen: Any) -> None:
 def test_accelerate_reports_its_state_and_no_real_step(seen: Any) -> None:
     observed = seen["accelerate"]
     assert observed["save"]["path"] == "state" and "state" in observed["claims"]
+    assert {"step.txt", "epoch.json"} <= {*observed["claims"]} and "sample.txt" not in observed["claims"]
     assert "state" in observed["loaded"]
     assert (observed["progress"], observed["first_steps"]) == (["COUNTED", 1, True], {})
 

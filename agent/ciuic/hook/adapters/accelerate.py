@@ -5,8 +5,12 @@ The script owns the loop. Accelerate has no step number, so steps are counted, a
 
 from __future__ import annotations
 
+import builtins
+import io
+import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +19,14 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import get_argument, is_compiling, wrap
+from ..patching import get_argument, guarded, is_compiling, wrap
 from . import pytorch
 from .adapter import BuiltInAdapter
+from .saving import replacing
 
 NAME = "Accelerate"
+
+_companion_watch = ExitStack()
 
 
 def _find_save_path(accelerator: Any, requested: Any) -> Path | None:
@@ -35,8 +42,38 @@ def _save_state(original: Callable[..., Any], accelerator: Any, /, *args: Any, *
     path = _find_save_path(accelerator, get_argument(args, kwargs, 0, "output_dir"))
     if path is None:
         return original(accelerator, *args, **kwargs)
+    _companion_watch.close()
     with checkpoints.saving(path, Scope.FILES):
-        return original(accelerator, *args, **kwargs)
+        result = original(accelerator, *args, **kwargs)
+    if not checkpoints.has_stage:
+        _claim_companions(path.absolute().parent)
+    return result
+
+
+@guarded
+def _claim_companions(directory: Path) -> None:
+    """Claim the files that the script writes directly in `directory` before it trains on, such as one with its step."""
+
+    @guarded
+    def claim(path: object) -> None:
+        if isinstance(path, (str, Path)) and Path(path).absolute().parent == directory:
+            checkpoints.claim(path)
+
+    def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if "w" in mode:
+            claim(file)
+        return original_open(file, mode, *args, **kwargs)
+
+    def move_file(original: Callable[..., None], src: Any, dst: Any, **kwargs: Any) -> None:
+        claim(dst)
+        original(src, dst, **kwargs)
+
+    original_open = builtins.open
+    for module in (builtins, io):
+        _companion_watch.enter_context(replacing(module, open=partial(open_file)))  # Like `open`, it is no method.
+    _companion_watch.enter_context(
+        replacing(os, replace=partial(move_file, os.replace), rename=partial(move_file, os.rename))
+    )
 
 
 def _save_model(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -51,6 +88,8 @@ def _load_accelerator_state(original: Callable[..., Any], /, *args: Any, **kwarg
 
 
 def _backward(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if not is_compiling():
+        _companion_watch.close()
     # A trainer above Accelerate reports the mean over all ranks, which is the better value.
     if not is_compiling() and not checkpoints.has_stage:
         pytorch.sample_loss(get_argument(args, kwargs, 0, "loss"))
