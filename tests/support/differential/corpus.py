@@ -141,6 +141,7 @@ PROGRAMS = (
     describe_framework_program("trainer_nightly", "35", script="trainer_stock.py pod/out", days=2),
     describe_framework_program("trainer_nightly_on_volume", "35", script="trainer_stock.py out", days=2),
     describe_framework_program("trainer_only_model", "35", script="trainer_stock.py out --save-only-model"),
+    describe_framework_program("trainer_average", "step 25"),
     describe_framework_program("trainer_remaining_folds", "fold 1 step 5"),
     describe_framework_program("trainer_search", "trial 2 step 15", packages="optuna"),
 )

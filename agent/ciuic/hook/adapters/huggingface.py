@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import copy
 import functools
+import inspect
 import re
+import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -77,6 +79,9 @@ class _Session:
         if self.reports_saves:
             self.watch_saves(type(trainer))
         arguments = trainer.args
+        holder = _find_callback_with_model(trainer)
+        # With several ranks, only some may have that callback, and all must resume alike.
+        lacks_state = holder is not None and arguments.world_size == 1
         checkpoint = checkpoints.begin_stage(
             NAME,
             arguments.output_dir,
@@ -84,8 +89,14 @@ class _Session:
             requested=requested,
             reports_saves=self.reports_saves and arguments.save_strategy != "no",
             is_trial=trial is not None,
-            has_whole_state=_has_whole_state,
+            has_whole_state=lambda path: _has_whole_state(path) and not lacks_state,
         )
+        if holder is not None:
+            checkpoints.warn(
+                f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not contain.",
+                "If it changes that model, as an average of the weights does, save it in `on_save` and resume in the script.",
+                affects_resume=True,
+            )
         _warn_about_settings(arguments)
         return checkpoint
 
@@ -378,6 +389,24 @@ def _has_whole_state(checkpoint: Path) -> bool:
     """Return whether the Trainer has saved a checkpoint with its optimizer, which DeepSpeed puts into `global_step<N>`."""
     has_optimizer = any(checkpoint.glob("*optimizer*")) or any(checkpoint.glob("global_step*"))
     return has_optimizer and (checkpoint / STATE_FILE).is_file()
+
+
+@guarded
+def _find_callback_with_model(trainer: Any) -> str | None:
+    """Return the name of a callback of the user that works with another model in each step, and saves nothing."""
+    module_class = sys.modules["torch"].nn.Module
+    trained = set(map(id, trainer.model.parameters()))
+    for callback in trainer.callback_handler.callbacks:
+        if find_user_code(list_methods([callback], "on_save", "state")):
+            continue
+        for method in list_methods([callback], "on_step_end", "on_optimizer_step"):
+            if not inspect.isfunction(method) or not find_user_code([method]):
+                continue
+            variables = inspect.getclosurevars(method)
+            for value in (*vars(callback).values(), *variables.globals.values(), *variables.nonlocals.values()):
+                if isinstance(value, module_class) and not trained.issuperset(map(id, value.parameters())):
+                    return type(callback).__name__
+    return None
 
 
 def _list_settings(trainer: Any) -> list[object]:
