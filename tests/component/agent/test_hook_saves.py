@@ -73,18 +73,18 @@ start_attempt(last, (records.TrainingStage(**seen["trainer"]["stages"][0] | {"ch
 seen["weights_after_rerun"] = train()
 observe("rerun")
 
-start_attempt(str(here / "state"))
+start_attempt(str(here / "run/state"))
 accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.Linear(2, 2)
 model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
 accelerator.backward(model(torch.ones(2)).sum())
 optimizer.step()
-accelerator.save_state("state")
-accelerator.load_state("state")
-pathlib.Path("step.txt").write_text("1")
-with open("epoch.tmp", "w"):
-    os.replace("epoch.tmp", "epoch.json")
+accelerator.save_state("run/state")
+accelerator.load_state("run/state")
+pathlib.Path("run/step.txt").write_text("1")
+with open("run/epoch.tmp", "w"):
+    os.replace("run/epoch.tmp", "run/epoch.json")
 accelerator.backward(model(torch.ones(2)).sum())
-pathlib.Path("sample.txt").write_text("no part of a save")
+pathlib.Path("run/sample.txt").write_text("no part of a save")
 observe("accelerate")
 
 os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
@@ -140,9 +140,9 @@ def test_finished_stage_is_loaded_and_takes_no_further_step(seen: Any) -> None:
 
 def test_accelerate_reports_its_state_and_no_real_step(seen: Any) -> None:
     observed = seen["accelerate"]
-    assert observed["save"]["path"] == "state" and "state" in observed["claims"]
-    assert {"step.txt", "epoch.json"} <= {*observed["claims"]} and "sample.txt" not in observed["claims"]
-    assert "state" in observed["loaded"]
+    assert observed["save"]["path"] == "run/state" and "run/state" in observed["claims"]
+    assert {"run/step.txt", "run/epoch.json"} <= {*observed["claims"]} and "run/sample.txt" not in observed["claims"]
+    assert "run/state" in observed["loaded"]
     assert (observed["progress"], observed["first_steps"]) == (["COUNTED", 1, True], {})
 
 
