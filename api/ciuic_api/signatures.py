@@ -684,6 +684,14 @@ SIGNATURES = tuple(value for value in list(globals().values()) if isinstance(val
 """All signatures that are defined above, in order."""
 _BY_NAME = {signature.name: signature for signature in SIGNATURES}
 _BY_XID = {xid: signature for signature in SIGNATURES for xid in signature.xids}
+CODE_SIGNATURES = (PACKAGE_MISSING, SCRIPT_MISSING, COMMAND_NOT_FOUND, SYNTAX_ERROR, BREAKPOINT_REACHED, PROGRAM_ERROR)
+_ENVIRONMENT = re.compile(
+    r"MemoryError|[Oo]ut of memory|allocate memory|bad_alloc|\b(CUDA|HIP|NPU|NCCL|HCCL|CUBLAS|cuDNN)|\b[Gg]loo\b|AcceleratorError"
+    r"|Dist\w*Error|Connection|BrokenPipe|Timeout|Disconnected|IncompleteRead|(HTTP\w*|Client|URL|SSL|Protocol)Error"
+    r"|\bOSError|\[Errno (?!(2|20|21)\])|\(os error (?!2\))|failed writing file|unexpected pos|DataLoader worker \(pid"
+    r"|Actor\w+Error|WorkerCrashedError|ObjectLostError"
+)
+"""Matches errors of the environment that have no signature. A missing file is the fault of the code or the checkpoint."""
 
 
 def find_signature(name: str | None) -> Signature | None:
@@ -700,3 +708,9 @@ def match_signature(text: str) -> Signature | None:
     """Return the first signature whose pattern occurs in the text of an error, or None."""
     matches = (entry for entry in SIGNATURES if entry.pattern and re.search(entry.pattern, text, re.MULTILINE))
     return next(matches, None)
+
+
+def is_environmental(text: str, signature: Signature | None = None) -> bool:
+    """Return whether an error is one of a connection, a timeout, I/O, memory, a device or a store, and not of the code."""
+    signature = signature or match_signature(text)
+    return (signature is not None and signature not in CODE_SIGNATURES) or bool(_ENVIRONMENT.search(text))

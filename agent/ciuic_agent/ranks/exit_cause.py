@@ -92,6 +92,8 @@ def describe_failure(
         cause, fingerprint = f"{cause.removesuffix('.')}. Last error: {detail}", mask_numbers(detail)
     elif explanation:
         cause = f"{cause} {explanation}"
+    if exit_code and known.signature is None and (origin := _find_environmental_origin(relevant, cause)):
+        cause, known = f"{cause.removesuffix('.')}. Caused by: {origin}", KnownError(signatures.match_signature(origin))
     return AgentFailure(
         reason="RankExited",
         message=f"rank {rank} {_describe_exit_code(exit_code)}" + (f": {cause}" if cause else ""),
@@ -105,6 +107,19 @@ def describe_failure(
         adapter=known.adapter,
         source_line=source_line,
     )
+
+
+def _find_environmental_origin(lines: Sequence[str], error: str) -> str:
+    """Return the error of the environment that a program has wrapped in another exception, or an empty string."""
+    origin = ""
+    for line, after in pairwise(_drop_background_errors(lines)):
+        if not _ERROR.match(line) or line.startswith(" "):
+            continue
+        if not _CHAINED.match(after):
+            origin = origin if line in error else ""  # An earlier chain has ended, and was handled.
+        elif signatures.is_environmental(line):
+            origin = line
+    return origin
 
 
 def _find_source_line(lines: Sequence[str], error: str) -> str:

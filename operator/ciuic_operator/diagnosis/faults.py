@@ -70,6 +70,7 @@ MEGATRON_SIGNATURES = (
     signatures.MEGATRON_RERUN_REQUESTED,
     signatures.MEGATRON_RESULT_INVALID,
 )
+EXTERNAL_EXIT_CODES = (-signal.SIGKILL, -signal.SIGTERM, -signal.SIGBUS, UNKNOWN_SIGNAL_EXIT_CODE, STOPPED_EXIT_CODE)
 MAX_NAME_LENGTH = 64
 
 
@@ -91,6 +92,8 @@ class Fault:
     signature: Signature | None = None
     is_verified: bool = False
     """Whether the GPU driver or the probe has confirmed the fault. Log text and exit codes can be forged."""
+    is_environmental: bool = True
+    """False only if a rank has ended by itself, and not with an error of a connection, a timeout, I/O, memory or a device."""
     peer: str | None = None
     """The IP address that the error names as the other end of a connection."""
     adapter: str | None = None
@@ -357,12 +360,17 @@ def _find_agent_faults(world: World, report: Report, pod: Pod, steps: int) -> li
                 cause=aborting if _is_aborting(failure) else failure.message,
                 fingerprint=failure.fingerprint or failure.reason,
                 seconds_ago=failure.at_seconds_ago,
+                is_environmental=failure.rank is None or _is_environmental(failure),
             ).with_evidence(failure)
         ]
     if not faults and report.state is AgentState.EXITED and any(rank.exit_code is None for rank in report.ranks):
         message = "ranks terminated without an exit code"
         faults = [Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, cause=message, fingerprint="no exit code")]
     return faults
+
+
+def _is_environmental(failure: AgentFailure | None) -> bool:
+    return failure is not None and signatures.is_environmental(failure.cause, find_signature(failure.signature))
 
 
 def _is_aborting(failure: AgentFailure) -> bool:
@@ -403,6 +411,7 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
         cause=join_sentences(error, f"Rank {rank.rank} {outcome}{after}.", describe_source(source_line)),
         fingerprint=(failure.fingerprint if failure is not None and is_same_rank else "") or f"{reason}/{code}",
         seconds_ago=failure.at_seconds_ago if failure is not None and is_same_rank else 0.0,
+        is_environmental=code in EXTERNAL_EXIT_CODES or _is_environmental(failure),
     )
     action = world.job.watchdog_config.find_exit_action(code)
     # The agent describes only the first failure in its pod, which explains the others.
