@@ -913,6 +913,18 @@ class Reason(enum.StrEnum):
         command=_ALL_LOGS,
         alert=Alerting.ONCE,
     )
+    RESUME_MISMATCH = Entry(
+        "ResumeMismatch",
+        Severity.CRITICAL,
+        Text("The script has resumed with another state than it had saved.", "脚本续训时的状态与保存时不一致。"),
+        effect=Text("The checkpoint is kept. Training continues.", "检查点会保留。训练继续。"),
+        remedy=Text(
+            "Make the script save and load all weights, the optimizer and the learning rate schedule.",
+            "请让脚本保存并加载全部权重、优化器和学习率调度器。",
+        ),
+        command=_ALL_LOGS,
+        alert=Alerting.ONCE,
+    )
     RESUME_FAILED = Entry(
         "ResumeFailed",
         Severity.CRITICAL,

@@ -72,6 +72,7 @@ class Run:
     def __init__(self, job: LiveJob, pods: Pods, control: Path) -> None:
         self.job, self.pods, self.control = job, pods, control
         self._restored_steps = {1: 0}
+        self._outcomes: dict[int, str] = {}
 
     async def wait(self, description: str, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
         def check() -> dict[str, Any] | None:
@@ -124,12 +125,13 @@ class Run:
         # A save may be complete although one of its ranks was killed just before it returned.
         expected = (attempt - 1, attempt) if fault == "kill during a save" else (attempt,)
         assert step in [count * SAVE_STEPS for count in expected], f"the job resumed at step {step}"
-        return f"verified at step {step}"
+        return f"{self._outcomes[attempt + 1].lower()} at step {step}"
 
     async def verify_resume(self, attempt: int) -> int:
         """Wait until an attempt has resumed, and return its first step."""
         status = await self.wait("the verification", lambda status: get_outcome(status, attempt))
-        assert get_outcome(status, attempt) == "Verified", status["resume"]
+        outcome = self._outcomes[attempt] = status["resume"]["outcome"]
+        assert outcome in ("Verified", "Loaded"), status["resume"]
         step = self._restored_steps[attempt] = get_step(status, "restored")
         return step
 

@@ -71,7 +71,7 @@ def test_resume_is_judged_although_the_operator_crashes(interruption: str, resum
     cluster.clock.after(3, cluster.start_operator)
     wait_until(cluster, lambda: getattr(cluster.status.resume, "outcome", None) is not ResumeOutcome.PENDING)
     status = cluster.status
-    expected = ResumeOutcome.VERIFIED if resumes else ResumeOutcome.FAILED, State.RUNNING
+    expected = ResumeOutcome.LOADED if resumes else ResumeOutcome.FAILED, State.RUNNING
     assert status.resume is not None and (status.resume.outcome, status.state) == expected, cluster.format_log()
     if not resumes:
         assert cluster.status.attempt == 2 and restored in cluster.store.manifests

@@ -31,8 +31,14 @@ class Start(Schema):
 class ResumeOutcome(enum.StrEnum):
     PENDING = "Pending"
     VERIFIED = "Verified"
+    LOADED = "Loaded"
+    MISMATCH = "Mismatch"
     UNVERIFIED = "Unverified"
     FAILED = "Failed"
+
+
+CONTINUED = (ResumeOutcome.VERIFIED, ResumeOutcome.LOADED)
+"""The outcomes with which training is known to have continued from the checkpoint's step."""
 
 
 class ResumeResult(Schema):
@@ -41,8 +47,9 @@ class ResumeResult(Schema):
     attempt: int
     """The attempt that resumed."""
     outcome: ResumeOutcome = ResumeOutcome.PENDING
-    """Pending until training continues. Then Verified if the checkpoint was seen to be loaded, Failed if it provably was
-    not, and Unverified otherwise."""
+    """Pending until training continues. Then Verified if the training state equals the saved one, Mismatch if it is
+    provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared. Failed if the script started at
+    another step, and Unverified otherwise."""
     cause: Annotated[str | None, Truncated(CAUSE_MAX)] = None
     """The observation that the outcome is based on. The failure history omits it for Verified."""
     step: int | None = None

@@ -2408,7 +2408,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 47
+                      maxItems: 48
                       items:
                         type: string
                         enum:
@@ -2436,6 +2436,7 @@ spec:
                         - AutomaticSavesStopped
                         - CheckpointAtRisk
                         - ResumeUnverified
+                        - ResumeMismatch
                         - ResumeFailed
                         - ResumeAbandoned
                         - OutputsNotSaved
@@ -2882,11 +2883,14 @@ spec:
                           description: The attempt that resumed.
                         outcome:
                           type: string
-                          description: Pending until training continues. Then Verified if the checkpoint was seen to be loaded,
-                            Failed if it provably was not, and Unverified otherwise.
+                          description: Pending until training continues. Then Verified if the training state equals the saved
+                            one, Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot
+                            be compared. Failed if the script started at another step, and Unverified otherwise.
                           enum: &id002
                           - Pending
                           - Verified
+                          - Loaded
+                          - Mismatch
                           - Unverified
                           - Failed
                         cause:
@@ -2943,8 +2947,9 @@ spec:
                     description: The attempt that resumed.
                   outcome:
                     type: string
-                    description: Pending until training continues. Then Verified if the checkpoint was seen to be loaded,
-                      Failed if it provably was not, and Unverified otherwise.
+                    description: Pending until training continues. Then Verified if the training state equals the saved one,
+                      Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared.
+                      Failed if the script started at another step, and Unverified otherwise.
                     enum: *id002
                   cause:
                     type: string
@@ -3048,7 +3053,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 41
+                maxItems: 42
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.

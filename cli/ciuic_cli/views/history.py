@@ -11,7 +11,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import HARDWARE_REASONS
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import RECENT_FAILURES, TERMINAL, Failure, RestartCounts
-from ciuic_api.status.resume import ResumeOutcome
+from ciuic_api.status.resume import CONTINUED, ResumeOutcome
 from ciuic_cli.client.job_summary import JobSummary
 
 UNKNOWN = "-"
@@ -90,7 +90,7 @@ def _render_causes(history: Sequence[Failure]) -> Table:
         if entry.start is not None:
             cause = f": {entry.start.cause}" if entry.start.cause else ""
             table.add_row("", Text(f"{entry.start.kind} restart{cause}", "dim"))
-        if entry.resume is not None and entry.resume.outcome in (ResumeOutcome.UNVERIFIED, ResumeOutcome.FAILED):
+        if entry.resume is not None and entry.resume.outcome not in (ResumeOutcome.PENDING, *CONTINUED):
             table.add_row("", Text(f"Resume {entry.resume.outcome.lower()}: {entry.resume.cause}", "dim"))
     return table
 

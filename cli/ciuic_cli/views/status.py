@@ -43,6 +43,8 @@ STATE_COLORS = {
 RESUME_COLORS = {
     ResumeOutcome.PENDING: "cyan",
     ResumeOutcome.VERIFIED: "green",
+    ResumeOutcome.LOADED: "green",
+    ResumeOutcome.MISMATCH: "red",
     ResumeOutcome.UNVERIFIED: "yellow",
     ResumeOutcome.FAILED: "red",
 }

@@ -105,7 +105,7 @@ async def test_crash_and_lost_pod_lose_no_saved_step(operator: OperatorProcess, 
         await training.wait_for_resume(2, "an automatic save of step 6 with ['checkpoint-4']")
         await training.train_until(9)
         await eventually("the resume is judged", lambda: job.status()["resume"]["outcome"] != "Pending", pause=0.1)
-        assert job.status()["resume"]["outcome"] == "Verified"
+        assert job.status()["resume"]["outcome"] == "Loaded"
         assert not training.find("restored"), "the files are deleted once they are loaded"
 
         await training.wait_for_replicas(9)

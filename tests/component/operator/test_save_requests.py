@@ -42,11 +42,11 @@ async def pods(operator: OperatorProcess, job: LiveJob, s3: S3Server, tmp_path: 
 
 
 async def wait_for_resume(job: LiveJob, attempt: int) -> None:
-    def is_verified() -> bool:
+    def has_resumed() -> bool:
         resume = job.status().get("resume", {})
-        return (resume.get("attempt"), resume.get("outcome")) == (attempt, "Verified")
+        return (resume.get("attempt"), resume.get("outcome")) == (attempt, "Loaded")
 
-    await eventually(f"attempt {attempt} resumes", is_verified, pause=0.2)
+    await eventually(f"attempt {attempt} resumes", has_resumed, pause=0.2)
 
 
 @pytest.mark.skipif(not HAS_TORCH, reason="the script needs PyTorch")

@@ -116,6 +116,8 @@ export const TEXTS = {
   approximateStep: ["Inferred from the restored checkpoint and counted optimizer steps", "根据已恢复的检查点和优化器步数估算"],
   "resume.Pending": ["resume not verified yet", "续训尚未验证"],
   "resume.Verified": ["resume verified", "续训已验证"],
+  "resume.Loaded": ["checkpoint loaded", "检查点已加载"],
+  "resume.Mismatch": ["resumed with a wrong state", "续训状态不一致"],
   "resume.Unverified": ["resume unverified", "续训无法验证"],
   "resume.Failed": ["resume failed", "续训失败"],
   remaining: ["{time} remaining", "剩余 {time}"],

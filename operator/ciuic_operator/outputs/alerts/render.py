@@ -72,6 +72,8 @@ RESUME = Text("Resume", "续训校验")
 RESUME_OUTCOMES = {
     ResumeOutcome.PENDING: Text("Not verified yet.", "尚未验证。"),
     ResumeOutcome.VERIFIED: Text("Verified.", "已验证。"),
+    ResumeOutcome.LOADED: Text("Loaded, but not verified.", "已加载，但未验证。"),
+    ResumeOutcome.MISMATCH: Text("The state differs from the saved one.", "状态与保存时不一致。"),
     ResumeOutcome.UNVERIFIED: Text("Unverified.", "无法验证。"),
     ResumeOutcome.FAILED: Text("Failed.", "失败。"),
 }

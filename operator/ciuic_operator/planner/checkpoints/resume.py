@@ -23,7 +23,7 @@ from typing import NamedTuple
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import REMEDY_MAX
-from ciuic_api.status.resume import CAUSE_MAX, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
+from ciuic_api.status.resume import CAUSE_MAX, CONTINUED, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
 from ciuic_api.wire.messages import Finding, ResumeEvidence
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan import Plan
@@ -106,8 +106,8 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
         )
         return doubt(cause, None)
     if has_step_proof:
-        return Judgment(ResumeOutcome.VERIFIED, f"Training continued from step {step}.", step=step)
-    return Judgment(ResumeOutcome.VERIFIED, f"Every pod has read checkpoint {checkpoint.step}.", step=step)
+        return Judgment(ResumeOutcome.LOADED, f"Training continued from step {step}.", step=step)
+    return Judgment(ResumeOutcome.LOADED, f"Every pod has read checkpoint {checkpoint.step}.", step=step)
 
 
 def _merge_first_steps(evidence: Sequence[ResumeEvidence]) -> Mapping[int, int]:
@@ -219,7 +219,7 @@ def conclude_resume(plan: Plan) -> Plan:
     has_ended = resume.attempt != status.attempt or status.state in (*TERMINAL, State.SUSPENDED)
     if has_ended and resume.outcome is ResumeOutcome.PENDING:
         resume = _apply(resume, Judgment(ResumeOutcome.UNVERIFIED, "The attempt ended before it was seen to continue."))
-    cause = resume.cause[:HISTORY_CAUSE_MAX] if resume.cause and resume.outcome is not ResumeOutcome.VERIFIED else None
+    cause = resume.cause[:HISTORY_CAUSE_MAX] if resume.cause and resume.outcome not in CONTINUED else None
     result = ResumeResult(attempt=resume.attempt, outcome=resume.outcome, cause=cause, step=resume.step)
     history = tuple(
         entry.model_copy(update={"resume": result})

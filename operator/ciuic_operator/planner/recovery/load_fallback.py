@@ -132,7 +132,7 @@ def order_pins(status: JobStatus) -> PinOrders:
     restored = resume.base if resume.is_automatic else resume.checkpoint
     return PinOrders(
         pending=restored if resume.outcome is ResumeOutcome.PENDING else None,
-        unverified=restored if resume.outcome in (ResumeOutcome.UNVERIFIED, ResumeOutcome.FAILED) else None,
+        unverified=restored if resume.outcome not in (ResumeOutcome.PENDING, ResumeOutcome.VERIFIED) else None,
         verified=restored if resume.outcome is ResumeOutcome.VERIFIED else None,
         abandoned=abandoned,
     )

@@ -6,7 +6,7 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.goodput import STAGES, Goodput, Stages
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, State
-from ciuic_api.status.resume import ResumeOutcome
+from ciuic_api.status.resume import CONTINUED
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Report, Tier
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES
@@ -206,7 +206,7 @@ def _count_approximate_loss(world: World, after: JobStatus) -> JobStatus:
     entry, origin = after.last_failure, get_counting_origin(after)
     if entry is None or entry.resume is None or entry.lost_steps is not None or not (world.counts_steps and origin):
         return after
-    if (entry.resume.attempt, entry.resume.outcome) != (after.attempt, ResumeOutcome.VERIFIED):
+    if entry.resume.attempt != after.attempt or entry.resume.outcome not in CONTINUED:
         return after
     lost = max(0, entry.step - origin)
     return update_status(update_last_failure(after, lost_steps=lost), lost_steps=after.lost_steps + lost)

@@ -373,6 +373,7 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.RESOURCE_PRESSURE: _check_resource_pressure,
     Reason.VOLUME_BLOCKED: _check_volumes,
     Reason.RESUME_UNVERIFIED: partial(check_resume, ResumeOutcome.UNVERIFIED),
+    Reason.RESUME_MISMATCH: partial(check_resume, ResumeOutcome.MISMATCH),
     Reason.RESUME_FAILED: partial(check_resume, ResumeOutcome.FAILED),
     Reason.RESUME_ABANDONED: check_abandoned_resumes,
     Reason.AUTOMATIC_SAVES_STOPPED: check_automatic_saves,

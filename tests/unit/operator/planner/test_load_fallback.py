@@ -144,4 +144,4 @@ def test_restored_checkpoint_is_kept_until_its_resume_is_verified(was_read: bool
         *(training_report(slot, 2, checkpoint_use=CheckpointUse(resume=evidence)) for slot in (0, 1))
     )
     pins = next(iter(plan.directives.values())).keep.pins
-    assert (pins.verified, pins.unverified) == ((SAVED[0], None) if was_read else (None, SAVED[0]))
+    assert (pins.verified, pins.unverified) == (None, SAVED[0])

@@ -11,7 +11,7 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.status.resume import ResumeOutcome
+from ciuic_api.status.resume import CONTINUED, ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, CheckpointUse, Finding, Metrics, RankState, Report, ResumeEvidence
 from ciuic_operator import planner
@@ -99,8 +99,8 @@ def at_step(step: int, rank: int) -> Fields:
 
 
 VERDICTS: dict[str, tuple[Fields, Fields, ResumeOutcome, str | None]] = {
-    "every pod reads": (READ, READ, ResumeOutcome.VERIFIED, None),
-    "real steps": (at_step(80, 0), at_step(80, 1), ResumeOutcome.VERIFIED, None),
+    "every pod reads": (READ, READ, ResumeOutcome.LOADED, None),
+    "real steps": (at_step(80, 0), at_step(80, 1), ResumeOutcome.LOADED, None),
     "lower step": (READ | at_step(0, 0), READ | at_step(0, 1), ResumeOutcome.FAILED, "started at step 0"),
     "older checkpoint": (READ | at_step(40, 0), READ | at_step(40, 1), ResumeOutcome.FAILED, "started at step 40"),
     "step 0 of an unknown stage": (
@@ -135,7 +135,7 @@ def test_evidence_decides_the_outcome(name: str) -> None:
         assert after.state is State.RUNNING and text in get_warning_text(after, f"Resume{outcome}")
     else:
         assert after.state is State.RUNNING and not after.warnings
-    assert after.failure_history[0].lost_steps == (15 if outcome is ResumeOutcome.VERIFIED else None)
+    assert after.failure_history[0].lost_steps == (15 if outcome in CONTINUED else None)
 
 
 def test_all_views_add_counted_steps_to_the_checkpoint() -> None:
@@ -143,7 +143,7 @@ def test_all_views_add_counted_steps_to_the_checkpoint() -> None:
     script.report(1, READ, READ)
     (recovered,) = (alert for alert in script.alerts if alert.kind is AlertKind.RECOVERED)
     lines = dict(render_alert(recovered, "en").lines)
-    assert lines["Resume"] == "Verified."
+    assert lines["Resume"] == "Loaded, but not verified."
     assert "from step 80 after reaching step 95" in lines["Impact"] and "approximate" in lines["Impact"]
     script.report(29, READ, READ, exit_code=1)
     after = script.status
