@@ -195,6 +195,13 @@ class ChangeTracker:
             if template not in self._rewritten_templates:
                 self.catalog.compare(relative, self._earlier.get(template, ()), evidence)
 
+    def learn_step(self, paths: Iterable[str], steps: range) -> None:
+        """Learn which number of a save is its step. In a path that the previous save had too, one matches only by chance."""
+        repeated = set(map(mask_timestamps, self.saved))
+        self.catalog.learn_step(
+            [self.relativize(path) for path in paths if mask_timestamps(path) not in repeated], steps
+        )
+
     def _follow_file(self, path: str, version: FileVersion, writers: Writers, now: float) -> None:
         history, is_open = self._histories.get(path), path in writers.open_files
         has_grown = False

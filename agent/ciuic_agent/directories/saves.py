@@ -521,9 +521,7 @@ class SaveDetector:
         if False in map(self._check_end, selected):
             return None
         if announced.number is not None:
-            tracker.catalog.learn_step(
-                list(map(tracker.relativize, selected)), range(announced.number, announced.number + 1)
-            )
+            tracker.learn_step(selected, range(announced.number, announced.number + 1))
         save = self._build(scan, selected, consumed, is_confirmed=announced.is_confirmed, is_amendment=is_amendment)
         return replace(save, summary=announced)
 
@@ -555,7 +553,7 @@ class SaveDetector:
             # Scripts count from 0 or from 1, and may save before or after they report a step.
             plausible = range(observed[0] - scan.stage_offset - 1, observed[1] - scan.stage_offset + 2)
             if len(plausible) <= 5 + observed[1] // 10:  # A wide range would match numbers by chance.
-                tracker.catalog.learn_step(list(map(tracker.relativize, main)), plausible)
+                tracker.learn_step(main, plausible)
         step = None
         for path in sorted(filter(tracker.is_numbered, saved), key=main.__contains__):
             name = tracker.parse(path)

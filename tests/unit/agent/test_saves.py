@@ -264,6 +264,15 @@ def test_name_of_the_folder_changes_nothing(folder: str, layout: str, has_steps:
     assert len(expected) == 3 and run(folder) == expected
 
 
+def test_a_number_in_the_folder_is_no_step_when_a_later_save_happens_to_match_it() -> None:
+    script = Script()
+    for step in (25, 50, 75):
+        script.train(step)
+        script.save("one file", step, "resnet50-224/")
+    script.train(100)
+    assert [save.name for save in script.checkpoints] == [f"{ROOT}/resnet50-224/ckpt.pt"] * 3
+
+
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_each_checkpoint_of_a_training_has_one_save_and_its_step(layout: str) -> None:
     script = Script()
