@@ -1,4 +1,4 @@
-"""Megatron and torchtitan on simulated GPUs, with one GPU in each pod."""
+"""Megatron, Megatron-Bridge and torchtitan on simulated GPUs, with one GPU in each pod."""
 
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,11 @@ def prepare_megatron(options: tuple[str, ...], directory: Path) -> Program:
     return build_program(frameworks.prepare_megatron(directory), *saves, *options)
 
 
+def prepare_bridge(directory: Path) -> Program:
+    saves = (f"checkpoint.save={OUTPUT}", f"checkpoint.save_interval={SAVE_STEPS}", f"train.train_iters={STEPS}")
+    return build_program(frameworks.prepare_bridge(directory), *saves)
+
+
 def prepare_torchtitan(directory: Path) -> Program:
     program = frameworks.prepare_torchtitan(directory)
     return build_program(program, "--output-dir", str(OUTPUT), STEPS=str(STEPS), SAVE_INTERVAL=str(SAVE_STEPS))
@@ -42,6 +47,13 @@ FRAMEWORKS = (
         packages=("megatron-core", "torch"),
         imitated=MEGATRON_IMITATED,
         prepare=partial(prepare_megatron, ("--pipeline-model-parallel-size=2",)),
+    ),
+    Framework(
+        name="megatron-bridge",
+        title="Megatron-Bridge, without `checkpoint.load`",
+        packages=("megatron-bridge", "megatron-core", "torch"),
+        imitated=MEGATRON_IMITATED,
+        prepare=prepare_bridge,
     ),
     Framework(
         name="torchtitan",

@@ -18,7 +18,7 @@ from ciuic.protocol.records import AdapterState
 from tests.support import environments, simulated_gpus, workloads
 from tests.support.adapter_example import EXAMPLE, GUIDE, install_example
 from tests.support.processes.hooked import HookedAttempt
-from tests.support.simulated_gpus.frameworks import install_megatron
+from tests.support.simulated_gpus.frameworks import SCRIPTS, install_megatron
 
 PROGRAMS = Path(workloads.__file__).with_name("conforming_programs.py")
 
@@ -70,10 +70,17 @@ def test_conformance_test_finds_mistakes(
         check_adapter("minitrain", [sys.executable, "-c", EXAMPLE["train.py"]])
 
 
-ENVIRONMENTS = {"lightning": "lightning", "torchtitan": "torchtitan", "swift.megatron": "ms-swift", "verl": "verl"}
+ENVIRONMENTS = {
+    "lightning": "lightning",
+    "torchtitan": "torchtitan",
+    "swift.megatron": "ms-swift",
+    "verl": "verl",
+    "megatron.bridge": "megatron-bridge",
+}
 IMPORTS = {
     "torchtitan": "torchtitan.trainer",
     "megatron": "megatron.training.training",
+    "megatron.bridge": "bridge_workarounds, megatron.bridge.training.pretrain",
     "swift.megatron": "swift.megatron.trainers.base",
     "verl": "verl.trainer.ppo.ray_trainer",
 }
@@ -87,11 +94,11 @@ def test_built_in_adapter_conforms(name: str, tmp_path: Path, monkeypatch: pytes
         pytest.skip("OpenRLHF cannot be installed without CUDA, so its adapter declares no tested version")
     python = sys.executable
     if name in ENVIRONMENTS:
-        version = sys.executable if name in ("torchtitan", "swift.megatron") else "3.11"
+        version = sys.executable if name in ("torchtitan", "swift.megatron", "megatron.bridge") else "3.11"
         python = str(environments.install(ENVIRONMENTS[name], version) / "bin/python")
-    if name in ("megatron", "swift.megatron"):
+    if "megatron" in name:
         variables = simulated_gpus.build_variables(tmp_path / "nccl")
-        variables["PYTHONPATH"] += f":{install_megatron()}"
+        variables["PYTHONPATH"] += f":{install_megatron()}:{SCRIPTS}"
         for variable, value in variables.items():
             monkeypatch.setenv(variable, value)
     check_adapter(

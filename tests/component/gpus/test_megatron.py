@@ -9,7 +9,7 @@ import pytest
 
 from ciuic.ipc.progress import Source
 from tests.support.simulated_gpus.attempts import Attempt, add_saves, move_to_store, run_attempt
-from tests.support.simulated_gpus.frameworks import ASYNCHRONOUS_SAVES, prepare_megatron, prepare_swift
+from tests.support.simulated_gpus.frameworks import ASYNCHRONOUS_SAVES, prepare_bridge, prepare_megatron, prepare_swift
 
 pytestmark = pytest.mark.suite("frameworks")
 
@@ -60,6 +60,30 @@ def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: t
     third = run_attempt(tmp_path / "third", add_saves(program, "requested", 5, automatic), arguments, restored=restored)
     assert read_losses(third) == {step: read_losses(first)[step] for step in (5, 6)}
     assert [Path(item.path) for item in third.saves] == [save / "iter_0000005", save / "iter_0000006"]
+
+
+def test_megatron_bridge_continues_exactly_from_an_automatic_save(tmp_path: Path) -> None:
+    program, save, automatic = prepare_bridge(tmp_path), tmp_path / "save", tmp_path / "automatic"
+    arguments = [f"checkpoint.save={save}", "checkpoint.save_interval=3", "train.train_iters=6"]
+
+    first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 4, automatic, full_disk_step=1), arguments)
+    assert "The automatic save failed" in first.output
+    assert [(Path(item.path).name, item.step) for item in first.saves] == [("iter_0000003", 3), ("iter_0000006", 6)]
+    for item, files in first.saves.items():
+        assert files >= {*POINTERS, f"{Path(item.path).name}/.metadata"}
+    for seen in first.observations.values():
+        assert (seen.open_saves, seen.findings, seen.stage_is_running) == ((), (), False)
+    progress = first.progress[0]
+    assert progress is not None
+    assert (progress.source, progress.step, progress.total_steps) == (Source.FRAMEWORK, 6, 6)
+    assert f"{progress.loss:.6E}" == read_losses(first)[progress.metrics_step]
+
+    shutil.rmtree(save)
+    restored = replace(first.describe_restored(3), checkpoint=str(automatic / "4/iter_0000004"), step=4)
+    requesting = add_saves(program, "requested", 5, automatic)
+    second = run_attempt(tmp_path / "second", requesting, arguments, restored=restored)
+    assert read_losses(second) == {step: read_losses(first)[step] for step in (5, 6)}
+    assert [Path(item.path) for item in second.saves] == [save / "iter_0000005", save / "iter_0000006"]
 
 
 def test_megatron_sft_continues_exactly_in_its_next_folder(tmp_path: Path) -> None:

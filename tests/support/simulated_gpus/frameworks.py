@@ -80,6 +80,12 @@ def prepare_swift(directory: Path) -> Program:
     return Program(python, (str(SCRIPTS / "swift_sft.py"),), prepare_megatron(directory).variables)
 
 
+def prepare_bridge(directory: Path) -> Program:
+    """Return Megatron-Bridge's `pretrain` with a tiny GPT. Add settings such as `train.train_iters=6` to its arguments."""
+    python = environments.install("megatron-bridge", sys.executable) / "bin/python"
+    return Program(python, (str(SCRIPTS / "pretrain_bridge.py"),), prepare_megatron(directory).variables)
+
+
 def prepare_torchtitan(directory: Path) -> Program:
     """Return torchtitan with its Llama debug model and FSDP2. Add `--output-dir` to its arguments.
 

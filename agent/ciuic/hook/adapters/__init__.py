@@ -30,6 +30,7 @@ ADAPTERS: tuple[BuiltInAdapter, ...] = (
     reinforcement_learning.VERL_ADAPTER,
     reinforcement_learning.OPENRLHF_ADAPTER,
     megatron.ADAPTER,
+    megatron.BRIDGE_ADAPTER,
     megatron.SWIFT_ADAPTER,
 )
 """The built-in adapters. The agent reads their rules about files, and never loads an adapter from a user's package."""

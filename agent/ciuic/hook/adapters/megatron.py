@@ -1,4 +1,4 @@
-"""The adapter for Megatron-LM and its forks, and for `megatron sft` of ms-swift, which has its own loop.
+"""The adapters for Megatron-LM and its forks, and for Megatron-Bridge and `megatron sft` of ms-swift, which have their own loops.
 
 Files
 -----
@@ -22,6 +22,8 @@ Forks
 Forks replace `pretrain` and `train`, and import the other functions by name. The adapter therefore wraps each function as soon
 as its module has run, and depends only on `setup_model_and_optimizer`, `training_log` and `save_checkpoint`. A program that
 uses only the last of these, as reinforcement learning frameworks do, owns its loop and may add files to each save.
+
+Megatron-Bridge has a copy of this loop in other modules. It passes a `GlobalState` to each function instead of using globals.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import before_call, guarded, wrap
+from ..patching import before_call, get_argument, guarded, wrap
 from ..pipeline_metrics import pipeline_metrics
 from ..save_hooks import list_methods, list_state_hooks
 from ..save_requests import Saver, save_requests
@@ -58,6 +60,7 @@ POINTER_FILES = rf"(^|/)({'|'.join(map(re.escape, _POINTER_NAMES))})$"
 _SAVED_FILE = re.compile(r"(.*/)?iter_\d{7,}/(mp_rank_\d.*|.*\.distcp|common\.pt)")
 _CHECKPOINTING = "megatron.training.checkpointing"
 _TRAINING = "megatron.training.training"
+_BRIDGE = "megatron.bridge.training"
 _UNKNOWN_LOOP = (
     "This version of Megatron saves in an unknown way.",
     "Use a version whose loop calls checkpoint_and_decide_exit, or save often.",
@@ -100,7 +103,11 @@ class Settings:
         self._holders = holders
 
     @classmethod
-    def from_globals(cls) -> Settings:
+    def read(cls, state: Any = None) -> Settings:
+        """Return the settings in a state of Megatron-Bridge, or else the global ones."""
+        if hasattr(state, "cfg"):
+            names = ("checkpoint", "train", "validation", "logger", "dataset")
+            return cls(*(getattr(state.cfg, name, None) for name in names))
         config = _get_global("get_run_config")
         sections = [getattr(config, name, None) for name in ("checkpoint", "train", "logger")]
         return cls(*sections, getattr(getattr(config, "data", None), "dataloader", None), _get_global("get_args"))
@@ -136,13 +143,15 @@ def _override(settings: Settings, **values: object) -> Iterator[None]:
 _LOST_STATE = {"optim": "the optimizer's state and the learning rate schedule", "rng": "the random state"}
 
 
-def _list_lost_state(settings: Settings, *, loads_own_checkpoint: bool, separator: str) -> list[tuple[str, str]]:
-    """Return the cause and the remedy for each flag that makes a resume inexact. `separator` joins the words of a flag."""
+def _list_lost_state(
+    settings: Settings, spell: Callable[[str], str] = "--{}".format, *, loads_own_checkpoint: bool = False
+) -> list[tuple[str, str]]:
+    """Return the cause and the remedy for each flag that makes a resume inexact. `spell` returns the user's name for one."""
     lost = []
     for part, state in _LOST_STATE.items():
         for action in ("save", "load") if loads_own_checkpoint else ("save",):
             if settings.get(f"no_{action}_{part}"):
-                flag = "--" + separator.join(("no", action, part))
+                flag = spell(f"no_{action}_{part}")
                 lost.append((f"Because of {flag}, a restart does not restore {state}.", f"Remove {flag}."))
     return lost
 
@@ -169,7 +178,7 @@ class PendingSave:
 
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         checkpoints.begin_save(self._path)
-        checkpoints.claim(*map(self._path.with_name, (*_POINTER_NAMES, "args.json")))
+        checkpoints.claim(*map(self._path.with_name, (*_POINTER_NAMES, "args.json", "energon")))
         PendingSave.current = self
         try:
             with checkpoints.hiding_saves():
@@ -190,9 +199,9 @@ class PendingSave:
 
 
 def _attach_asynchronous_saves(module: Any) -> None:
-    def add_request(async_request: Any, *_args: Any, **_kwargs: Any) -> None:
+    def add_request(*args: Any, **kwargs: Any) -> None:
         if PendingSave.current is not None:
-            PendingSave.current.add_request(async_request)
+            PendingSave.current.add_request(kwargs.get("async_request") or args[-1])
 
     before_call(module, "schedule_async_save", add_request)
 
@@ -200,13 +209,16 @@ def _attach_asynchronous_saves(module: Any) -> None:
 def _can_observe_saves(settings: Settings, owner: object, scheduler_module: object) -> bool:
     if settings.get("async_save") and not checkpoints.require(NAME, scheduler_module, "schedule_async_save"):
         return False
-    return checkpoints.require(NAME, owner, "save_checkpoint")
+    return not settings.get("custom_manager_class") and checkpoints.require(NAME, owner, "save_checkpoint")
 
 
 def _attach_checkpointing(module: Any) -> None:
     def save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        settings, named = Settings.from_globals(), _name_arguments(original, args, kwargs)
-        directory, iteration = settings.get("save"), named.get("iteration", args[0] if args else None)
+        named = _name_arguments(original, args, kwargs)
+        settings, iteration = Settings.read(named.get("state")), named.get("iteration", args[0] if args else None)
+        directory = settings.get("save")
+        with suppress(AttributeError, KeyError):
+            iteration = named["state"].train_state.step
         is_other_kind = any(named.get(name) for name in ("non_persistent_ckpt", "release", "save"))
         if is_other_kind or not directory or not isinstance(iteration, int):
             return original(*args, **kwargs)
@@ -242,7 +254,11 @@ def _estimate_bytes(models: Any, optimizer: Any, settings: Settings) -> int:
 class MegatronLoop:
     """Follows one call of `pretrain` at a time."""
 
+    name, training, checkpointing = NAME, _TRAINING, _CHECKPOINTING
+
     def __init__(self) -> None:
+        self._state: Any = None
+        """The state of Megatron-Bridge."""
         self._is_prepared = False
         """Whether the model is set up, and the first step has not begun."""
         self._step: int | None = None
@@ -255,34 +271,50 @@ class MegatronLoop:
         self._automatic_context: dict[str, Any] = {}
         """The cached strategy of automatic saves. That of the script's saves may be in use by an asynchronous one."""
 
+    @staticmethod
+    def spell(name: str) -> str:
+        """Return a setting as the user writes it."""
+        return "--" + name.replace("_", "-")
+
+    @property
+    def _settings(self) -> Settings:
+        return Settings.read(self._state)
+
+    def _read_step(self) -> int:
+        holders = (_get_global("get_train_state"), _get_global("get_args"))
+        return max(getattr(holder, "iteration", None) or 0 for holder in holders)
+
     def set_up(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._begin_stage()
         with checkpoints.loading("load_checkpoint"):
             result = original(*args, **kwargs)
-        self._is_prepared = checkpoints.require(NAME, sys.modules[_TRAINING], "training_log")
+        self._is_prepared = checkpoints.require(self.name, sys.modules[self.training], "training_log")
         return result
 
     @guarded
     def _begin_stage(self) -> None:
-        settings, module = Settings.from_globals(), sys.modules.get(_CHECKPOINTING, _CHECKPOINTING)
+        settings, module = self._settings, sys.modules.get(self.checkpointing, self.checkpointing)
         if settings.get("skip_train") or checkpoints.has_stage:
             return
         save, load = settings.get("save"), settings.get("load")
         if not save:
             checkpoints.warn(
-                "Megatron saves no checkpoints, because --save is not set. A restart loses all steps.",
-                "Set --save to a directory and --save-interval to a number of steps.",
+                f"{self.name} saves no checkpoints, because {self.spell('save')} is not set. A restart loses all steps.",
+                f"Set {self.spell('save')} to a directory and {self.spell('save_interval')} to a number of steps.",
             )
         reports_saves = _can_observe_saves(settings, module, module)
         restored = checkpoints.begin_stage(
-            NAME, save or None, reports_saves=reports_saves, has_whole_state=lambda _: not settings.get("no_save_optim")
+            self.name,
+            save or None,
+            reports_saves=reports_saves,
+            has_whole_state=lambda _: not settings.get("no_save_optim"),
         )
         is_same_directory = bool(save and load) and Path(load).resolve() == Path(save).resolve()
         loads_own_checkpoint = is_same_directory and not settings.get("finetune")
-        lost = _list_lost_state(settings, loads_own_checkpoint=loads_own_checkpoint, separator="-")
+        lost = _list_lost_state(settings, self.spell, loads_own_checkpoint=loads_own_checkpoint)
         for cause, remedy in lost:
             checkpoints.warn(cause, remedy, affects_resume=True)
-        self._obstacle = _find_obstacle(settings, reports_saves) or next(iter(lost), None)
+        self._obstacle = self._find_obstacle(reports_saves) or next(iter(lost), None)
         if restored is None:
             return
         if not loads_own_checkpoint:
@@ -296,9 +328,8 @@ class MegatronLoop:
         """Report the first step. This is later than the load, because building the data index can take very long."""
         if self._is_prepared:
             self._is_prepared = False
-            holders = (_get_global("get_train_state"), _get_global("get_args"))
-            self._step = max(getattr(holder, "iteration", None) or 0 for holder in holders)
-            self._total_steps = Settings.from_globals().get("train_iters") or 0
+            self._step = self._read_step()
+            self._total_steps = self._settings.get("train_iters") or 0
             heartbeats.begin_training(self, self._step)
             heartbeats.report_total_steps(self._total_steps)
             self._has_stepped = False
@@ -317,28 +348,33 @@ class MegatronLoop:
             save_requests.decline(*self._obstacle)
             return
         automatic_obstacle = None
-        if Settings.from_globals().get("verify_integrity"):
+        if self._settings.get("verify_integrity"):
             automatic_obstacle = (
                 "--verify-integrity needs the files of all pods in one directory.",
                 "Remove it, or lower --save-interval.",
             )
         saver = Saver(
-            NAME, self._save, self._save_automatically, self._estimate_bytes, self._wait_for_saves, self._list_hooks
+            self.name,
+            self._save,
+            self._save_automatically,
+            self._estimate_bytes,
+            self._wait_for_saves,
+            self._list_hooks,
         )
         save_requests.offer(saver, automatic_obstacle=automatic_obstacle)
 
     def _estimate_bytes(self) -> int:
-        return _estimate_bytes(self._boundary["model"], self._boundary["optimizer"], Settings.from_globals())
+        return _estimate_bytes(self._boundary["model"], self._boundary["optimizer"], self._settings)
 
     def _list_hooks(self) -> Iterator[object]:
         named = self._boundary
-        modules = (sys.modules[_TRAINING], sys.modules[_CHECKPOINTING])  # Forks and scripts replace their functions.
+        modules = (sys.modules[self.training], sys.modules[self.checkpointing])  # Scripts replace their functions.
         yield from list_methods(modules, "save_checkpoint_and_time", "save_checkpoint", "generate_state_dict")
         yield from list_methods([getattr(named.get("train_data_iterator"), "iterable", None)], "save_state")
         yield from list_state_hooks(*named["model"], named["optimizer"], named.get("opt_param_scheduler"))
 
     def _call_save(self, **changes: object) -> None:
-        function = sys.modules[_TRAINING].save_checkpoint_and_time
+        function = sys.modules[self.training].save_checkpoint_and_time
         named, accepted = {**self._boundary, **changes}, inspect.signature(function).parameters
         function(**{name: value for name, value in named.items() if name in accepted})
 
@@ -347,12 +383,14 @@ class MegatronLoop:
         self._wait_for_saves()
 
     def _wait_for_saves(self) -> None:
-        if Settings.from_globals().get("async_save"):
+        if self._settings.get("async_save"):
             sys.modules[_TRAINING].maybe_finalize_async_save(blocking=True)
 
     def _save_automatically(self, directory: Path) -> Path:
-        training, checkpointing = sys.modules[_TRAINING], sys.modules[_CHECKPOINTING]
-        save_checkpoint, errors = training.save_checkpoint, []
+        training, checkpointing = sys.modules[self.training], sys.modules[self.checkpointing]
+        manager = self._boundary.get("checkpoint_manager")
+        caller = training if manager is None else checkpointing
+        save_checkpoint, errors = caller.save_checkpoint, []
 
         def save(*args: Any, **kwargs: Any) -> None:
             try:
@@ -362,12 +400,15 @@ class MegatronLoop:
                 errors.append(error)
 
         changes = {"save": str(directory), "async_save": False, "save_retain_interval": None, "log_progress": False}
+        changes.update(most_recent_k=-1, also_save_hf_checkpoint=False)
         trackers = dict.fromkeys(("on_save_checkpoint_success", "on_save_checkpoint_end"), saving.do_nothing)
         with ExitStack() as stack:
-            stack.enter_context(_override(Settings.from_globals(), **changes))
-            stack.enter_context(saving.replacing(training, save_checkpoint=save))
-            for name in ("wandb_utils", "one_logger_utils"):
-                stack.enter_context(saving.replacing(sys.modules.get(f"megatron.training.{name}"), **trackers))
+            stack.enter_context(_override(self._settings, **changes))
+            stack.enter_context(saving.replacing(caller, save_checkpoint=save))
+            stack.enter_context(saving.replacing(manager, _context=self._automatic_context))
+            for name in ("wandb_utils", "one_logger_utils", "mlflow_utils", "comet_utils"):
+                module = getattr(checkpointing, name, sys.modules.get(f"megatron.training.{name}"))
+                stack.enter_context(saving.replacing(module, **trackers))
             stack.enter_context(saving.replacing(checkpointing, **trackers))
             self._call_save(checkpointing_context=self._automatic_context, callback_manager=None)
         if errors:
@@ -386,8 +427,8 @@ class MegatronLoop:
         if self._has_stepped and not self._boundary and self._obstacle is None:
             self._obstacle = _UNKNOWN_LOOP  # A fork's loop does not call `checkpoint_and_decide_exit`.
             self._offer()
-        self._step, self._has_stepped = named["iteration"], True
-        pipeline_metrics.complete_step(named["iteration"])
+        self._step, self._has_stepped = named.get("iteration") or self._read_step(), True
+        pipeline_metrics.complete_step(self._step)
         losses = named["loss_dict"]  # Only the last pipeline stage has entries.
         loss = losses.get("lm loss", next(iter(losses.values()), None))
         rate, norm = named.get("learning_rate"), named.get("grad_norm")
@@ -415,20 +456,26 @@ class MegatronLoop:
         if self._step is not None and 0 < self._total_steps <= self._step:
             checkpoints.end_stage()
 
+    def _find_obstacle(self, reports_saves: bool) -> tuple[str, str] | None:
+        """Return the cause and the remedy if the loop cannot save on request."""
+        functions, save = ("checkpoint_and_decide_exit", "save_checkpoint_and_time"), self.spell("save")
+        if not self._settings.get("save"):
+            return f"{self.name} has no checkpoint directory, because {save} is not set.", f"Set {save} to a directory."
+        if not reports_saves or not all(hasattr(sys.modules[self.training], name) for name in functions):
+            return _UNKNOWN_LOOP
+        if self._settings.get("dataloader_type") == "external":
+            return (
+                f"{self.name}'s checkpoint does not have the data position of {self.spell('dataloader_type')} external.",
+                f"Use the type single or cyclic, or rely on {self.spell('save_interval')}.",
+            )
+        return None
 
-def _find_obstacle(settings: Settings, reports_saves: bool) -> tuple[str, str] | None:
-    """Return the cause and the remedy if Megatron cannot save on request."""
-    functions = ("checkpoint_and_decide_exit", "save_checkpoint_and_time", "save_checkpoint")
-    if not settings.get("save"):
-        return "Megatron has no checkpoint directory, because --save is not set.", "Set --save to a directory."
-    if not reports_saves or not all(hasattr(sys.modules[_TRAINING], name) for name in functions):
-        return _UNKNOWN_LOOP
-    if settings.get("dataloader_type") == "external":
-        return (
-            "Megatron's checkpoint does not have the data position of --dataloader-type external.",
-            "Use the type single or cyclic, or rely on --save-interval.",
-        )
-    return None
+    def attach_steps(self, module: Any) -> None:
+        wrap(module, "training_log", self.log)
+        wrap(module, "checkpoint_and_decide_exit", self.decide_exit)
+        wrap(module, "train", self.train)
+        before_call(module, "train", _mark_attempt)
+        before_call(module, "train_step", self.begin_steps)
 
 
 def _attach_finalization(module: Any) -> None:
@@ -453,15 +500,49 @@ def _attach_training(module: Any) -> None:
         return
     loop = MegatronLoop()
     wrap(module, "setup_model_and_optimizer", loop.set_up)
-    wrap(module, "training_log", loop.log)
-    wrap(module, "checkpoint_and_decide_exit", loop.decide_exit)
-    wrap(module, "train", loop.train)
     wrap(module, "pretrain", loop.pretrain)
-    before_call(module, "train", _mark_attempt)
-    before_call(module, "train_step", loop.begin_steps)
+    loop.attach_steps(module)
     heartbeats.report_as_phase(module, "evaluate", Phase.EVAL)
     _attach_finalization(module)
     atexit.register(loop.end_replaced_pretrain)
+
+
+# --- The loop of Megatron-Bridge ---
+
+
+class BridgeLoop(MegatronLoop):
+    name, training, checkpointing = "Megatron-Bridge", f"{_BRIDGE}.train", f"{_BRIDGE}.checkpointing"
+
+    @staticmethod
+    def spell(name: str) -> str:
+        if name.startswith("no_"):
+            return f"checkpoint.{name.removeprefix('no_')}=false"
+        return f"dataset.{name}" if name == "dataloader_type" else f"checkpoint.{name}"
+
+    def _read_step(self) -> int:
+        return int(self._state.train_state.step)
+
+    def set_up(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._state = get_argument(args, kwargs, 0, "state")
+        if self.training not in sys.modules:  # The script has a loop of its own.
+            return original(*args, **kwargs)
+        return super().set_up(original, *args, **kwargs)
+
+    def decide_exit(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._settings.get("skip_train_metrics_log"):
+            self._complete_step({"loss_dict": {}})
+        return super().decide_exit(original, *args, **kwargs)
+
+    def _wait_for_saves(self) -> None:
+        self._boundary["checkpoint_manager"].finalize_async_saves(state=self._state, blocking=True)
+
+
+_bridge = BridgeLoop()
+
+
+def _attach_bridge_checkpointing(module: Any) -> None:
+    _attach_checkpointing(module)
+    _attach_finalization(module)
 
 
 # --- The loop of ms-swift ---
@@ -496,7 +577,7 @@ def _load_swift_checkpoint(original: Callable[..., Any], trainer: Any, /, *args:
         reports_saves=_can_observe_swift_saves(trainer),
         has_whole_state=lambda path: not settings.get("no_save_optim") and any(path.glob("iter_*/.metadata")),
     )
-    for cause, remedy in _list_lost_state(settings, loads_own_checkpoint=False, separator="_"):
+    for cause, remedy in _list_lost_state(settings):
         checkpoints.warn(cause, remedy, affects_resume=True)
     if restored is None:
         return original(trainer, *args, **kwargs)
@@ -538,7 +619,7 @@ def _offer_swift_saves(trainer: Any) -> None:
         save_requests.decline("This version of ms-swift saves in an unknown way.", "Use ms-swift 4.6 or later.")
     elif settings.get("streaming"):
         save_requests.decline("ms-swift restores no data position because of --streaming.", "Remove --streaming.")
-    elif lost := _list_lost_state(settings, loads_own_checkpoint=False, separator="_"):
+    elif lost := _list_lost_state(settings):
         save_requests.decline(*lost[0])
     else:
         estimate = partial(_estimate_bytes, trainer.wrapped_models, trainer.optimizer, settings)
@@ -616,6 +697,17 @@ ADAPTER = BuiltInAdapter(
     {"megatron-core": ("0.21",)},
     pointer_files=POINTER_FILES,
     is_unfinished=is_unfinished,
+)
+BRIDGE_ADAPTER = BuiltInAdapter(
+    "megatron.bridge",
+    {
+        _bridge.checkpointing: _attach_bridge_checkpointing,
+        _bridge.training: _bridge.attach_steps,
+        f"{_BRIDGE}.setup": lambda module: wrap(module, "setup", _bridge.set_up),
+        f"{_BRIDGE}.eval": lambda module: heartbeats.report_as_phase(module, "evaluate", Phase.EVAL),
+        f"{_BRIDGE}.pretrain": lambda module: wrap(module, "pretrain", _bridge.pretrain),
+    },
+    {"megatron-bridge": ("0.8",)},
 )
 SWIFT_ADAPTER = BuiltInAdapter(
     "swift.megatron",
