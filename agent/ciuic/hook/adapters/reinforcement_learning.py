@@ -3,6 +3,8 @@
 The trainer is not a rank, and Ray may place it in any pod. It alone knows the job's step and when all roles have saved, but
 the files are in every pod. So each event of its loop is reported in all pods, with `ray_support.run_in_all_pods`.
 
+The SFT trainer of verl runs in every rank, without Ray. The same events then concern only the rank itself.
+
 Files
 -----
 verl writes `global_step_<n>/<role>/` and `global_step_<n>/data.pt`, and then the tracker file that names the step. OpenRLHF
@@ -19,6 +21,7 @@ cannot keep an actor's write error from ending the training.
 from __future__ import annotations
 
 import re
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -41,9 +44,10 @@ TRACKER_FILE = "latest_checkpointed_iteration.txt"
 _SHARED_FILES = (TRACKER_FILE, "_actor", "_critic")
 """The paths in a checkpoint directory that the workers write besides the reported save."""
 METRIC_NAMES = {
-    "loss": ("actor/pg_loss", "actor/loss", "policy_loss", "critic/vf_loss", "critic_loss"),
-    "learning_rate": ("actor/lr", "actor_lr"),
-    "grad_norm": ("actor/grad_norm", "actor_grad_norm"),
+    "loss": ("actor/pg_loss", "actor/loss", "policy_loss", "critic/vf_loss", "critic_loss", "train/loss"),
+    "eval_loss": ("val/loss",),
+    "learning_rate": ("actor/lr", "actor_lr", "train/lr"),
+    "grad_norm": ("actor/grad_norm", "actor_grad_norm", "train/grad_norm"),
 }
 """The names under which the frameworks log each metric. The critic's loss is used while only the critic trains."""
 
@@ -106,13 +110,15 @@ class Loop:
         self.unfinished_saves: dict[int, str] = {}
         """The paths of the asynchronous saves that the tracker file does not name yet, by step."""
         self.is_offered = False
+        self.is_rank = False
+        """Whether every rank runs the loop, and not one actor for all."""
         self._save: Callable[[], object] | None = None
         """Saves the step whose boundary is being reported."""
 
     def offer(self, framework: str, obstacle: tuple[str, str] | None) -> None:
         self.is_offered = obstacle is None
         if obstacle is None:
-            save_requests.offer(Saver(framework, self._save_on_request, is_alone=True))
+            save_requests.offer(Saver(framework, self._save_on_request, is_alone=not self.is_rank))
         else:
             save_requests.decline(*obstacle)
 
@@ -208,8 +214,8 @@ def _attach_tracking(module: Any) -> None:
     def report(_tracking: Any, data: Mapping[str, Any], step: int, *_args: Any, **_kwargs: Any) -> None:
         _loop.complete_step(step, data)
         _loop.finish_asynchronous_saves()
-        # Recipes replace `fit`, so its return is not always seen.
-        if 0 < _loop.total_steps <= step and not _loop.unfinished_saves:
+        # Recipes replace `fit`, so its return is not always seen. The SFT trainer logs a step before it saves it.
+        if 0 < _loop.total_steps <= step and not _loop.unfinished_saves and not _loop.is_rank:
             _loop.end()
 
     if checkpoints.require(VERL, module.Tracking, "log"):
@@ -226,7 +232,7 @@ def _load_verl(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwar
     _begin_verl_stage(trainer)
     with checkpoints.loading():
         result = original(trainer, *args, **kwargs)
-    _begin_verl_training(trainer)
+    _begin_verl_training(trainer, trainer, "step" if hasattr(trainer, "step") else "_update_actor")
     return result
 
 
@@ -234,7 +240,8 @@ def _load_verl(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwar
 def _begin_verl_stage(trainer: Any) -> None:
     config = trainer.config.trainer
     # With two roles that save in the background, the tracker file only shows that one of them has finished.
-    is_ambiguous = _saves_asynchronously(trainer) and trainer.use_critic
+    # The SFT trainer does not wait with it at all.
+    is_ambiguous = _saves_asynchronously(trainer) and (_loop.is_rank or trainer.use_critic)
     reports_saves = hasattr(trainer, "_save_checkpoint") and not is_ambiguous
     is_whole = not any(_list_missing_contents(trainer))
     restored = _loop.begin_stage(
@@ -251,34 +258,35 @@ def _begin_verl_stage(trainer: Any) -> None:
 
 
 @guarded
-def _begin_verl_training(trainer: Any) -> None:
+def _begin_verl_training(trainer: Any, owner: Any, update: str) -> None:
+    """Report the first step. A step's boundary follows the method of `owner` that is named `update`."""
     config = trainer.config.trainer
     if trainer.global_steps and config.resume_mode == "resume_path":
         checkpoints.report_load(config.resume_from_path)
     _loop.begin_training(trainer.global_steps, getattr(trainer, "total_training_steps", 0))
-    update = "_update_actor" if not hasattr(trainer, "step") else "step"
-    _loop.offer(VERL, _find_verl_obstacle(trainer, update))
-    if update not in vars(trainer):  # A recipe may override the method, so the object is wrapped and not the class.
-        wrap(trainer, update, partial(_update_verl, trainer))
+    _loop.offer(VERL, _find_verl_obstacle(trainer, hasattr(owner, update)))
+    # A recipe may override the method, so the object is wrapped and not the class. A PPO trainer may load several times.
+    if owner is not trainer or update not in vars(owner):
+        wrap(owner, update, partial(_update_verl, trainer))
 
 
-def _find_verl_obstacle(trainer: Any, update: str) -> tuple[str, str] | None:
+def _find_verl_obstacle(trainer: Any, has_boundary: bool) -> tuple[str, str] | None:
     config = trainer.config.trainer
-    if config.save_freq <= 0 or config.resume_mode == "disable":
+    if _get_save_interval(trainer) <= 0 or config.resume_mode == "disable":
         return (
             "verl does not save or does not resume, because of trainer.save_freq or trainer.resume_mode.",
             "Set trainer.save_freq to a number of steps, and remove trainer.resume_mode.",
         )
     if _saves_asynchronously(trainer):
         return "verl finishes a save only in a later step, because of async_save.", "Turn off checkpoint.async_save."
-    if not _loop.reports_saves or not hasattr(trainer, update):
+    if not _loop.reports_saves or not has_boundary:
         return "This version of verl saves in an unknown way.", "Use the version in the compatibility table."
     return next(_list_missing_contents(trainer), None)
 
 
 def _update_verl(trainer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     result = original(*args, **kwargs)
-    if _loop.is_offered and trainer.global_steps % trainer.config.trainer.save_freq:
+    if _loop.is_offered and trainer.global_steps % _get_save_interval(trainer):
         _reach_verl_boundary(trainer)  # Otherwise the boundary follows verl's own save.
     return result
 
@@ -293,13 +301,25 @@ def _reach_verl_boundary(trainer: Any) -> None:
         _loop.reach_boundary(step, trainer._save_checkpoint)
 
 
+def _get_save_interval(trainer: Any) -> int:
+    return int(_read_setting(trainer, "save_freq", "config.trainer.save_freq"))
+
+
+def _list_checkpoint_settings(trainer: Any) -> tuple[str, ...]:
+    """Return the path of each trained role's checkpoint settings."""
+    if isinstance(trainer, SftTrainer):
+        return ("checkpoint",)
+    actor = "actor_rollout_ref.actor.checkpoint"
+    return (actor, "critic.checkpoint") if trainer.use_critic else (actor,)
+
+
 def _saves_asynchronously(trainer: Any) -> bool:
-    return bool(_read_setting(trainer.config, "actor_rollout_ref.actor.checkpoint.async_save"))
+    return bool(_read_setting(trainer.config, f"{_list_checkpoint_settings(trainer)[0]}.async_save"))
 
 
 def _check_verl_settings(trainer: Any) -> None:
     config = trainer.config
-    if config.trainer.save_freq <= 0:
+    if _get_save_interval(trainer) <= 0:
         checkpoints.warn(
             f"verl saves no checkpoints, because trainer.save_freq is {config.trainer.save_freq}. A restart loses all steps.",
             "Set trainer.save_freq to the number of steps between checkpoints.",
@@ -317,17 +337,17 @@ def _check_verl_settings(trainer: Any) -> None:
 def _list_missing_contents(trainer: Any) -> Iterator[tuple[str, str]]:
     """Yield the cause and the remedy for each role that does not save or load its whole state."""
     config = trainer.config
-    for role in ("actor_rollout_ref.actor", "critic") if trainer.use_critic else ("actor_rollout_ref.actor",):
+    for section in _list_checkpoint_settings(trainer):
         for name in ("save_contents", "load_contents", "contents"):
-            contents = _read_setting(config, f"{role}.checkpoint.{name}")
+            contents = _read_setting(config, f"{section}.{name}")
             missing = [
                 part for part in ("model", "optimizer", "extra") if contents is not None and part not in contents
             ]
             if missing:
                 yield (
-                    f"verl does not restore its whole state after a restart, because {role}.checkpoint.{name} lacks"
+                    f"verl does not restore its whole state after a restart, because {section}.{name} lacks"
                     f" {' and '.join(missing)}.",
-                    f"Include model, optimizer and extra in {role}.checkpoint.{name}.",
+                    f"Include model, optimizer and extra in {section}.{name}.",
                 )
                 break
 
@@ -346,6 +366,65 @@ def _save_verl(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwar
         guarded(run_in_all_pods)(_finish_save, path, step)
         _reach_verl_boundary(trainer)
     return result
+
+
+class SftTrainer:
+    """Presents verl's SFT trainer like its PPO trainers. It keeps its step in a local variable, so steps are counted here."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self.global_steps = trainer, 0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._trainer, name)
+
+    def _save_checkpoint(self) -> None:
+        self.ckpt_handler.save_checkpoint(step=self.global_steps)
+
+    @guarded
+    def begin_stage(self) -> None:
+        _loop.is_rank, handler, config = True, self.ckpt_handler, self.config.trainer
+        _begin_verl_stage(self)
+        handler.resume_mode, handler.resume_from_path = config.resume_mode, config.resume_from_path
+
+    @guarded
+    def begin_training(self, step: int) -> None:
+        self.global_steps, handler, client = step, self.ckpt_handler, self.training_client
+        wrap(client, "train_batch", self._count_step)
+        wrap(handler, "save_checkpoint", self._save)
+        wrap(self._trainer, "fit", _fit_verl)
+        heartbeats.report_as_phase(handler, "save_checkpoint", Phase.CHECKPOINT)
+        heartbeats.report_as_phase(client, "infer_batch", Phase.EVAL)
+        _begin_verl_training(self, client, "train_batch")
+
+    def _count_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        self.global_steps += 1
+        guarded(_loop.complete_step)(self.global_steps, {})
+        return result
+
+    def _save(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return _save_verl(lambda _: original(*args, **kwargs), self)
+
+
+@guarded
+def _find_sft_trainer(handler: Any) -> SftTrainer | None:
+    """Find the trainer among the callers. Its module runs as `__main__`, so its class cannot be wrapped."""
+    for frame, _ in traceback.walk_stack(None):
+        owner = frame.f_locals.get("self")
+        if handler.mode.name == "SPMD" and getattr(owner, "ckpt_handler", None) is handler:
+            return SftTrainer(owner)
+    return None
+
+
+def _load_verl_sft(original: Callable[..., Any], handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    trainer = _find_sft_trainer(handler)
+    if trainer is None:
+        return original(handler, *args, **kwargs)
+    trainer.begin_stage()
+    with checkpoints.loading():
+        step = original(handler, *args, **kwargs)
+    trainer.begin_training(step)
+    return step
 
 
 # --- OpenRLHF ---
@@ -427,6 +506,9 @@ VERL_ADAPTER = BuiltInAdapter(
     {
         "verl.trainer.ppo.ray_trainer": lambda module: _attach_verl(module.RayPPOTrainer),
         "verl.trainer.ppo.v1.trainer_base": lambda module: _attach_verl(module.PPOTrainer),
+        "verl.utils.checkpoint.checkpoint_handler": lambda module: wrap(
+            module.CheckpointHandler, "load_checkpoint", _load_verl_sft
+        ),
         "verl.utils.tracking": _attach_tracking,
     },
     {"verl": ("0.9",)},
