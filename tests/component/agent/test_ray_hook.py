@@ -10,7 +10,7 @@ import pytest
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import ray_cluster, save_requests
 from ciuic.ipc.attempt_directory import write_instruction
-from tests.support import environments
+from tests.support import WORKLOADS, environments
 from tests.support.processes.hooked import HookedAttempt
 
 PROLOGUE = """
@@ -162,3 +162,44 @@ def test_real_save_and_load_methods_of_the_v1_trainer_of_verl(tmp_path: Path) ->
     assert requested["save"]["step"] == requested["step"] > 7
     causes = [finding["cause"] for finding in misconfigured["findings"]]
     assert all(name in cause for name, cause in zip(("save_freq", "disable", "lacks optimizer"), causes, strict=True))
+
+
+VERL_LOOP = """
+import ray, runpy, shutil
+program = runpy.run_path(os.environ["PROGRAM"])
+ray.init(num_cpus=2, include_dashboard=False, object_store_memory=80_000_000)
+
+def start_worker():
+    worker = program["Worker"](0)
+    def as_task(method):
+        return Namespace(remote=lambda *args: ray.put(method(*args)))
+    return Namespace(update=as_task(worker.update), save=as_task(worker.save), load=as_task(worker.load))
+
+def fit():
+    overrides = ["trainer.total_training_steps=4", "trainer.save_freq=2", "trainer.default_local_dir=out"]
+    program["TaskRunner"]().run([start_worker()], overrides)
+    observe()
+
+fit()
+shutil.rmtree("out/global_step_4")
+restored = dataclasses.replace(checkpoints._observations.stages[0], checkpoint=f"{here}/out/global_step_2", step=2)
+write_instruction(here, records.Briefing("uid", (restored,)))
+checkpoints._get_stages_file().unlink()
+checkpoints.reset()
+fit()
+"""
+
+
+@pytest.mark.suite("frameworks")
+def test_real_loop_of_the_v1_trainer_of_verl_continues_exactly(tmp_path: Path) -> None:
+    attempt = HookedAttempt(tmp_path, environments.install("verl") / "bin/python")
+    write_instruction(tmp_path, records.Briefing("uid"))
+    variables = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "PROGRAM": str(WORKLOADS / "verl_trainer.py")}
+    variables |= {"RAY_AUTH_MODE": "disabled", "RAY_raylet_start_wait_time_s": "120"}
+    output = attempt.run(PROLOGUE + VERL_LOOP, name="train.py", exit_code=0, **variables)
+    first, second = (json.loads(line[5:]) for line in output.splitlines() if line.startswith("SEEN "))
+    assert [[*seen["first_steps"].values()] for seen in (first, second)] == [[0], [2]]
+    for seen in (first, second):
+        assert (seen["step"], seen["source"], seen["save"]["step"]) == (4, "FRAMEWORK", 4)
+        assert (seen["findings"], seen["stage_is_running"]) == ([], False)
+    assert first["loss"] == second["loss"] > 0

@@ -1,19 +1,19 @@
-"""Runs the real GRPO loop of verl in a Ray actor, with its real configuration, data loader, saves and loads.
+"""Runs a real GRPO loop of verl in a Ray actor, with its real configuration, data loader, saves and loads.
 
 verl's workers and inference servers need GPUs, so they are imitated: one actor in each pod trains a tiny policy and writes
 files with the names of verl's FSDP checkpoints. Usage: `verl_trainer.py NODE_RANK OVERRIDE...`, where NODE_RANK selects the
-pod of the trainer.
+pod of the trainer. `trainer.use_v1` selects the default trainer, with a real TransferQueue, or the legacy one.
 """
 
 import os
 import sys
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import ray
 
-TOKENS = 4
+TOKENS = RESPONSES = 4
 
 
 class Worker:
@@ -53,13 +53,74 @@ class WorkerGroup:
     def save_checkpoint(self, directory: str, *_args: Any, **_kwargs: Any) -> None:
         ray.get([worker.save.remote(directory) for worker in self.workers])
 
-    def load_checkpoint(self, directory: str, **_kwargs: Any) -> None:
-        ray.get([worker.load.remote(directory) for worker in self.workers])
+    def load_checkpoint(self, local_path: str, **_kwargs: Any) -> None:
+        ray.get([worker.load.remote(local_path) for worker in self.workers])
+
+
+class AgentLoops:
+    """Puts the finished responses to each prompt into the TransferQueue."""
+
+    def generate_sequences(self, prompts: Any) -> None:
+        import torch
+        import transfer_queue
+        from verl.utils.tensordict_utils import list_of_dict_to_tensordict
+
+        step, ones = prompts["global_steps"], torch.ones(TOKENS, dtype=torch.long)
+        tag = {"status": "success", "prompt_len": TOKENS, "response_len": TOKENS, "seq_len": 2 * TOKENS}
+        tag |= dict.fromkeys(("global_steps", "min_global_steps", "max_global_steps"), step)
+        for uid, seed in zip(prompts["uid"], prompts["seed"], strict=True):
+            shared = {"uid": uid, "num_turns": 1, "prompts": ones, "responses": ones, "response_mask": ones}
+            scores = [torch.sin(ones * (seed + 1) * (number + 1)) for number in range(RESPONSES)]
+            fields = list_of_dict_to_tensordict([{**shared, "rm_scores": score} for score in scores])
+            keys = [f"{uid}_{number}_0" for number in range(RESPONSES)]
+            transfer_queue.kv_batch_put(keys=keys, partition_id="train", fields=fields, tags=[tag] * RESPONSES)
+            transfer_queue.kv_put(key=uid, partition_id="train", tag={"status": "finished"})
 
 
 class TaskRunner:
     def run(self, workers: list[Any], overrides: list[str]) -> None:
         import hydra
+        import torch
+
+        with hydra.initialize_config_module("verl.trainer.config", version_base=None):
+            config = hydra.compose("ppo_trainer", [*DEFAULTS, *overrides])
+        dataset = [{"dummy": torch.zeros(1), "raw_prompt": "?", "seed": seed} for seed in range(1000)]
+        fit = self.fit_default_trainer if config.trainer.use_v1 else self.fit_legacy_trainer
+        fit(config, dataset, workers)
+
+    def fit_default_trainer(self, config: Any, dataset: Any, workers: list[Any]) -> None:
+        import transfer_queue
+        from verl.trainer.ppo.v1 import get_trainer_cls, trainer_base
+
+        class Trainer(get_trainer_cls(config.trainer.v1.trainer_mode)):  # type: ignore[misc]
+            def _setup(self) -> None:
+                self.tokenizer = self.processor = None
+                with patch.object(trainer_base, "create_rl_dataset", return_value=dataset):
+                    self._init_dataloader()
+                self._init_dump_executor()
+                self.resource_pool_manager = Mock(get_n_gpus=lambda: len(workers))
+                self.actor_rollout_wg = WorkerGroup(workers)
+                self.checkpoint_manager, self.reward_loop_manager, self.llm_server_manager = Mock(), Mock(), Mock()
+                self._load_checkpoint()
+
+            def _balance_batch(self, batch: Any, metrics: Any) -> Any:
+                return batch
+
+            _compute_old_log_prob = _balance_batch
+
+            def _update_actor(self, batch: Any, metrics: dict[str, float]) -> Any:
+                data = transfer_queue.kv_batch_get(keys=batch.keys, partition_id="train", select_fields=["advantages"])
+                advantages = sorted(row[0].item() for row in data["advantages"])  # The keys are random.
+                metrics["actor/pg_loss"] = sum(ray.get([worker.update.remote(advantages) for worker in workers]))
+                return batch
+
+        config.transfer_queue.enable = True
+        transfer_queue.init(config.transfer_queue)
+        trainer = Trainer(config)
+        trainer.init()
+        trainer.fit(AgentLoops())
+
+    def fit_legacy_trainer(self, config: Any, dataset: Any, workers: list[Any]) -> None:
         import numpy as np
         import torch
         from verl import DataProto
@@ -85,9 +146,6 @@ class TaskRunner:
                 losses = ray.get([worker.update.remote(advantages) for worker in workers])
                 return DataProto(meta_info={"metrics": {"actor/pg_loss": losses}})
 
-        with hydra.initialize_config_module("verl.trainer.config", version_base=None):
-            config = hydra.compose("ppo_trainer", [*DEFAULTS, *overrides])
-        dataset = [{"dummy": torch.zeros(1), "seed": seed} for seed in range(1000)]
         pools = Mock(get_n_gpus=lambda: len(workers))
         trainer = Trainer(
             config,
@@ -104,9 +162,14 @@ class TaskRunner:
 
 
 DEFAULTS = (
-    *("algorithm.adv_estimator=grpo", "actor_rollout_ref.rollout.n=4", "actor_rollout_ref.rollout.name=vllm"),
+    *(
+        "algorithm.adv_estimator=grpo",
+        f"actor_rollout_ref.rollout.n={RESPONSES}",
+        "actor_rollout_ref.rollout.name=vllm",
+    ),
     *("data.train_batch_size=2", "data.dataloader_num_workers=0", "data.seed=1"),
     *("trainer.logger=[]", "trainer.val_before_train=false", "trainer.balance_batch=false"),
+    "transfer_queue.backend.SimpleStorage.num_data_storage_units=1",
 )
 
 
@@ -125,4 +188,5 @@ def main() -> None:
     ray.get(runner.run.remote(workers, sys.argv[2:]))
 
 
-main()
+if __name__ == "__main__":
+    main()
