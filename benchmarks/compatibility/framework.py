@@ -1,6 +1,6 @@
 """The interface through which a framework joins the compatibility suite."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,8 @@ VOLUME = Path("/var/tmp/compatibility-volume")
 OUTPUT = VOLUME / "output"
 EXAMPLES = "deploy/examples/frameworks"
 
+LossParser = Callable[[str], Iterable[tuple[int, list[float]]]]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
@@ -30,8 +32,8 @@ class Program:
     """The text of the files in each pod's working directory, by relative path."""
     variables: Mapping[str, str] = field(default_factory=dict)
     """The environment variables of the pods."""
-    loss_pattern: str | None = None
-    """Matches a step and its losses in the log, for a program whose losses no adapter reports."""
+    parse_losses: LossParser | None = None
+    """Finds each step and its losses by rank in the log, for a program whose losses no adapter reports."""
 
 
 @dataclass(frozen=True, kw_only=True)

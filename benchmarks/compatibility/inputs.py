@@ -34,19 +34,25 @@ def write_dataset(directory: Path) -> None:
             print(json.dumps({"messages": messages}), file=file)
 
 
-def write_model(directory: Path) -> None:
-    """Write a one-layer Qwen2 model in a format that every tested version of transformers reads."""
+def write_tokenizer(directory: Path, **settings: str) -> int:
+    """Write a tokenizer into a new directory, and return the size of its vocabulary."""
     directory.mkdir()
     tokenizer = ByteLevelBPETokenizer()
     tokenizer.train_from_iterator(["user assistant"], special_tokens=SPECIAL_TOKENS, show_progress=False)
     tokenizer.save(str(directory / "tokenizer.json"))
     tokenizer.save_model(str(directory))
-    settings = {"eos_token": "<|im_end|>", "pad_token": "<|endoftext|>", "chat_template": CHAT_TEMPLATE}
+    settings |= {"eos_token": "<|im_end|>", "pad_token": "<|endoftext|>", "chat_template": CHAT_TEMPLATE}
     (directory / "tokenizer_config.json").write_text(json.dumps(settings))
+    return int(tokenizer.get_vocab_size())
+
+
+def write_model(directory: Path) -> None:
+    """Write a one-layer Qwen2 model in a format that every tested version of transformers reads."""
+    vocabulary_size = write_tokenizer(directory)
     config = {
         "architectures": ["Qwen2ForCausalLM"],
         "model_type": "qwen2",
-        "vocab_size": tokenizer.get_vocab_size(),
+        "vocab_size": vocabulary_size,
         "hidden_size": WIDTH,
         "intermediate_size": WIDTH,
         "num_hidden_layers": 1,
@@ -56,7 +62,7 @@ def write_model(directory: Path) -> None:
     }
     (directory / "config.json").write_text(json.dumps(config))
     shapes: dict[str, tuple[int, ...]] = {
-        "embed_tokens.weight": (tokenizer.get_vocab_size(), WIDTH),
+        "embed_tokens.weight": (vocabulary_size, WIDTH),
         "norm.weight": (WIDTH,),
     }
     shapes |= {f"layers.0.self_attn.{name}_proj.weight": (WIDTH, WIDTH) for name in "qkvo"}

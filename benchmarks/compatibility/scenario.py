@@ -8,7 +8,6 @@ the losses of both are compared. Automatic saves are off, so that each attempt r
 import asyncio
 import json
 import os
-import re
 import shutil
 import signal
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -16,7 +15,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.compatibility.framework import SAVE_STEPS, STEPS, VOLUME, Framework, Program
+from benchmarks.compatibility.framework import SAVE_STEPS, STEPS, VOLUME, Framework, LossParser, Program
 from ciuic_api.names import LABEL_SLOT
 from tests.support.fakes.agent import read_agent_config
 from tests.support.processes.agents import AgentProcess
@@ -135,7 +134,7 @@ class Run:
         step = self._restored_steps[attempt] = get_step(status, "restored")
         return step
 
-    async def read_losses(self, pattern: str | None) -> Losses:
+    async def read_losses(self, parse_losses: LossParser | None) -> Losses:
         """Wait for the job to complete, and return the losses of all its attempts."""
         status = await self.wait("its completion", lambda status: status.get("state") == "Complete")
         assert status["attempt"] == max(self._restored_steps), f"the job needed {status['attempt']} attempts"
@@ -145,9 +144,9 @@ class Run:
             step = entry["step"] + (self._restored_steps[entry["attempt"]] if entry["is_counted"] else 0)
             losses.setdefault((entry["rank"], step), []).append(entry["loss"])
         log = "\n".join(path.read_text(errors="replace") for path in self.control.parent.glob("*/agent.log"))
-        for number, values in re.findall(pattern, log, re.MULTILINE) if pattern else ():
-            for rank, loss in enumerate(json.loads(values)):
-                losses.setdefault((str(rank), int(number)), []).append(loss)
+        for step, values in parse_losses(log) if parse_losses else ():
+            for rank, loss in enumerate(values):
+                losses.setdefault((str(rank), step), []).append(loss)
         return losses
 
 
@@ -228,9 +227,9 @@ async def run_scenario(
     async with start_run(api, s3, directory / framework.name, program, plan) as run:
         for attempt, fault in enumerate(FAULTS, start=1):
             yield await run.recover(fault, attempt)
-        losses = await run.read_losses(program.loss_pattern)
+        losses = await run.read_losses(program.parse_losses)
     if not framework.is_deterministic:
         yield "not deterministic"
         return
     async with start_run(api, s3, directory / f"{framework.name}-reference", program, {}) as run:
-        yield compare_losses(losses, await run.read_losses(program.loss_pattern))
+        yield compare_losses(losses, await run.read_losses(program.parse_losses))

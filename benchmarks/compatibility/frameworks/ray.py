@@ -1,5 +1,9 @@
-"""A plain Ray driver with Gloo actors, and the trainer of verl. Both use `launchMode: Ray`."""
+"""A plain Ray driver with Gloo actors, and the PPO trainers of verl. All use `launchMode: Ray`."""
 
+import json
+import re
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from benchmarks.compatibility.framework import (
@@ -21,6 +25,11 @@ SMALL_CLUSTER = {
 }
 
 
+def parse_losses(log: str) -> Iterator[tuple[int, list[float]]]:
+    for step, losses in re.findall(r"^\[rank 0\] (\d+) (\[.*\])$", log, re.MULTILINE):
+        yield int(step), json.loads(losses)
+
+
 def prepare_driver(_directory: Path) -> Program:
     spec, files = read_example("ray-driver", f"--steps={STEPS}", f"--save-steps={SAVE_STEPS}")
     return Program(
@@ -28,15 +37,17 @@ def prepare_driver(_directory: Path) -> Program:
         files=files,
         venv=environments.install("ray"),
         variables=SMALL_CLUSTER,
-        loss_pattern=r"^\[rank 0\] (\d+) (\[.*\])$",
+        parse_losses=parse_losses,
     )
 
 
-def prepare_verl(_directory: Path) -> Program:
+def prepare_verl(overrides: tuple[str, ...], _directory: Path) -> Program:
     settings = (f"total_training_steps={STEPS}", f"save_freq={SAVE_STEPS}", f"default_local_dir={OUTPUT}")
     command = ["python", str(WORKLOADS / "verl_trainer.py"), "0", *(f"trainer.{setting}" for setting in settings)]
     return Program(
-        spec={"command": command, "launchMode": "Ray"}, venv=environments.install("verl"), variables=SMALL_CLUSTER
+        spec={"command": [*command, *overrides], "launchMode": "Ray"},
+        venv=environments.install("verl"),
+        variables=SMALL_CLUSTER,
     )
 
 
@@ -53,7 +64,15 @@ FRAMEWORKS = (
         title="[verl](../guides/ray.md#verl-and-openrlhf), `RayPPOTrainer`",
         packages=("verl", "ray"),
         imitated="The workers and the inference servers. The GRPO loop, data loader, saves and loads are real.",
-        prepare=prepare_verl,
+        prepare=partial(prepare_verl, ("trainer.use_v1=false",)),
+        stepping_node=0,
+    ),
+    Framework(
+        name="verl-v1",
+        title="[verl](../guides/ray.md#verl-and-openrlhf), the default `PPOTrainerSync`",
+        packages=("verl", "transferqueue", "ray"),
+        imitated="The workers, their setup and the inference servers. The GRPO loop, queue, data loader, saves and loads are real.",
+        prepare=partial(prepare_verl, ()),
         stepping_node=0,
     ),
 )

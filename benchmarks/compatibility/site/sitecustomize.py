@@ -23,6 +23,10 @@ from ciuic.ipc.save_requests import Orders
 
 CONTROL = Path(os.environ["COMPATIBILITY_CONTROL"])
 NODE = os.environ.get("COMPATIBILITY_NODE")
+FATAL_FILE = os.environ.get("COMPATIBILITY_FATAL_FILE")
+"""If no adapter reports the program's saves, it is killed when it is about to create the file of this name."""
+UNREPORTED_LEAD_STEPS = 3 if FATAL_FILE else 0
+"""The agent knows the step of such a save only from its scans, so the steps before it must not be faster than those."""
 SLOW_STEP_SECONDS = 1.0
 """A framework notices in a later step that an asynchronous save has finished, so those steps must take some time."""
 
@@ -51,7 +55,7 @@ def on_step(writer: Any, step: int, *, loss: float | None = None, **_: Any) -> N
         (CONTROL / f"paused-{record.attempt}-{os.getpid()}").touch()
         while not (CONTROL / f"released-{record.attempt}").exists() and not is_stopping():
             time.sleep(0.5)
-    elif count > plan["save_step"]:
+    elif count > plan["save_step"] - UNREPORTED_LEAD_STEPS:
         time.sleep(SLOW_STEP_SECONDS)
 
 
@@ -85,6 +89,17 @@ def watch_saves(module: Any) -> None:
     before_call(module.CheckpointEvents, "finish_save", in_fatal_save(lambda _path: kill()))
 
 
+def watch_files(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "open" and "w" in str(arguments[1]):
+        path = arguments[0]
+    elif event == "os.rename":
+        path = arguments[1]
+    else:
+        return
+    if Path(str(path)).name == FATAL_FILE and NODE == "0" and read_plan().get("kills_save"):
+        kill()
+
+
 def import_hidden_module() -> None:
     """Run the next `sitecustomize` on the path, such as that of the simulated GPUs."""
     sys.path[:] = [entry for entry in sys.path if Path(entry) != Path(__file__).parent]
@@ -96,4 +111,6 @@ def import_hidden_module() -> None:
 
 after_import("ciuic.ipc.progress", lambda module: before_call(module.ProgressWriter, "step", on_step))
 after_import("ciuic.hook.checkpoints", watch_saves)
+if FATAL_FILE:
+    sys.addaudithook(watch_files)
 import_hidden_module()
