@@ -2048,6 +2048,17 @@ spec:
                           - Restart
                           - RestartWithoutCounting
                           - RestartOnAnotherNode
+                  onDivergence:
+                    type: string
+                    description: 'The action when a script''s weights become NaN, or when skipping steps does not help the
+                      built-in trainer. `Warn` lets training continue. `Fail` fails the job. `RollBack` restarts from the
+                      last finite checkpoint, and fails the job if that does not help. The built-in trainer defaults to `RollBack`.
+                      A script defaults to `Fail`, but to `Warn` in a search, in a command with several stages, or with `notifyOnly:
+                      [All]`.'
+                    enum:
+                    - Warn
+                    - Fail
+                    - RollBack
                   replaceStragglers:
                     type: object
                     description: Moves the pod of a persistent straggler to another node, regardless of `notifyOnly`. Training
@@ -2413,7 +2424,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 48
+                      maxItems: 49
                       items:
                         type: string
                         enum:
@@ -2453,6 +2464,7 @@ spec:
                         - SpareNotReady
                         - TransportDegraded
                         - PreflightWarning
+                        - Diverging
                         - StepsSkipped
                         - PrecisionUnavailable
                         - SnapshotMemoryLow
@@ -3058,7 +3070,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 42
+                maxItems: 43
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.
@@ -3978,8 +3990,7 @@ spec:
                             also from an earlier job.
                   rollback:
                     type: object
-                    description: A rollback that the trainer requested after training diverged. The next attempt carries it
-                      out.
+                    description: A rollback after training has diverged. The next attempt carries it out.
                     required:
                     - toStep
                     properties:

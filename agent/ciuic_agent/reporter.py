@@ -4,7 +4,8 @@ import logging
 import os
 import time
 
-from ciuic.ipc.processes import read_adapters
+from ciuic.ipc.processes import read_adapters, read_records
+from ciuic.protocol.records import merge_divergences
 from ciuic_agent.attempt_runner import AttemptRunner
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.health.resource_pressure import ResourceMonitor
@@ -52,6 +53,7 @@ class Reporter:
         is_collecting = not checkpoints.is_settled()
         states = () if ranks.is_starting else ranks.read_states(now)
         checkpoints.requests.poll()  # A loop answers before its first step, so no report may hold only the step.
+        attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
         return Report(
             boot=pod.boot_id,
             sequence=self._sequence,
@@ -65,7 +67,7 @@ class Reporter:
             entry_script=runner.entry_script,
             ray=ranks.ray.describe(now) if ranks.ray else None,
             hook_missing=pod.config.startup_hook and ranks.is_hook_missing(),
-            adapters=read_adapters(pod.launcher.get_attempt_dir(pod.local.attempt)),
+            adapters=read_adapters(attempt_dir),
             command_idle_seconds=ranks.measure_command_idle_seconds(now),
             local_checkpoints=self._list_local_checkpoints(),
             replica_checkpoints=checkpoints.replicator.list_replicas(),
@@ -94,6 +96,7 @@ class Reporter:
             load=round(os.getloadavg()[0] / (os.cpu_count() or 1), 1),
             metrics=ranks.read_metrics(now),
             rollback=ranks.rollback,
+            divergence=merge_divergences(record.divergence for record in read_records(attempt_dir)),
             warnings=tuple(ranks.warnings.values()),
             upload=upload,
             checkpoint_use=checkpoints.assess_use(now),

@@ -29,6 +29,7 @@ class PinKind(enum.StrEnum):
 
     UNVERIFIED = "Unverified"
     ABANDONED = "Abandoned"
+    FINITE = "Finite"
 
 
 class Pin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -501,12 +501,11 @@ class Reason(enum.StrEnum):
         Severity.WARNING,
         Text("Training diverged.", "训练发散。"),
         effect=Text(
-            "The job restores an older checkpoint, skips the samples since then and halves the learning rate.",
-            "任务回滚到较早的检查点，跳过相关样本并将学习率减半。",
+            "The job restores an older checkpoint. The built-in trainer also skips the samples since then and halves the"
+            " learning rate.",
+            "任务回滚到较早的检查点。内置训练器还会跳过相关样本并将学习率减半。",
         ),
-        remedy=Text(
-            "If this recurs, lower training.learningRate.peak.", "如果反复出现，请调低 training.learningRate.peak。"
-        ),
+        remedy=Text("If this recurs, lower the learning rate.", "如果反复出现，请调低学习率。"),
     )
     CHECKPOINT_INCOMPLETE = Entry(
         "CheckpointIncomplete",
@@ -631,9 +630,10 @@ class Reason(enum.StrEnum):
     DIVERGED = Entry(
         "Diverged",
         Severity.CRITICAL,
-        Text("Training diverged, and a rollback did not or cannot fix it.", "训练发散，且无法通过回滚恢复。"),
+        Text("Training diverged, and a rollback is off or cannot fix it.", "训练发散，且回滚未启用或无法恢复。"),
         remedy=Text(
-            "Lower training.learningRate.peak, or correct the data.", "请调低 training.learningRate.peak 或修正数据。"
+            "Lower the learning rate (training.learningRate.peak for the built-in trainer), or correct the data.",
+            "请调低学习率（内置训练器为 training.learningRate.peak）或修正数据。",
         ),
         command=_APPLY,
     )
@@ -1072,6 +1072,17 @@ class Reason(enum.StrEnum):
         remedy=Text("Read the results of the checks.", "请查看预检结果。"),
         command=_DOCTOR,
         alert=Alerting.ONCE,
+    )
+    DIVERGING = Entry(
+        "Diverging",
+        Severity.WARNING,
+        Text("Training is diverging.", "训练正在发散。"),
+        effect=Text(
+            "A script's last finite checkpoint is pinned in the store. watchdog.onDivergence decides whether training continues.",
+            "脚本最后一个数值正常的检查点会固定保留在存储中。是否继续训练由 watchdog.onDivergence 决定。",
+        ),
+        remedy=Text("Lower the learning rate, or correct the data.", "请调低学习率或修正数据。"),
+        alert=Alerting.UNTIL_RESOLVED,
     )
     STEPS_SKIPPED = Entry(
         "StepsSkipped",

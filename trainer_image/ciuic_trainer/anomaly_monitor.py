@@ -99,7 +99,10 @@ class AnomalyMonitor:
             )
             if location:
                 message += f", first non-finite value in {location}"
-            raise self._build_divergence_error(train, message, state.suspect_step)
+            if env.rolls_back:
+                raise self._build_divergence_error(train, message, state.suspect_step)
+            if (state.consecutive_bad_steps - SKIPS_ALLOWED - 1) % RECENT_STEPS == 0:  # The warning expires.
+                self._report(WarningReason.DIVERGING, f"Training has diverged: {message}.")
         exclusion_limit = max(MAX_EXCLUDED_SAMPLES, BAD_MICRO_BATCHES * max(self._stepper.rank_batch_sizes))
         if len(state.excluded_samples) > exclusion_limit:
             message = f"step {train.step}: more than {exclusion_limit} samples cause non-finite losses; check the training data"

@@ -348,6 +348,10 @@ class CheckpointEvents:
             self._update(open_saves=open_saves, claims=self._add_claims([path]))
             self._step_at_last_save = self._job_step
 
+    @property
+    def last_save(self) -> Save | None:
+        return self._observations.save
+
     def has_saved_step(self, job_step: int) -> bool:
         """Return whether the framework has saved this step, or has begun an asynchronous save of it."""
         observations = self._observations

@@ -22,7 +22,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import processes, ray_cluster
+from ciuic.ipc import launchers, processes, ray_cluster
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.exits import get_own_code_file
 from ciuic.ipc.processes import ProcessRecord, Program, Role
@@ -57,6 +57,19 @@ def find_calling_program(directory: Path) -> ProcessRecord | None:
         return None
     caller = find_recorded_ancestor(directory)
     return caller if caller is not None and caller.program.role in (Role.PROGRAM, Role.TOOL) else None
+
+
+def is_launcher_called_by_program(directory: Path) -> bool:
+    """Return whether a Python program of the user has started this worker's launcher, as a sweep over torchrun does."""
+    is_above_launcher = False
+    for pid in procfs.list_ancestors(os.getpid()):
+        role = processes.read_record(directory, pid).program.role
+        if is_above_launcher and role in (Role.PROGRAM, Role.TOOL):
+            arguments = os.fsdecode(procfs.read_file(pid, "cmdline")).split("\0")[:2]
+            if launchers.FRONT_ENDS.isdisjoint(Path(argument).name for argument in arguments):
+                return True
+        is_above_launcher |= role is Role.LAUNCHER
+    return False
 
 
 class ExitRecorder:

@@ -18,6 +18,7 @@ from ciuic.protocol.named_values import STANDARD_NAMES, is_valid_name
 
 from . import registration
 from .checkpoints import checkpoints
+from .divergence import divergence
 from .patching import after_fork, guarded, wrap
 from .step_timing import step_timer
 
@@ -53,6 +54,11 @@ class Heartbeats:
     @property
     def has_real_steps(self) -> bool:
         return self._owner is not None and self._counted_offset is None
+
+    @property
+    def step(self) -> int:
+        """The last step that this process has reported, in whichever way."""
+        return self._writer.current.step if self._writer is not None else 0
 
     def is_owner(self, candidate: object) -> bool:
         return self._owner == id(candidate)
@@ -133,6 +139,7 @@ class Heartbeats:
     def note_loss(self, loss: float) -> None:
         """Remember a loss, which is reported with the next step."""
         self._loss = loss
+        divergence.note_metrics(self.step, {"loss": loss})
 
     @guarded
     def report_learning_rate(self, optimizer: Any) -> None:
@@ -145,8 +152,10 @@ class Heartbeats:
     def report_losses(self, logs: dict[str, Any]) -> None:
         if writer := self._get_writer():
             if "loss" in logs:
-                writer.set_optimizer_metrics(_as_number(logs.get("learning_rate")), _as_number(logs.get("grad_norm")))
-                writer.step(writer.current.step, loss=float(logs["loss"]))
+                loss, norm = float(logs["loss"]), _as_number(logs.get("grad_norm"))
+                writer.set_optimizer_metrics(_as_number(logs.get("learning_rate")), norm)
+                writer.step(writer.current.step, loss=loss)
+                divergence.note_metrics(self.step, {"loss": loss, "gradient_norm": norm})
             if "eval_loss" in logs:
                 writer.eval_loss(float(logs["eval_loss"]))
             self.report_values({name: value for name, value in logs.items() if not _BOOKKEEPING.fullmatch(name)})
@@ -170,6 +179,7 @@ class Heartbeats:
     def end_training(self) -> None:
         """Leave the step phase, so that its timeout does not apply to whatever the command does next."""
         self._owner = self._counted_offset = None
+        divergence.end_training(self.step)
         if writer := self._get_writer():
             writer.enter(Phase.SCRIPT)
 

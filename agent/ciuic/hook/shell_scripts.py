@@ -31,8 +31,10 @@ _TOKEN = re.compile(rf"#[^\n]*|(?:\d*[<>]+&?|&>+) *{_WORD}*|(?:\|[|&]?|&&)\s*|[;
 _IGNORED_TOKEN = re.compile(r"#|\d*[<>]|&>")
 _BLOCK_ENDS = {"(": ")", "{": "}", "if": "fi", "case": "esac", "for": "done", "while": "done", "until": "done"}
 _LIST_ENDS = (";", "&", "\n", ")", "}", "fi", "esac", "done", "do", "else", "elif")
+_PREFIX = r"(\w+=\S* |(env|exec|time|nohup|timeout \S+|uv run|\S*python\S*|-u|-m) )*"
+_PYTHON = re.compile(_PREFIX + r"(\S*/)?python[\d.]* (?!-c|-V|--version|-m pip)|" + _PREFIX + r"\S+\.py($| )")
 _LAUNCHER = re.compile(
-    r"(\w+=\S* |(env|exec|time|nohup|timeout \S+|uv run|\S*python\S*|-u|-m) )*(\w+=|\S*/)?"
+    _PREFIX + r"(\w+=|\S*/)?"
     r"(torchrun|torch\.distributed\.(run|launch)|accelerate[ -]launch|deepspeed(?= )|mpirun|(llamafactory-cli|axolotl) train"
     r"|(trl|swift|megatron) (sft|pt|rlhf|dpo|grpo|kto))($| (?!--help|--version))"
 )
@@ -43,6 +45,7 @@ _CHANGING_VALUE = re.compile(r"(\$\((?!\()|`)(?!\s*(dirname|basename|cd|pwd|npro
 class _Command:
     words: tuple[str, ...]
     is_tolerated: bool = False
+    is_repeated: bool = False
 
     @property
     def is_exit(self) -> bool:
@@ -73,7 +76,8 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
             commands += functions.get(words[0], [_Command(tuple(words))])
         words = []
         if token in _BLOCK_ENDS:
-            commands += _parse_block(tokens, _BLOCK_ENDS[token], functions)
+            block = _parse_block(tokens, _BLOCK_ENDS[token], functions)
+            commands += [replace(item, is_repeated=True) for item in block] if _BLOCK_ENDS[token] == "done" else block
         elif token == "||":
             checked.append(range(list_start, len(commands)))
         elif token == "then":
@@ -158,15 +162,28 @@ def has_shell() -> bool:
     return bool(_list_scripts())
 
 
-@functools.cache
-@guarded
-def count_launchers() -> int:
-    """Return how many commands start a launcher, in the scripts above this process and in those that they name."""
+def _list_commands() -> list[_Command]:
+    """Return the commands of the scripts above this process, and of those that they name."""
     texts = set(_list_scripts())
     for name in re.findall(r"[\w./-]+\.(?:ba)?sh\b", " ".join(texts)):
         texts.add(os.fsdecode(read_file(Path(name))))
-    commands = [command for text in texts for command in _parse_script(text + "\n")]
-    return sum(bool(_LAUNCHER.match(" ".join(command.words))) for command in commands)
+    return [command for text in texts for command in _parse_script(text + "\n")]
+
+
+@functools.cache
+@guarded
+def count_launchers() -> int:
+    return sum(bool(_LAUNCHER.match(" ".join(command.words))) for command in _list_commands())
+
+
+def has_several_stages() -> bool:
+    """Return whether the shell scripts run several Python programs or launchers, or one of them in a loop."""
+    count = 0
+    for command in _list_commands():
+        text = " ".join(command.words)
+        if _LAUNCHER.match(text) or _PYTHON.match(text) or (command.is_repeated and ".sh" in text):
+            count += 2 if command.is_repeated else 1
+    return count > 1
 
 
 def find_changing_value() -> str | None:

@@ -24,7 +24,7 @@ from __future__ import annotations
 import functools
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,8 +33,9 @@ from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 
 from . import activity, adapters, fork_point, launcher_support, numa_binding, ray_support, registration, trackers
+from .divergence import divergence
 from .installer import installer
-from .patching import after_import, before_call, guarded
+from .patching import after_import, before_call, guarded, wrap
 from .step_timing import step_timer
 
 LAUNCHERS = {
@@ -48,8 +49,6 @@ LAUNCHERS = {
     "deepspeed.launcher.launch": "deepspeed",
 }
 """Maps the name of a Python program or module to the launcher that it belongs to."""
-FRONT_ENDS = frozenset({"trl", "swift", "llamafactory-cli", "axolotl"})
-"""These programs start a launcher, but would first join the process group themselves if they saw RANK and WORLD_SIZE."""
 
 
 @guarded
@@ -109,13 +108,22 @@ def _watch_rendezvous(module: Any) -> None:
 def _watch_progress_api() -> None:
     for function in ("step", "restored"):
         before_call(progress, function, lambda *_args, **_kwargs: registration.get().advance(processes.Stage.TRAINING))
-    before_call(progress, "step", lambda *_args, **_kwargs: step_timer.complete_step())
+    wrap(progress, "step", _report_step)
+
+
+def _report_step(original: Callable[..., Any], /, *args: Any, **metrics: Any) -> None:
+    step_timer.complete_step()
+    original(*args, **metrics)
+    if writer := progress.get_writer():
+        record = writer.current
+        names = (name for name in ("loss", "gradient_norm") if metrics.get(name) is not None)
+        divergence.note_metrics(record.step, {name: getattr(record, name) for name in names})
 
 
 def _register_command_line(process: registration.Registration) -> None:
     arguments = os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[1:-1]
     program, launcher = find_program(arguments), find_launcher(arguments)
-    if (launcher or program in FRONT_ENDS) and "LOCAL_RANK" not in os.environ:
+    if (launcher or program in launchers.FRONT_ENDS) and "LOCAL_RANK" not in os.environ:
         launcher_support.remove_node_position()
     if launcher:
         process.register_launcher(launcher)

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from ciuic.protocol.records import AdapterState, AdapterUse, merge_adapter_uses
+from ciuic.protocol.records import AdapterState, AdapterUse, Divergence, merge_adapter_uses
 
 from .attempt_directory import read_instruction, write_instruction
 from .checkpoint_directory import Observations
@@ -125,6 +125,7 @@ class ProcessRecord:
     adapters: tuple[AdapterUse, ...] = ()
     checkpoints: Observations = field(default_factory=Observations)
     saver: SaverState = field(default_factory=SaverState)
+    divergence: Divergence | None = None
     request: Request = field(default_factory=Request)
     has_ended: bool = False
     """Whether the main thread has ended by itself. Other threads may keep the process alive."""

@@ -54,6 +54,8 @@ class RankEnv:
     """The checkpoint to restore, which is already in the memory tier, or None to start at step 0."""
     skips: tuple[Skip, ...] = ()
     """The ranges of training samples to skip, in addition to those recorded in the checkpoint."""
+    rolls_back: bool = True
+    """If false, the built-in trainer keeps skipping bad steps for as long as its state is finite."""
     checkpoint_every_steps: int = 0
     """The number of steps between checkpoints that are uploaded to the store. 0 disables them."""
     memory_every_steps: int = 0

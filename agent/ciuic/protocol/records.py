@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 STOPPED_EXIT_CODE = 75
 """A rank exits with this code after it receives SIGTERM and writes a final checkpoint."""
@@ -82,6 +82,38 @@ class Rollback:
     def __post_init__(self) -> None:
         _require_int64(self.to_step or 0)
         _truncate(self, "message", MAX_MESSAGE_CHARACTERS)
+
+
+@dataclass(frozen=True)
+class Divergence:
+    """What a script's processes have seen of NaN and infinite values. Steps are numbered like those of the ranks."""
+
+    cause: str = ""
+    """A sentence without the final period. It is empty while training is healthy."""
+    step: int | None = None
+    finite_step: int | None = None
+    """The last step after which the weights were seen to be finite."""
+    has_nan_weights: bool = False
+    """Whether weights that were finite have become NaN."""
+    is_fatal: bool = False
+    """Whether that has happened, and the command is not known to have any other training to do."""
+
+    def __post_init__(self) -> None:
+        _require_int64(self.step or 0, self.finite_step or 0)
+        _truncate(self, "cause", MAX_SENTENCE_CHARACTERS)
+
+
+def merge_divergences(records: Iterable[Divergence | None]) -> Divergence | None:
+    """Return the most serious finding. A NaN reaches all ranks within a step, so any rank's finite step counts."""
+    known = [record for record in records if record is not None]
+    if not known:
+        return None
+    worst = max(known, key=lambda record: (record.is_fatal, record.has_nan_weights, bool(record.cause)))
+    finite_step = max((record.finite_step for record in known if record.finite_step is not None), default=None)
+    step = min((record.step for record in known if record.step is not None), default=None)
+    if finite_step is not None and step is not None:
+        finite_step = max(0, min(finite_step, step - 1))
+    return replace(worst, step=step, finite_step=finite_step)
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,7 @@
-"""Pins the checkpoints from which a script has not provably continued, so that its later saves cannot evict them."""
+"""Pins the checkpoints from which a script has not provably continued or after which it has diverged, beyond retention."""
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
 from ciuic_api.wire.lineage import CheckpointId
@@ -12,9 +13,13 @@ from ciuic_store.repository import CheckpointRepository
 
 logger = logging.getLogger(__name__)
 
-MAX_PINS = {PinKind.UNVERIFIED: 2, PinKind.ABANDONED: 16}
+MAX_PINS = {PinKind.UNVERIFIED: 2, PinKind.ABANDONED: 16, PinKind.FINITE: 4}
 """A run keeps this many pins of each kind: that of its first checkpoint, and those of the latest ones."""
-REASONS = {PinKind.UNVERIFIED: "its resume was not verified", PinKind.ABANDONED: "the script could not load it"}
+REASONS = {
+    PinKind.UNVERIFIED: "its resume was not verified",
+    PinKind.ABANDONED: "the script could not load it",
+    PinKind.FINITE: "training diverged after it",
+}
 
 
 class ResumePins:
@@ -22,6 +27,7 @@ class ResumePins:
         self._repository = repository
         self._done: set[tuple[PinKind, CheckpointId]] = set()
         """The current orders that have been carried out. They are not repeated, since a user may have removed the pin."""
+        self._finite: CheckpointId | None = None
 
     def apply(self, orders: PinOrders) -> set[CheckpointId]:
         """Add and remove pins, and return the checkpoints that must be kept but have none yet. Raises StoreError."""
@@ -38,6 +44,19 @@ class ResumePins:
             self._remove_unneeded({orders.verified, *orders.abandoned})
         unpinned = {checkpoint for _, checkpoint in wanted - self._done}
         return unpinned if orders.pending is None else unpinned | {orders.pending}
+
+    def pin_finite(self, step: int, is_on_lineage: Callable[[CheckpointId], bool]) -> None:
+        """Pin the script's newest own checkpoint in the store that is not after `step`. Raises StoreError."""
+        candidates = (item for item in self._repository.list_checkpoints() if item.step <= step and is_on_lineage(item))
+        for checkpoint in sorted(candidates, reverse=True):
+            if checkpoint == self._finite:
+                return
+            with suppress(ObjectNotFoundError, DamagedCheckpointError, PinRefusedError):
+                if not self._repository.get_manifest(checkpoint).is_automatic:
+                    self._add(PinKind.FINITE, checkpoint)
+                    self._remove_unneeded(set())
+                    self._finite = checkpoint
+                    return
 
     def _add(self, kind: PinKind, checkpoint: CheckpointId) -> None:
         if any((pin.kind, pin.checkpoint) == (kind, checkpoint) for pin in self._repository.pins.read().values()):

@@ -130,6 +130,8 @@ class Uploader:
         self._applied_policy: tuple[int, RetentionPolicy] | None = None
         """The attempt and the policy of the last retention, if it has deleted everything that the policy allows."""
         self._pins, self._seen_orders = ResumePins(repository), PinOrders()
+        self._pinned_step: int | None = None
+        """The `finite_step` for which a checkpoint has been pinned since the last commit."""
         self._deletions: Iterator[CheckpointId] = iter(())
         """Advancing this iterator deletes one expired checkpoint."""
         self._worker = Worker("uploads", self._upload_until_stopped)
@@ -223,7 +225,7 @@ class Uploader:
     def is_done(self) -> bool:
         """Return whether nothing is waiting to be found, uploaded or committed by this pod."""
         with self._lock:
-            return self._source.is_settled() and not self._has_checkpoint_work()
+            return self._source.is_settled() and not self._has_checkpoint_work() and self._get_step_to_pin() is None
 
     def has_pending_shards(self) -> bool:
         """Return whether this pod still has to upload its own part of a checkpoint."""
@@ -249,6 +251,7 @@ class Uploader:
     def work_once(self) -> bool:
         """Do the most valuable piece of work, and return False if there was none. Raises the errors of the store."""
         self._record_rollback()
+        self._pin_finite_checkpoint()
         if not self._source.has_bounded_backlog and self.has_pending_shards():
             # The uploads may never catch up, so they must not postpone commits. A damaged record is reported later.
             with suppress(DamagedCheckpointError):
@@ -331,6 +334,16 @@ class Uploader:
                     return  # the operator has not requested the claim yet
                 self._repository.record_lineage(context.attempt, context.lineage)
         self._recorded_rollback_attempt = context.attempt
+
+    def _get_step_to_pin(self) -> int | None:
+        context = self._context
+        step = context.keep.pins.finite_step
+        return step if context.commits and step != self._pinned_step else None
+
+    def _pin_finite_checkpoint(self) -> None:
+        if (step := self._get_step_to_pin()) is not None:
+            self._pins.pin_finite(step, self._context.is_on_lineage)
+            self._pinned_step = step
 
     def _upload_next(self) -> bool:
         """Upload this pod's part of the most urgent checkpoint. Returns False if no upload is pending."""
@@ -435,7 +448,7 @@ class Uploader:
         self._on_commit()
         self._recorded_rollback_attempt = 0  # The store now has a checkpoint, so a rollback may need a record after all
         with self._lock:
-            self._waiting_since = None
+            self._waiting_since = self._pinned_step = None
             if self._context.is_on_lineage(checkpoint):
                 self._committed = max(checkpoint, self._committed or checkpoint)
             # Older ones that still wait for a shard are superseded.
@@ -522,6 +535,7 @@ class Uploader:
 
         if not context.attempt or not is_confirmed():
             return
+        self._pin_finite_checkpoint()
         unpinned = self._pins.apply(keep.pins)
         run = self._repository.take_inventory(context.attempt, context.lineage, now - MIN_ABANDONED_AGE)
         self._inventoried_attempt = context.attempt

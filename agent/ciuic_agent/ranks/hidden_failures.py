@@ -71,7 +71,8 @@ class ProgramExits:
             if record.pid not in seen:
                 newly_ended.append(record)
                 self._add(record, 0 if record.pid in children else ended.code, now)
-            if record.pid in holders or record.checkpoints.updated_at or record.saver.updated_at:
+            has_diverged = record.divergence is not None and bool(record.divergence.cause)
+            if record.pid in holders or record.checkpoints.updated_at or record.saver.updated_at or has_diverged:
                 self._ended.add(record.pid)
             else:
                 processes.remove_record(self._directory, record.pid)

@@ -288,6 +288,7 @@ class Launcher:
                 training_file=training,
                 restore=directive.restore.checkpoint if directive.restore else None,
                 skips=link.skipped_samples,
+                rolls_back=directive.rolls_back,
                 checkpoint_every_steps=self._config.checkpoint_every_steps,
                 memory_every_steps=self._config.memory_every_steps,
                 accelerator=self._config.accelerator,

@@ -101,6 +101,12 @@ class ExitCodeRule(Schema):
     `restarts.max`, up to 3 times without progress. `RestartOnAnotherNode` moves the rank's pod if a node is free."""
 
 
+class DivergenceAction(enum.StrEnum):
+    WARN = "Warn"
+    FAIL = "Fail"
+    ROLL_BACK = "RollBack"
+
+
 class Watchdog(Schema):
     """Failure detection and recovery settings. Setting this field, or the label ciuic.io/watchdog: "true", enables
     automatic restarts."""
@@ -132,6 +138,11 @@ class Watchdog(Schema):
     exit_code_rules: Annotated[tuple[ExitCodeRule, ...], Field(max_length=8)] = ()
     """Rules for the exit codes of ranks. If the ranks run Megatron's training loop, code 16 moves the pod with the suspect
     GPU and code 17 fails the job, unless a rule has that code."""
+    on_divergence: DivergenceAction | None = None
+    """The action when a script's weights become NaN, or when skipping steps does not help the built-in trainer. `Warn` lets
+    training continue. `Fail` fails the job. `RollBack` restarts from the last finite checkpoint, and fails the job if that
+    does not help. The built-in trainer defaults to `RollBack`. A script defaults to `Fail`, but to `Warn` in a search, in a
+    command with several stages, or with `notifyOnly: [All]`."""
     replace_stragglers: ReplaceStragglers | None = None
     restarts: Restarts = Restarts()
     spares: Annotated[int, bounded("watchdog.spares", 0, 64, "1 or 2 are common")] = 0

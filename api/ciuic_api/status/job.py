@@ -75,7 +75,7 @@ class StoreUsage(Schema):
 
 
 class PendingRollback(Schema):
-    """A rollback that the trainer requested after training diverged. The next attempt carries it out."""
+    """A rollback after training has diverged. The next attempt carries it out."""
 
     to_step: int
     """The newest step that may be restored."""

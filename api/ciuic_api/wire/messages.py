@@ -11,7 +11,7 @@ import msgspec
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase
-from ciuic.protocol.records import MAX_ADAPTERS, AdapterUse
+from ciuic.protocol.records import MAX_ADAPTERS, AdapterUse, Divergence
 from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
 from ciuic.protocol.records import Finding as Finding
 from ciuic.protocol.records import RestoreFailure as RestoreFailure
@@ -291,6 +291,7 @@ class WarningReason(enum.StrEnum):
     RECORDS_TOO_LONG = "RecordsTooLong"
     SNAPSHOT_MEMORY_LOW = "SnapshotMemoryLow"
     RECORDS_SKIPPED = "RecordsSkipped"
+    DIVERGING = "Diverging"
 
 
 class RankWarning(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -705,6 +706,7 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     metrics: Metrics | None = None
     rollback: Rollback | None = None
     """The rollback that the ranks of this attempt requested before exiting."""
+    divergence: Divergence | None = None
     warnings: Annotated[tuple[RankWarning, ...], limit(16)] = ()
     """The latest warning for each reason from the ranks of this attempt."""
     upload: UploadState = UploadState()
@@ -781,6 +783,8 @@ class PinOrders(Message, frozen=True, kw_only=True, omit_defaults=True):
     verified: CheckpointId | None = None
     abandoned: tuple[CheckpointId, ...] = ()
     """The checkpoints that the script could not load."""
+    finite_step: int | None = None
+    """The script has diverged after this step. Only the agent knows which checkpoint up to it has reached the store."""
 
 
 class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
@@ -828,6 +832,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The checkpoint to restore. If it is None and `run` is true, the ranks start at step 0."""
     injects_resume: bool = True
     """Whether the hook may make a framework load the restored checkpoint."""
+    rolls_back: bool = True
+    """Whether the built-in trainer requests a rollback when skipping steps does not help."""
     handoff: Handoff | None = None
     peers: tuple[Peer, ...] = ()
     token: str = ""

@@ -45,7 +45,7 @@ from . import stop, waits
 from .checkpoints import resume
 from .lifecycle import admission, capacity, completion, running, startup, suspension, validation
 from .placement import pods, quota, spares
-from .recovery import drain, escalation, failure_policy, fault_rules, hang
+from .recovery import divergence, drain, escalation, failure_policy, fault_rules, hang
 from .reporting import checkpoint_risks, progress, recovery_times, transport, warnings
 
 Rule = Callable[[World], Plan | None]
@@ -124,11 +124,11 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         failure_policy.fall_back_from_checkpoint,
         # Ranks at different steps must neither complete the job nor be retried.
         failure_policy.fail_unresumed_job,
+        # A diverged script may exit successfully, and a diverged trainer exits with an error.
+        divergence.handle_divergence,
         # Once the final checkpoint is committed, a fault must not cause a restart.
         completion.complete_job,
         transport.enforce_required_rdma,
-        # Specific causes come before the generic rank failures that they lead to.
-        fault_rules.handle_divergence,
         # The exit codes and errors of ranks that were asked to stop mean neither success nor failure.
         drain.drain_pods,
         fault_rules.handle_lost_pods,

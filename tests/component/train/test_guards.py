@@ -161,6 +161,15 @@ def test_bad_gradients_and_spikes_are_skipped_and_the_rate_is_lowered(
             assert sorted(after) == [12, 13, 14, 15] and after.items() <= before.items()
 
 
+@pytest.mark.suite("components")
+def test_trainer_that_must_only_warn_keeps_skipping(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    with job(context, tmp_path, training(data, steps=6)) as running:
+        faults = dict.fromkeys((2, 3, 4, 5), "gradient")
+        attempt = running.start(1, patch=partial(inject_at_steps, faults), rolls_back=False)
+        assert attempt.wait() == (0, 0), attempt.outputs()
+    assert len(find_log_lines(attempt, "Training has diverged: steps 2 to 4 were all skipped")) == 1
+
+
 @pytest.mark.parametrize(("faults", "codes"), [({7: "loss"}, (0, 0)), ({6: "large weights"}, (1, 1))])
 @pytest.mark.suite("components")
 def test_persistent_loss_spike_is_attributed_to_model_or_data(

@@ -238,6 +238,17 @@ def test_first_and_latest_unverified_checkpoint_stay_pinned_until_released(path:
     assert [pin.user for pin in run.pins.read().values()] == ["someone"]
 
 
+def test_newest_committed_checkpoint_before_a_divergence_is_pinned(path: Path) -> None:
+    run = open_run(path)
+    pins = ResumePins(run)
+    pins.pin_finite(5, lambda _: True)
+    pins.pin_finite(45, lambda checkpoint: checkpoint.step != 30)
+    assert list_pinned(run) == [20]
+    save(run, 40, FIRST)
+    pins.pin_finite(45, lambda _: True)
+    assert list_pinned(run) == [20, 40], "its upload has finished late"
+
+
 def test_checkpoint_is_protected_until_it_can_be_pinned(path: Path) -> None:
     run, late = open_run(path), CheckpointId(40, 1)
     pins = ResumePins(run)

@@ -65,3 +65,20 @@ def test_launchers_and_changing_values_are_found(
         launchers,
         changing_value,
     )
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("python sft.py && torchrun dpo.py", True),
+        ("./first.py; uv run python3 -u -m second", True),
+        ("for lr in 1 0.1; do python train.py --lr $lr; done", True),
+        ("for lr in 1 0.1; do bash one.sh $lr; done", True),
+        ("cd src && A=1 python -m torch.distributed.run train.py 2>&1 | tee log", False),
+        ("python -m pip install x; N=$(python -c 'print(1)'); python -V; cp a.py b.py; python train.py", False),
+        ("for name in a b; do mkdir $name; done; deepspeed train.py", False),
+    ],
+)
+def test_several_stages_are_recognized(script: str, expected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shell_scripts, "_list_scripts", lambda: {script: PROCESS})
+    assert shell_scripts.has_several_stages() is expected

@@ -12,6 +12,7 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import math
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator
@@ -55,6 +56,7 @@ class _Session:
         self._written: tuple[Path, Any] | None = None
         """The path and the Trainer state of a checkpoint that waits for its callbacks."""
         self._loop: _Loop | None = None
+        self._batch_loss: Any = None
 
     # --- Stages ---
 
@@ -115,6 +117,23 @@ class _Session:
             wrap(trainer_class, "_save_checkpoint", self._save_checkpoint)
             heartbeats.report_as_phase(trainer_class, "_save_checkpoint", Phase.CHECKPOINT)
             wrap(trainer_class, "_maybe_log_save_evaluate", self._conclude_step)
+            wrap(trainer_class, "training_step", self._run_batch)
+
+    def _run_batch(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        loss = original(*args, **kwargs)
+        self._batch_loss = loss.detach() if hasattr(loss, "detach") else None
+        return loss
+
+    @guarded
+    def _reveal_loss(self, logs: dict[str, Any]) -> dict[str, Any]:
+        """Undo `logging_nan_inf_filter`, which logs 0 if no loss since the last log entry was finite."""
+        if (
+            logs.get("loss") == 0
+            and self._batch_loss is not None
+            and not math.isfinite(loss := float(self._batch_loss))
+        ):
+            return {**logs, "loss": loss}
+        return logs
 
     def _conclude_step(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         if self._loop is None or self._loop.trainer is not trainer:
@@ -176,7 +195,7 @@ class _Session:
         elif event == "on_prediction_step":
             heartbeats.refresh()
         elif event == "on_log":
-            heartbeats.report_losses(logs or {})
+            heartbeats.report_losses(self._reveal_loss(logs or {}) or logs or {})
         elif event == "on_train_end":
             self._finish_save()
             heartbeats.end_training()

@@ -16,6 +16,7 @@ from typing import Any
 from ciuic.ipc.checkpoint_directory import Scope
 
 from ..checkpoints import checkpoints
+from ..divergence import divergence
 from ..heartbeats import heartbeats
 from ..patching import get_argument, guarded, is_compiling, wrap
 from ..step_timing import step_timer
@@ -82,17 +83,34 @@ class _StepCounter:
             heartbeats.report_learning_rate(optimizer)
             heartbeats.count_optimizer_step(optimizer)
 
-
-def _begin_update(optimizer: Any, _args: object, _kwargs: object) -> None:
-    if not is_compiling():
+    def begin_step(self, optimizer: Any, _args: object, _kwargs: object) -> None:
+        if is_compiling():
+            return
         step_timer.begin_update(optimizer)
+        if self._is_training:
+            divergence.check_weights(optimizer, heartbeats.step)
+
+
+def _create_optimizer(original: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if not is_compiling():
+        divergence.add_optimizer(optimizer)
+    return original(optimizer, *args, **kwargs)
+
+
+def _take_scaled_step(original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Check the weights here too, because a GradScaler does not call the optimizer after an overflow."""
+    if not is_compiling() and (scale := getattr(scaler, "_scale", None)) is not None:
+        divergence.check_weights(get_argument(args, kwargs, 0, "optimizer"), heartbeats.step, scale)
+    return original(scaler, *args, **kwargs)
 
 
 def _attach_optimizers(torch: Any) -> None:
     counter = _StepCounter()
     counter.watch_first_backward(torch.autograd)
-    sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(_begin_update)
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(counter.begin_step)
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(counter.on_step)
+    wrap(torch.optim.Optimizer, "__init__", _create_optimizer)
+    wrap(getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler, "step", _take_scaled_step)
 
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import SPARE
 from ciuic_api.spec.job import CleanPodPolicy
+from ciuic_api.spec.watchdog import DivergenceAction
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.lineage import CheckpointId
@@ -37,6 +38,7 @@ from ciuic_operator.planner.checkpoints.snapshots import (
     shares_snapshots,
 )
 from ciuic_operator.planner.preflight.gate import get_selected_interface
+from ciuic_operator.planner.recovery.divergence import find_step_to_pin
 from ciuic_operator.planner.recovery.escalation import find_containers_to_restart
 from ciuic_operator.planner.recovery.load_fallback import has_abandoned_resumes, order_pins
 from ciuic_operator.planner.recovery.warm_restart import has_run_out_of_memory, is_warm
@@ -191,6 +193,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         grace_period_seconds = rank_grace_seconds(world)
     request = get_pending_request(status)
     pins = order_pins(status) if job.capabilities.has_checkpoint_directory else PinOrders()
+    pins = replace(pins, finite_step=find_step_to_pin(world))
     return Directive(
         attempt=status.attempt,
         run=status.ranks_started and not is_finished and not stopping,
@@ -202,6 +205,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         per_node=status.launch_mode is LaunchMode.PER_NODE or starts_ray,
         is_warm=is_warm(status),
         injects_resume=(checkpoint is None or checkpoint.automatic_resume) and not has_abandoned_resumes(status),
+        rolls_back=job.watchdog_config.on_divergence is not DivergenceAction.WARN,
         may_fork=not has_run_out_of_memory(status),
         keeps_mode=job.spec.launch_mode is not LaunchMode.AUTO,
         starts_ray=starts_ray,

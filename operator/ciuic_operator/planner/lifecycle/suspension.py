@@ -21,7 +21,7 @@ from ciuic_operator.model.status import find_warning, parse_time, set_observed_g
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.placement.pods import get_termination_deadline
-from ciuic_operator.planner.recovery.fault_rules import find_rollback_request, record_rollback
+from ciuic_operator.planner.recovery.divergence import find_rollback_request, record_rollback
 from ciuic_operator.planner.recovery.load_fallback import reconsider_checkpoints
 from ciuic_operator.planner.stop import POLICIES, StopResult, assess_checkpoint, wait_for_checkpoint
 

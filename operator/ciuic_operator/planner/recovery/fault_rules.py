@@ -6,8 +6,6 @@
   do not count toward the restart limit, so without a correction the job would be evicted and restarted forever.
 - A custom command must start one group of workers of the right size.
 - A log rule restarts or fails the job when a line matches, or when an expected line does not appear in time.
-- The trainer requests a rollback when the model diverges, and the planner limits how often that happens. The samples to skip
-  stay in the status until the next attempt starts, and then become part of its lineage record.
 """
 
 from dataclasses import replace
@@ -16,8 +14,8 @@ from ciuic_api.launchers import MPI_CAUSE, MPI_LAUNCHERS, MPI_REMEDY, LaunchMode
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction
-from ciuic_api.status.job import JobStatus, PendingRollback, State
-from ciuic_api.wire.messages import Launch, Rollback
+from ciuic_api.status.job import State
+from ciuic_api.wire.messages import Launch
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
 from ciuic_operator.diagnosis.log_rules import LogMatch, find_matches, find_missing_lines, requires_action
@@ -31,7 +29,6 @@ from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .failure_policy import (
     MISSED_HEARTBEAT_SECONDS,
-    ROLLBACKS_ALLOWED,
     count_restart,
     enforce_restart_limits,
     fail_without_retry,
@@ -45,8 +42,6 @@ TOPOLOGY_OPTIONS = {
     "accelerate launch": "--num_machines and --num_processes",
     "deepspeed": "--hostfile, --include, --num_nodes and --num_gpus",
 }
-PROGRESS_STEPS = 1000
-"""A job that has used up its rollbacks gets another only if it has advanced this many steps since the first of them."""
 
 
 # Lost pods
@@ -239,47 +234,3 @@ def _list_logged_errors(world: World, fault: Fault) -> list[Fault]:
         for observation in report.log
         if observation.peer and report.attempt == world.job.status.attempt
     ]
-
-
-# Divergence
-
-
-def handle_divergence(world: World) -> Plan | None:
-    """Roll back when the trainer reports divergence, or fail the job if a rollback is impossible or has not helped."""
-    status = world.job.status
-    request = find_rollback_request(world)
-    if request is None:
-        return None
-    if request.to_step is None:
-        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request))
-    if _is_rollback_limit_reached(world):
-        note = f"Rolling back {ROLLBACKS_ALLOWED} times did not help."
-        return fail_without_retry(world, _make_fault(Reason.DIVERGED, request), note)
-    plan = restart_or_fail(world, status, _make_fault(Reason.ROLLED_BACK, request))
-    if plan.status.attempt == status.attempt:
-        return plan  # The job has failed or is in backoff.
-    return replace(plan, status=record_rollback(plan.status, request))
-
-
-def find_rollback_request(world: World) -> Rollback | None:
-    return next((report.rollback for report in world.attempt_reports if report.rollback is not None), None)
-
-
-def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
-    """Record the rollback target and the samples that the next attempt must skip."""
-    if request.to_step is None:
-        return status
-    pending = PendingRollback(to_step=request.to_step, skip=request.skip)
-    return update_status(status, rollback=pending, rollbacks=status.rollbacks + 1)
-
-
-def _make_fault(reason: Reason, request: Rollback) -> Fault:
-    return Fault(reason=reason, slot=None, cause=request.message, fingerprint=str(reason))
-
-
-def _is_rollback_limit_reached(world: World) -> bool:
-    """Return whether the job has used up its rollbacks. Resuming resets the count, because the spec may have been fixed."""
-    status = world.job.status
-    history = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
-    rollback_steps = [entry.step for entry in history if entry.reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:]
-    return len(rollback_steps) == ROLLBACKS_ALLOWED and world.current_step - rollback_steps[0] < PROGRESS_STEPS

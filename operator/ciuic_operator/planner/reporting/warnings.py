@@ -44,6 +44,7 @@ from ciuic_operator.planner.placement import quota, spares
 from ciuic_operator.planner.placement.flagged_nodes import check_node_signals
 from ciuic_operator.planner.placement.node_exclusion import describe_replacement
 from ciuic_operator.planner.preflight.gate import check_preflight
+from ciuic_operator.planner.recovery import divergence
 from ciuic_operator.planner.recovery.load_fallback import check_abandoned_resumes
 from ciuic_operator.planner.waits import check_stuck_pods
 
@@ -244,6 +245,13 @@ def _check_skipped_steps(world: World, status: JobStatus) -> Notice | None:
     return Notice(cause) if cause else None
 
 
+def _check_divergence(world: World, status: JobStatus) -> Detection:
+    if world.job.spec.command is not None:
+        return divergence.check_script(world, status)
+    cause = _join_trainer_warnings(world, frozenset({WarningReason.DIVERGING}), RECENT_STEPS)
+    return Notice(cause) if cause else None
+
+
 def _check_startup_warning(reason: WarningReason, world: World, status: JobStatus) -> Detection:
     """Report a warning that the trainer sends when it starts. It is kept across a restart until training resumes."""
     if cause := _join_trainer_warnings(world, frozenset({reason})):
@@ -387,6 +395,7 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.GPU_FAULT: _check_gpus,
     Reason.NODE_FLAGGED: check_node_signals,
     Reason.SPARE_NOT_READY: spares.check_spares,
+    Reason.DIVERGING: _check_divergence,
     Reason.STEPS_SKIPPED: _check_skipped_steps,
     Reason.PRECISION_UNAVAILABLE: partial(_check_startup_warning, WarningReason.PRECISION_UNAVAILABLE),
     Reason.RECORDS_TOO_LONG: partial(_check_startup_warning, WarningReason.RECORDS_TOO_LONG),

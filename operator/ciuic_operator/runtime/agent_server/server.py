@@ -90,6 +90,7 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
         report.gpu_faults,
         report.blocked_volume,
         report.rollback,
+        report.divergence and report.divergence.cause,
         report.terminating,
         # The text of these two contains numbers that can change with every step.
         len(report.resource_pressure),

@@ -1,0 +1,132 @@
+"""Decides what follows when training diverges. `watchdog.onDivergence` applies to both sources of evidence.
+
+- The built-in trainer exits with a request for a rollback. The samples to skip stay in the status until the next attempt
+  starts, and then become part of its lineage record.
+- A script keeps running while its startup hook reports a `Divergence`. Slot 0 pins the last finite checkpoint meanwhile.
+"""
+
+from dataclasses import replace
+
+from ciuic.protocol.records import Divergence, merge_divergences
+from ciuic_api.plurals import format_count
+from ciuic_api.reasons import Reason
+from ciuic_api.spec.watchdog import Detector, DivergenceAction
+from ciuic_api.status.job import JobStatus, PendingRollback
+from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
+from ciuic_api.wire.messages import Rollback
+from ciuic_operator.diagnosis.faults import Fault
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
+from ciuic_operator.model.status import find_warning, update_status
+from ciuic_operator.model.world import World, get_counting_origin
+from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, find_usable_snapshots, merge_attempts
+
+from .failure_policy import ROLLBACKS_ALLOWED, fail_without_retry, restart_or_fail
+
+PROGRESS_STEPS = 1000
+"""A job that has used up its rollbacks gets another only if it has advanced this many steps since the first of them."""
+SCRIPT_REMEDY = (
+    "Lower the learning rate or correct the data, and apply the job again without deleting it. It then continues from the"
+    " last finite checkpoint. To let the script run on, set watchdog.onDivergence to Warn."
+)
+
+
+def handle_divergence(world: World) -> Plan | None:
+    """Roll back, or fail the job if that is not wanted, is impossible or has not helped."""
+    status, action = world.job.status, world.job.watchdog_config.on_divergence
+    request = find_rollback_request(world)
+    if request is None:
+        return None
+    fault = Fault(reason=Reason.DIVERGED, slot=None, cause=request.message, fingerprint=str(Reason.DIVERGED))
+    allowed = 0 if action is DivergenceAction.FAIL else ROLLBACKS_ALLOWED
+    if (observed := observe_divergence(world)).cause:
+        # A script repeats the same data at the same rate, so a second try would not help.
+        allowed = int(action is DivergenceAction.ROLL_BACK and _find_finite_checkpoint(world, observed) is not None)
+        fault = replace(fault, remedy=SCRIPT_REMEDY)
+    if request.to_step is not None and allowed and not _is_rollback_limit_reached(world, allowed):
+        fault = replace(fault, reason=Reason.ROLLED_BACK, remedy=None, fingerprint=str(Reason.ROLLED_BACK))
+        plan = restart_or_fail(world, status, fault)
+        if plan.status.attempt == status.attempt:
+            return plan  # The job has failed or is in backoff.
+        return replace(plan, status=record_rollback(plan.status, request))
+    has_tried = request.to_step is not None and allowed
+    note = f"Rolling back {format_count(allowed, 'time')} did not help." if has_tried else ""
+    plan = fail_without_retry(world, fault, note)
+    if observed.cause:  # A retry must not restore what the script has saved since.
+        plan = replace(plan, status=update_status(record_rollback(plan.status, request), rollbacks=status.rollbacks))
+    return plan
+
+
+def find_rollback_request(world: World) -> Rollback | None:
+    """Return the trainer's request, or the equivalent for a script that must be stopped."""
+    observed, action = observe_divergence(world), world.job.watchdog_config.on_divergence
+    if action is None:
+        must_stop = observed.is_fatal and world.job.restarts_on(Detector.ALL)
+    else:
+        must_stop = observed.has_nan_weights and action is not DivergenceAction.WARN
+    if must_stop:
+        return Rollback(_describe(world, observed), observed.finite_step)
+    return next((report.rollback for report in world.attempt_reports if report.rollback is not None), None)
+
+
+def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
+    """Record the rollback target and the samples that the next attempt must skip."""
+    if request.to_step is None:
+        return status
+    pending = PendingRollback(to_step=request.to_step, skip=request.skip)
+    return update_status(status, rollback=pending, rollbacks=status.rollbacks + 1)
+
+
+def _is_rollback_limit_reached(world: World, allowed: int) -> bool:
+    """Return whether the job has used up its rollbacks. Resuming resets the count, because the spec may have been fixed."""
+    status = world.job.status
+    history = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
+    rollback_steps = [entry.step for entry in history if entry.reason == Reason.ROLLED_BACK][-allowed:]
+    return len(rollback_steps) == allowed and world.current_step - rollback_steps[0] < PROGRESS_STEPS
+
+
+# Scripts
+
+
+def observe_divergence(world: World) -> Divergence:
+    """Return a script's evidence from the current attempt, in the job's steps. Its cause is empty if training is healthy."""
+    records = []
+    for report in world.attempt_reports:
+        if (record := report.divergence) is not None:
+            origin = get_counting_origin(world.job.status) if any(rank.relative_step for rank in report.ranks) else 0
+            step, finite = (None if item is None else item + origin for item in (record.step, record.finite_step))
+            records.append(replace(record, step=step, finite_step=finite))
+    return merge_divergences(records) or Divergence()
+
+
+def find_step_to_pin(world: World) -> int | None:
+    observed = observe_divergence(world)
+    return observed.finite_step if observed.cause else None
+
+
+def check_script(world: World, status: JobStatus) -> Detection:
+    """Warn about a script's divergence. The warning stays across restarts until an attempt is seen to be healthy."""
+    observed, warning = observe_divergence(world), find_warning(status, Reason.DIVERGING)
+    if not observed.cause:
+        return KEEP if observed.finite_step is None or len(world.attempt_reports) < world.job.nodes else None
+    if warning is not None and _find_finite_checkpoint(world, observed) is None:
+        return KEEP  # It may name one from an earlier attempt, or one that the reports no longer list.
+    return Notice(_describe(world, observed))
+
+
+def _find_finite_checkpoint(world: World, observed: Divergence) -> CheckpointId | None:
+    """Return the script's newest own checkpoint that is known to be finite. Its upload may still be running."""
+    status, reports = world.job.status, world.reports
+    if observed.finite_step is None:
+        return None
+    run = reports[0].run if 0 in reports else None
+    known = find_usable_snapshots(status, reports, world.job.nodes).union(run.manifests if run is not None else ())
+    own = filter_by_lineage(known - find_automatic_saves(reports), status.attempt, merge_attempts(status, run))
+    return next((checkpoint for checkpoint in own if checkpoint.step <= observed.finite_step), None)
+
+
+def _describe(world: World, observed: Divergence) -> str:
+    cause = f"{observed.cause}." if observed.step is None else f"{observed.cause} (first seen at step {observed.step})."
+    if (checkpoint := _find_finite_checkpoint(world, observed)) is None:
+        return f"{cause} No checkpoint is known to be finite."
+    return f"{cause} The last finite checkpoint is at step {checkpoint.step}."

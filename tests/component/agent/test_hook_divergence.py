@@ -1,0 +1,139 @@
+"""Tests what the startup hook reports about NaN values, with real PyTorch. The cases share one process."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.plugins.selection import HAS_TORCH
+from tests.support.processes.hooked import HookedAttempt
+
+SCRIPT = """
+import dataclasses, json, math, os, pathlib
+import torch
+from ciuic import progress
+from ciuic.hook import divergence as module
+from ciuic.hook.heartbeats import heartbeats
+from ciuic.ipc import processes, progress as progress_file
+
+module.PAUSE_FACTOR = 0
+here, seen = pathlib.Path.cwd(), {}
+
+def observe(name):
+    seen[name] = dataclasses.asdict(processes.read_record(here, os.getpid()).divergence or module.Divergence())
+    processes.publish(here, divergence=None, is_tolerated=False)
+    progress_file.create(here / "progress-0")
+    progress.set_writer(None)
+    heartbeats.reset()
+    module.divergence.reset()
+
+def train(bad_steps=(), steps=8, scaler=None, unused=(), weight=1.0):
+    model = torch.nn.Linear(2, 1)
+    torch.nn.init.constant_(model.weight, weight)
+    optimizer = torch.optim.SGD([*model.parameters(), *unused], lr=0.01)
+    for step in range(1, steps + 1):
+        optimizer.zero_grad()
+        loss = model(torch.ones(2)).sum() * (math.nan if step in bad_steps else 1)
+        if scaler:
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        else:
+            loss.backward()
+            optimizer.step()
+    return optimizer
+
+train([5])
+observe("nan")
+train(unused=[torch.nn.Parameter(torch.full([2], math.nan)), torch.nn.Parameter(torch.full([2], -math.inf))])
+observe("odd parameters")
+train(weight=math.nan)
+observe("already nan")
+optimizer = train([8])
+heartbeats.end_training()
+observe("last step")
+
+train([*range(1, 21), 30], steps=40, scaler=torch.amp.GradScaler("cpu"))
+observe("overflows")
+train(range(5, 61), steps=60, scaler=torch.amp.GradScaler("cpu"))
+observe("endless overflows")
+
+for rate in (1, 2):
+    train([5])
+observe("sweep")
+train()
+train([5])
+observe("second stage")
+search = {"__name__": "optuna.study", "train": train}
+exec("train([5])", search)
+observe("search")
+processes.publish(here, is_tolerated=True)
+train([5])
+observe("tolerated")
+def lr_find():
+    train([5])
+lr_find()
+observe("rate finder")
+
+def report(**series):
+    for step, values in enumerate(zip(*series.values()), 1):
+        progress.step(step, **dict(zip(series, values)))
+
+report(loss=[1.0] * 4 + [math.nan] * 10)
+observe("loss")
+report(loss=([math.nan] * 9 + [1.0]) * 3, gradient_norm=[math.inf] * 30)
+observe("occasional")
+report(loss=[math.nan] * 12 + [1.0])
+observe("recovered")
+report(gradient_norm=[math.inf] * 50)
+observe("norm")
+pathlib.Path("seen.json").write_text(json.dumps(seen))
+"""
+
+
+@pytest.fixture(scope="module")
+def seen(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    if not HAS_TORCH:
+        pytest.skip("the script needs PyTorch")
+    attempt = HookedAttempt(tmp_path_factory.mktemp("attempt"))
+    assert "the startup hook ignored" not in attempt.run(SCRIPT, OMP_NUM_THREADS="1")
+    return json.loads((attempt.directory / "seen.json").read_text())
+
+
+def test_weights_that_become_nan_are_fatal(seen: Any) -> None:
+    cause = "2 of 2 weight tensors have become NaN"
+    assert seen["nan"] == {"cause": cause, "step": 5, "finite_step": 4, "has_nan_weights": True, "is_fatal": True}
+
+
+@pytest.mark.parametrize("case", ["odd parameters", "overflows", "rate finder", "occasional", "recovered"])
+def test_healthy_training_is_not_reported(seen: Any, case: str) -> None:
+    assert not seen[case]["cause"]
+
+
+@pytest.mark.parametrize("case", ["last step", "sweep", "second stage", "search", "tolerated"])
+def test_nan_weights_are_not_fatal_if_the_script_has_other_work_or_has_ended(seen: Any, case: str) -> None:
+    assert seen[case]["has_nan_weights"] and not seen[case]["is_fatal"]
+
+
+@pytest.mark.parametrize(
+    ("case", "text"),
+    [
+        ("already nan", "already NaN"),
+        ("endless overflows", "loss scale"),
+        ("loss", "loss stays"),
+        ("norm", "norm stays"),
+    ],
+)
+def test_other_findings_only_warn(seen: Any, case: str, text: str) -> None:
+    assert text in seen[case]["cause"] and not seen[case]["has_nan_weights"]
+
+
+@pytest.mark.parametrize(("caller", "expected"), [("sweep.py", "True"), ("llamafactory-cli", "False")])
+def test_program_above_the_launcher_is_recognized(tmp_path: Path, caller: str, expected: str) -> None:
+    (tmp_path / "torchrun").write_text("import subprocess, sys; subprocess.run([sys.executable, 'worker.py'])")
+    (tmp_path / "worker.py").write_text(
+        "import pathlib; from ciuic.hook import exits; print(exits.is_launcher_called_by_program(pathlib.Path.cwd()))"
+    )
+    code = "import subprocess, sys; subprocess.run([sys.executable, 'torchrun'])"
+    assert HookedAttempt(tmp_path).run(code, name=caller).strip() == expected
