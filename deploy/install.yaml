@@ -2912,7 +2912,8 @@ spec:
                           - Failed
                         cause:
                           type: string
-                          description: The observation that the outcome is based on. The failure history omits it for Verified.
+                          description: The observation that the outcome is based on. The failure history omits it for Verified
+                            and Loaded.
                           maxLength: 768
                         step:
                           type: integer
@@ -2970,7 +2971,8 @@ spec:
                     enum: *id002
                   cause:
                     type: string
-                    description: The observation that the outcome is based on. The failure history omits it for Verified.
+                    description: The observation that the outcome is based on. The failure history omits it for Verified and
+                      Loaded.
                     maxLength: 768
                   step:
                     type: integer

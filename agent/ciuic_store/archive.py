@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.manifest import DamagedCheckpointError
@@ -113,6 +113,8 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     saved_step: int | None = None
     """The real step, if the script or its framework has reported it."""
     step_is_known: bool = True
+    digests: tuple[Digest, ...] = ()
+    """The training state of the ranks that have saved on this volume. Only the archive of its first pod has them."""
     fallback: CheckpointId | None = None
     """The previous save, which is retained as long as this one may be incomplete."""
     is_automatic: bool = False

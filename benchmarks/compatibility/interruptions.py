@@ -80,7 +80,8 @@ async def run_interruptions(
     frequent = replace(program, variables={**program.variables, MIN_INTERVAL_ENV: "0"})
     async with start_run(api, s3, directory / framework.name, frequent, plan, has_automatic_saves=True) as run:
         for attempt, kind in enumerate(INTERRUPTIONS, start=1):
-            yield await interrupt(run, kind, attempt, saves_any_step=framework.saves_any_step)
+            result = await interrupt(run, kind, attempt, saves_any_step=framework.saves_any_step)
+            yield f"{result}, {run.outcomes[attempt + 1]}"
         losses = await run.read_losses(program.parse_losses)
     async with start_run(api, s3, directory / f"{framework.name}-reference", program, {}) as run:
         yield compare_losses(losses, await run.read_losses(program.parse_losses))

@@ -17,6 +17,7 @@ from typing import Any
 
 from benchmarks.compatibility.framework import SAVE_STEPS, STEPS, VOLUME, Framework, LossParser, Program
 from ciuic_api.names import LABEL_SLOT
+from ciuic_api.status.resume import CONTINUED
 from tests.support.fakes.agent import read_agent_config
 from tests.support.processes.agents import AgentProcess
 from tests.support.processes.api_server import ApiServer
@@ -71,7 +72,8 @@ class Run:
     def __init__(self, job: LiveJob, pods: Pods, control: Path) -> None:
         self.job, self.pods, self.control = job, pods, control
         self._restored_steps = {1: 0}
-        self._outcomes: dict[int, str] = {}
+        self.outcomes: dict[int, str] = {}
+        """Whether the state of each resumed attempt was verified or only loaded."""
 
     async def wait(self, description: str, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
         def check() -> dict[str, Any] | None:
@@ -124,13 +126,13 @@ class Run:
         # A save may be complete although one of its ranks was killed just before it returned.
         expected = (attempt - 1, attempt) if fault == "kill during a save" else (attempt,)
         assert step in [count * SAVE_STEPS for count in expected], f"the job resumed at step {step}"
-        return f"{self._outcomes[attempt + 1].lower()} at step {step}"
+        return f"{self.outcomes[attempt + 1]} at step {step}"
 
     async def verify_resume(self, attempt: int) -> int:
         """Wait until an attempt has resumed, and return its first step."""
         status = await self.wait("the verification", lambda status: get_outcome(status, attempt))
-        outcome = self._outcomes[attempt] = status["resume"]["outcome"]
-        assert outcome in ("Verified", "Loaded"), status["resume"]
+        assert status["resume"]["outcome"] in CONTINUED, status["resume"]
+        self.outcomes[attempt] = status["resume"]["outcome"].lower()
         step = self._restored_steps[attempt] = get_step(status, "restored")
         return step
 
@@ -138,6 +140,8 @@ class Run:
         """Wait for the job to complete, and return the losses of all its attempts."""
         status = await self.wait("its completion", lambda status: status.get("state") == "Complete")
         assert status["attempt"] == max(self._restored_steps), f"the job needed {status['attempt']} attempts"
+        later = [entry["resume"] for entry in status.get("failureHistory", ()) if "resume" in entry]
+        assert all(resume["outcome"] in CONTINUED for resume in later), f"a verdict has changed: {later}"
         losses: Losses = {}
         file = self.control / "losses.jsonl"
         for entry in map(json.loads, file.read_text().splitlines() if file.exists() else ()):

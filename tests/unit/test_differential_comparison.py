@@ -35,6 +35,7 @@ HARMS: list[tuple[str, Harm]] = [
     ("other result: out/.*log is 2 files", lambda run, _: (run.volume / "out/second.log").touch()),
     ("new failure: only the plain Job", lambda _, end: replace(end, has_succeeded=False)),
     ("new failure: 2 restarts instead of 1", lambda _, end: replace(end, restarts=2)),
+    ("false mismatch", lambda _, end: replace(end, log='"cause": "The state differs from that of checkpoint 4."')),
     ("lost work: 3 units instead of 2", lambda run, _: (run.directory / "work").write_text("1\n1\n1\n")),
     (f"foreign file changed: {FOREIGN}", lambda run, _: (run.volume / FOREIGN).unlink()),
     (f"foreign file changed: {FOREIGN}", lambda run, _: replace_with_copy(run.volume / FOREIGN)),

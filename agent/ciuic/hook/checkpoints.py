@@ -4,7 +4,8 @@ Lifecycle of a stage
 --------------------
 1. `begin_stage`, before the framework looks for a checkpoint. It returns the checkpoint to load, if that is safe. The
    framework loads it within `loading`, so that the job can fall back from a checkpoint that raises an error.
-2. `report_load` for what was loaded. `heartbeats.begin_training` then reports the step at which training really began.
+2. `report_load` for what was loaded. `heartbeats.begin_training` then reports the step at which training really began,
+   and `begin_update` compares the training state with the digest of its save.
 3. `begin_save` and `finish_save` around each save, or `saving` if both happen in one call.
 4. `end_stage`, when the loop has finished without an error.
 
@@ -13,7 +14,7 @@ engine. The agent then takes the save to be finished when the outermost call is.
 
 Invariants
 ----------
-- No method raises an error in the script, except `fetch_ranges`, whose caller cannot continue without the data.
+- No method raises an error in the script, except `fetch_ranges` and `begin_update`, after which it cannot continue correctly.
 - Every wait for the agent has a deadline, after which the script continues.
 - All ranks choose the same checkpoint and offset without communicating, because they have the same briefing.
 """
@@ -21,6 +22,7 @@ Invariants
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import time
 import zlib
@@ -34,12 +36,13 @@ from typing import Any, Union
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, read_instruction
-from ciuic.ipc.checkpoint_directory import Briefing, Observations, Save, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import Briefing, Digest, Observations, Save, Scope, TrainingStage
 from ciuic.ipc.files import read_json, write_json
 from ciuic.protocol.records import Finding
 
 from . import injection
 from .patching import after_fork, guarded, log
+from .state_digest import StateTracker
 
 PathLike = Union[str, "os.PathLike[str]"]
 
@@ -73,7 +76,10 @@ class CheckpointEvents:
         self.resume_obstacle: tuple[str, str] | None = None
         """The cause and the remedy if no checkpoint of the running stage will be loaded for it."""
         self._step_at_last_save = 0
+        self._is_own_resume = False
+        """Whether the script has itself asked for a checkpoint."""
         self.__dict__.pop("_briefing", None)
+        self.__dict__.pop("state", None)
 
     @property
     def _attempt_dir(self) -> Path:
@@ -82,6 +88,17 @@ class CheckpointEvents:
     @cached_property
     def _briefing(self) -> Briefing | None:
         return read_instruction(self._attempt_dir, Briefing) if ATTEMPT_DIR in os.environ else None
+
+    @cached_property
+    def state(self) -> StateTracker:
+        """The training state of the running stage. It is created at its first use, when the process knows its rank."""
+        digest = self._find_digest()
+        return StateTracker(digest.text if digest else "", has_stage=self.has_stage)
+
+    def _find_digest(self) -> Digest | None:
+        own = _read_rank()[0], self.stage_identity
+        digests = self._briefing.digests if self._briefing else ()
+        return next((digest for digest in digests if (digest.rank, digest.stage) == own), None)
 
     @property
     def _stage(self) -> TrainingStage | None:
@@ -153,6 +170,8 @@ class CheckpointEvents:
         self._has_unsecured_save = False
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
         self._is_loading, self._refusal = False, None
+        self._is_own_resume = bool(requested) and not self._automatic_directory
+        self.__dict__.pop("state", None)
         self.resume_obstacle = self._find_resume_obstacle((*begun, *stages), has_twin)
         if previous is None or (previous.checkpoint is None and previous.step <= previous.offset):
             if restored and framework.endswith(injection.TRIAL_SUFFIX):
@@ -208,9 +227,12 @@ class CheckpointEvents:
     def _report_load_error(self, error: BaseException, loaders: Collection[str]) -> None:
         if self._is_loading and (text := injection.describe_load_error(error, loaders)):
             self._update(load_error=text)
-            # The agent answers before it updates its report. After the second answer, the report precedes this rank's exit.
-            self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
-            self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
+            self._wait_for_report()
+
+    def _wait_for_report(self) -> None:
+        # The agent answers before it updates its report. After the second answer, the report precedes this rank's exit.
+        self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
+        self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
 
     def _find_restored_stage(
         self,
@@ -267,6 +289,7 @@ class CheckpointEvents:
             self._has_unsecured_save = False
         self._is_loading = False
         self._update(stage_is_running=False)
+        self.__dict__.pop("state", None)
         Fact.REPORTING_STAGE.clear(self._attempt_dir)
         restored = self._briefing.stages if self._briefing else ()
         for location in (stage, *(earlier for earlier in restored if earlier.identity == stage.identity)):
@@ -318,10 +341,50 @@ class CheckpointEvents:
         if key not in self._observations.first_steps and len(self._observations.first_steps) < MAX_ENTRIES:
             self._update(first_steps={**self._observations.first_steps, key: job_step})
 
+    # --- The training state ---
+
+    def begin_update(self, optimizer: object, model: object = None) -> None:
+        """See `StateTracker.begin_update`. Raises RuntimeError if an injected resume has the wrong weights."""
+        if self._briefing is not None and (error := self._compare_state(optimizer, model)):
+            raise RuntimeError(f"DeepSeekJob has stopped a resume that would train a wrong model. {error}")
+
+    @guarded
+    def _compare_state(self, optimizer: object, model: object) -> str:
+        if self.state.is_waiting:
+            digest, has_loaded = self._find_digest(), self.has_loaded and (self._refusal is None or self._is_own_resume)
+            is_same_size = digest is not None and digest.world_size == _read_rank()[1]
+            self.state.may_mismatch = is_same_size and (self._is_loading or has_loaded)
+        comparison = self.state.begin_update(optimizer, model)
+        if comparison is None:
+            return ""
+        is_fatal = comparison.has_wrong_weights and self._is_loading and not self._is_own_resume
+        self._update(comparison=replace(comparison, is_fatal=is_fatal))
+        if is_fatal:
+            self._wait_for_report()
+        return comparison.cause if is_fatal else ""
+
+    @guarded
+    def read_state(self, content: object = None) -> None:
+        """Take the digest for a save that begins. `content` is what the save writes, if that is known."""
+        rank, world_size = _read_rank()
+        if rank % -(-world_size // records.MAX_DIGESTS) == 0:
+            self.state.begin_save(content)
+
+    @guarded
+    def inspect_file(self, content: object) -> None:
+        """Tell the digest of an open save what one of its files holds."""
+        if self._observations.open_saves:
+            self.state.inspect_file(content)
+
+    @guarded
+    def describe_state(self) -> Digest | None:
+        text = self.state.describe_save()
+        return Digest(*_read_rank(), self.stage_identity, text) if text else None
+
     # --- Saves ---
 
     @guarded
-    def begin_save(self, path: PathLike, *, names_directory: bool = True) -> None:
+    def begin_save(self, path: PathLike, *, names_directory: bool = True, content: object = None) -> None:
         """Record that files at or below `path` are about to be written.
 
         This claims `path`. Unless the job already has a checkpoint directory, one is discovered around it. Pass
@@ -343,6 +406,7 @@ class CheckpointEvents:
         elif self._has_unsecured_save and not observations.open_saves and self._has_previous_save_ended():
             self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
             self._has_unsecured_save = False
+        self.read_state(content)
         with self._lock:
             open_saves = (*self._observations.open_saves, path)[-MAX_ENTRIES:]
             self._update(open_saves=open_saves, claims=self._add_claims([path]))
@@ -447,7 +511,10 @@ class CheckpointEvents:
             previous = self._observations.save
             if scope is Scope.FILES and self._is_reporting_stage:
                 save = previous  # The framework reports its checkpoints, so these are other files.
-            self._update(open_saves=tuple(open_saves), save=save)
+            digest = self._observations.digest
+            if save is not previous:  # If another save is open, the state has been read again for that one.
+                digest = None if open_saves else self.describe_state()
+            self._update(open_saves=tuple(open_saves), save=save, digest=digest)
             self._has_unsecured_save = self._has_unsecured_save or save is not previous
         if open_saves and scope is not Scope.FILES:
             # A later asynchronous save is already running, and it will replace the pointer files of this one.
@@ -455,13 +522,19 @@ class CheckpointEvents:
 
     @contextmanager
     def saving(
-        self, path: PathLike, scope: Scope, *, step: int | None = None, names_directory: bool = True
+        self,
+        path: PathLike,
+        scope: Scope,
+        *,
+        step: int | None = None,
+        names_directory: bool = True,
+        content: object = None,
     ) -> Iterator[None]:
         """Report a synchronous save. Nested saves are not reported."""
         if getattr(self._depth, "is_saving", False):
             yield
             return
-        self.begin_save(path, names_directory=names_directory)
+        self.begin_save(path, names_directory=names_directory, content=content)
         try:
             with self.hiding_saves():
                 yield
@@ -580,6 +653,14 @@ def _choose_directory(save: Path) -> Path:
 def _touch(marker: Path) -> None:
     marker.parent.mkdir(parents=True, exist_ok=True)
     marker.touch()
+
+
+def _read_rank() -> tuple[int, int]:
+    """Return the rank of this process and the world size."""
+    distributed: Any = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+        return distributed.get_rank(), distributed.get_world_size()
+    return int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
 
 def _read_local_rank() -> int | None:

@@ -418,6 +418,7 @@ class _Loop:
         path, votes = directory, {}
         try:
             directory.mkdir(parents=True, exist_ok=True)
+            checkpoints.read_state()
             with checkpoints.hiding_saves():
                 path = self._saver.save_automatically(directory)
         except Exception as error:  # noqa: BLE001 - the script has not asked for this save
@@ -430,9 +431,8 @@ class _Loop:
             shutil.rmtree(directory, ignore_errors=True)
             self._publish(automatic_error=error_text)
             return False
-        self._publish(
-            automatic=AutomaticSave(step, str(directory), str(path), checkpoints.stage_identity), automatic_error=""
-        )
+        save = AutomaticSave(step, str(directory), str(path), checkpoints.stage_identity, checkpoints.describe_state())
+        self._publish(automatic=save, automatic_error="")
         return True
 
     def _conclude(self, step: int, meeting: Meeting, votes: dict[str, str], began_at: float | None) -> str:

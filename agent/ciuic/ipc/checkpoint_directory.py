@@ -14,7 +14,7 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ciuic.protocol.records import Finding
+from ciuic.protocol.records import Finding, StateVerdict
 
 DIRECTORY_ENV = "CIUIC_CHECKPOINT_DIR"
 """Holds `checkpoint.directory`, or an empty string if the directory is discovered."""
@@ -22,6 +22,8 @@ RESUME_ENV = "CIUIC_RESUME_FROM"
 """Holds the path of the restored checkpoint or an empty string. It is unset unless the job uses a directory."""
 STATE_PREFIX = ".ciuic"
 MAX_STAGES = 64
+MAX_DIGESTS, MAX_DIGEST_CHARACTERS = 32, 400_000
+"""Each pod reads all digests of a checkpoint, so a large job records them for evenly spaced ranks only."""
 
 _TIMESTAMP = re.compile(
     r"(?<!\d)(1\d{9}(\.\d+)?|(v\d+-)?20\d\d[-_./]?[01]\d[-_./]?[0-3]\d([-_T /.]?\d\d([-_:.]?\d\d){1,2})?)(?!\d)"
@@ -70,6 +72,29 @@ class Save:
     observed_step: int | None = None
     """The last step that the hook had seen when the save began. It may be counted from the start of the attempt."""
 
+    @property
+    def known_step(self) -> int:
+        return (self.observed_step or 0) if self.step is None else self.step
+
+
+@dataclass(frozen=True)
+class Digest:
+    """The training state of one rank at a save. Only `ciuic.hook.state_digest` interprets the text."""
+
+    rank: int
+    world_size: int
+    stage: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Comparison:
+    verdict: StateVerdict
+    cause: str = ""
+    has_wrong_weights: bool = False
+    is_fatal: bool = False
+    """Whether the hook stops the process, because a resume that it has injected has the wrong weights."""
+
 
 @dataclass(frozen=True)
 class Observations:
@@ -92,6 +117,10 @@ class Observations:
     """The paths of the saves that have begun and have not finished. A save that failed stays open."""
     save: Save | None = None
     """The save that finished last."""
+    digest: Digest | None = None
+    """The state at that save."""
+    comparison: Comparison | None = None
+    """How the state after the restart compares with the digest of the restored checkpoint."""
     loaded: tuple[str, ...] = ()
     """The absolute paths that the process has loaded."""
     load_error: str = ""
@@ -115,6 +144,7 @@ class Briefing:
     injects_resume: bool = True
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
+    digests: tuple[Digest, ...] = ()
 
 
 def mask_timestamps(path: str) -> str:

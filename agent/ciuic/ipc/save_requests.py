@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from ciuic.protocol.records import Finding
 from ciuic.protocol.records import StopSave as StopSave
 
+from .checkpoint_directory import Digest
+
 MIN_INTERVAL_ENV = "CIUIC_MIN_SAVE_INTERVAL_SECONDS"
 """Overrides the shortest time between automatic saves. The overhead budget then no longer applies, so only tests set it."""
 
@@ -45,6 +47,7 @@ class AutomaticSave:
     """The file or directory within `directory` that the framework must load. It may exist only in another pod."""
     stage: str = ""
     """The identity of the training stage."""
+    digest: Digest | None = None
 
 
 @dataclass(frozen=True)

@@ -44,6 +44,16 @@ class CheckpointId:
             return None
 
 
+class StateVerdict(enum.IntEnum):
+    """The result of comparing the training state after a restart with that at the save. The highest one of all ranks counts."""
+
+    MATCH = 1
+    UNKNOWN = 2
+    SUSPECT = 3
+    """The state is not the saved one, but the script may have replaced it on purpose."""
+    MISMATCH = 4
+
+
 @dataclass(frozen=True)
 class Skip:
     """A range of samples on which training diverged. An attempt that restores an older checkpoint skips them."""

@@ -42,6 +42,7 @@ from ciuic_agent.directories.confinement import PathSigner
 from ciuic_agent.directories.processes import ProcessObserver
 from ciuic_agent.directories.requests import SaveRequester, read_savers
 from ciuic_agent.directories.restore import RestoredAutomaticSave
+from ciuic_agent.directories.resume import limit_digests
 from ciuic_agent.directories.source import DirectorySource
 from ciuic_agent.ranks.ray_cluster import has_ray_node
 from ciuic_agent.threads import Worker
@@ -202,6 +203,7 @@ class AutomaticSaveSource(CheckpointSource):
         processes = ProcessObserver(attempt_dir, self._config.ranks_per_node)
         processes.refresh()
         known = (*(briefing.stages if briefing else ()), *processes.list_stages())
+        saves = (record.saver.automatic for record in read_savers(attempt_dir))
         part = Part(
             checkpoint=CheckpointId(save.step, attempt.number),
             root=str(root),
@@ -213,6 +215,7 @@ class AutomaticSaveSource(CheckpointSource):
             stages=_list_stages(known, save, str(root / name)),
             is_confirmed=True,
             saved_step=save.step,
+            digests=limit_digests(item.digest for item in saves if item and item.step == save.step and item.digest),
             is_automatic=True,
             base=next(iter(self._own.list_local()), attempt.base),
         )

@@ -136,4 +136,5 @@ def select_share(part: Part, slot: int) -> Part:
         size_bytes, owners[name] = heapq.heappop(loads)
         heapq.heappush(loads, (size_bytes + part.files[name].size_bytes, owners[name]))
     files = {name: version for name, version in part.files.items() if owners[name] == slot}
-    return replace(part, files=files, carried=part.carried.intersection(files))
+    digests = part.digests if slot == part.slots[0] else ()
+    return replace(part, files=files, carried=part.carried.intersection(files), digests=digests)

@@ -13,7 +13,7 @@ from pathlib import Path
 from inotify_simple import INotify, flags
 
 from ciuic.ipc import processes
-from ciuic.ipc.checkpoint_directory import Observations, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import Digest, Observations, Scope, TrainingStage
 from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Progress, ProgressReader, Source
 from ciuic.system import procfs
@@ -37,9 +37,12 @@ class ProcessObserver:
         self.uses_ray = False
 
     def refresh(self) -> None:
+        self._read_progress()  # This comes first, so that the records have everything that has preceded a step.
         observed = (record for record in processes.read_records(self._directory) if record.checkpoints.updated_at)
         self._records = sorted(observed, key=lambda record: record.checkpoints.updated_at)
         self.observations = [record.checkpoints for record in self._records]
+
+    def _read_progress(self) -> None:
         self.uses_ray = has_ray_node(self._directory)
         if self.uses_ray:
             self._cluster.refresh()
@@ -87,6 +90,11 @@ class ProcessObserver:
         by_rank = {record.local_rank: record for record in self.observations if record.save or record.stages}
         others = [record for record in self.observations if record.local_rank is None]
         return [record for rank, record in by_rank.items() if rank is not None] + others
+
+    def list_digests(self) -> tuple[tuple[int, Digest], ...]:
+        """Return the digest of each process's last save, with the step of that save."""
+        latest = self.list_latest()
+        return tuple((record.save.known_step, record.digest) for record in latest if record.save and record.digest)
 
     def list_stepped(self) -> list[Progress]:
         return [progress for progress in self.progress if progress and progress.step > progress.first_step]

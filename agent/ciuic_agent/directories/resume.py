@@ -1,17 +1,23 @@
 """Collects the evidence from which the operator decides whether a script has resumed. See `ResumeEvidence`."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from ciuic.ipc.checkpoint_directory import Observations
+from ciuic.ipc.checkpoint_directory import MAX_DIGEST_CHARACTERS, MAX_DIGESTS, Digest, Observations
 from ciuic.ipc.progress import Progress, Source
 from ciuic_agent.directories.load_errors import find_load_failure
 from ciuic_agent.directories.names import is_pointer, is_within
 from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
 from ciuic_agent.directories.restore import RestorePlan
-from ciuic_api.wire.messages import ResumeEvidence
+from ciuic_api.wire.messages import LoadFailure, ResumeEvidence
+from ciuic_store.archive import read_version
 
 MIN_TRAINING_SECONDS = 3.0
 """Before this time, a load and the next save can follow each other so closely that they look like a backup."""
+
+
+def limit_digests(digests: Iterable[Digest]) -> tuple[Digest, ...]:
+    by_rank = {digest.rank: digest for digest in digests if len(digest.text) <= MAX_DIGEST_CHARACTERS}
+    return tuple(by_rank.values())[:MAX_DIGESTS]
 
 
 class ResumeObserver:
@@ -26,6 +32,10 @@ class ResumeObserver:
             if file.is_needed and not file.version.link and not is_pointer(path)
         }
         self._saved = {path for path, file in state.items() if not file.is_carried}
+        self.digests = limit_digests(digest for part in plan.parts for digest in part.digests)
+        for path in self._saved:
+            if (present := read_version(path)) and present.modified_ns > state[path].version.modified_ns:
+                self.digests = ()  # A later save has replaced the file, and was left in place.
         self._reads = ReadMonitor(state)
         self._stage = next((stage for stage in plan.stages if stage.checkpoint == plan.name), None)
         self._explicit_steps: dict[int, int] = {}
@@ -61,6 +71,11 @@ class ResumeObserver:
         is_stage_known = self._stage is not None or not first_steps
         if not first_steps and self._stage is None:
             first_steps = self._read_explicit_steps(processes.progress, was_read=bool(self._reads.read))
+        comparisons = [record.comparison for record in processes.observations if record.comparison is not None]
+        worst = max(comparisons, key=lambda item: (item.is_fatal, item.verdict), default=None)
+        load_failure = find_load_failure(record.load_error for record in processes.observations)
+        if worst is not None and worst.is_fatal:
+            load_failure = LoadFailure(error=worst.cause, fingerprint="wrong weights")
         return ResumeEvidence(
             checkpoint=part.checkpoint,
             is_confirmed=part.is_confirmed,
@@ -71,7 +86,9 @@ class ResumeObserver:
             is_stage_known=is_stage_known,
             has_continued=has_continued and not is_catching_up,
             is_other_stage=is_elsewhere,
-            load_failure=find_load_failure(record.load_error for record in processes.observations),
+            load_failure=load_failure,
+            state=worst.verdict if worst else None,
+            state_cause=worst.cause if worst else "",
         )
 
     def _get_identity(self) -> str:

@@ -124,6 +124,8 @@ class CompleteSave:
     kept: tuple[str, ...]
     """The older checkpoints that a resume needs too."""
     interval_seconds: float
+    report: Save | None = None
+    """The report of the call that has written the save, if there is one."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -613,6 +615,9 @@ class SaveDetector:
         interval_seconds = scan.now - (self._saved_at if is_same_kind else self._started_at)
         is_training_state = is_declared or scan.activity.steps is not None or tracker.pattern is not None
         kept = (*scan.retained, *(scan.activity.save.companions if scan.activity.save is not None else ()))
+        if report is not None and not any(is_within(path, report.path) for path in saved):
+            # The script may have renamed the file, unless the report is of a later save.
+            report = report if tracker.list_state() <= consumed.keys() else None
         return CompleteSave(
             summary=summary,
             name=name,
@@ -626,6 +631,7 @@ class SaveDetector:
             is_training_state=is_training_state,
             kept=kept,
             interval_seconds=previous.interval_seconds if previous else interval_seconds,
+            report=previous.report if previous else report,
         )
 
 

@@ -323,7 +323,10 @@ class DirectorySource(CheckpointSource):
             )
         attempt_dir.mkdir(parents=True, exist_ok=True)
         briefing = dataclasses.replace(
-            briefing, injects_resume=self._injects_resume, program_checksum=self._config.program_checksum
+            briefing,
+            injects_resume=self._injects_resume,
+            program_checksum=self._config.program_checksum,
+            digests=self._watcher.restored_digests,
         )
         write_instruction(attempt_dir, briefing)
         self._attempt_dir = attempt_dir

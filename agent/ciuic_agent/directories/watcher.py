@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ciuic.ipc.checkpoint_directory import MAX_STAGES, TrainingStage
+from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.directories.announcements import Announcement, Announcer
 from ciuic_agent.directories.changes import ChangeTracker, Listing
@@ -38,7 +38,7 @@ from ciuic_agent.directories.names import is_within
 from ciuic_agent.directories.parts import MAX_PARTS, PartInventory
 from ciuic_agent.directories.processes import ProcessObserver, list_open_files
 from ciuic_agent.directories.restore import RestorePlan
-from ciuic_agent.directories.resume import ResumeObserver
+from ciuic_agent.directories.resume import ResumeObserver, limit_digests
 from ciuic_agent.directories.saves import Activity, CompleteSave, SaveDetector, SaveSummary, Scan, merge_activities
 from ciuic_agent.directories.volume import Volume
 from ciuic_api.wire.agent_config import AgentConfig
@@ -121,6 +121,7 @@ class AttemptWatcher:
         self._processes: ProcessObserver | None = None
         self._resume: ResumeObserver | None = None
         self._pod_record, self._leader_record = PodRecord(), LeaderRecord()
+        self._published_digests: tuple[tuple[int, Digest], ...] = ()
         self._probes = 0
         self._volume_exited_at: float | None = None
         self._started_ns = time.time_ns()
@@ -187,6 +188,10 @@ class AttemptWatcher:
 
     def handle_ranks_exited(self, ending: Ending) -> None:
         self._exit = self._exit or Exit(time.monotonic(), ending)
+
+    @property
+    def restored_digests(self) -> tuple[Digest, ...]:
+        return self._resume.digests if self._resume else ()
 
     @property
     def has_started(self) -> bool:
@@ -277,6 +282,9 @@ class AttemptWatcher:
             return leader
         leader = volume.read_record(self.number, "leader", LeaderRecord) or LeaderRecord()
         record = self._describe_pod(processes, leader.probe, exit_)
+        if (digests := processes.list_digests()) != self._published_digests:  # They are too large for the pod's record.
+            volume.write_record(self.number, f"digests-{self.slot}", digests)
+            self._published_digests = digests
         if not leader.probe and not record.activity.is_waiting:  # The leader has no use for each step.
             record = msgspec.structs.replace(record, activity=msgspec.structs.replace(record.activity, steps=None))
         if volume.read_record(self.number, f"slot-{self.slot}", PodRecord) != record:
@@ -435,6 +443,7 @@ class AttemptWatcher:
             is_repeated=save.is_repeated,
             saved_step=save.saved_step,
             step_is_known=save.step_is_known,
+            digests=self._collect_digests(save, slots),
             fallback=fallback,
         )
         part = self._signer.sign_part(part, (str(item.root) for item in self.volumes))
@@ -452,6 +461,14 @@ class AttemptWatcher:
         self._inventory.refresh(self.volumes, self.slot)
         self._inventory.prune((self._announcer.incoming.uploading, self.plan.part.checkpoint if self.plan else None))
         return True
+
+    def _collect_digests(self, save: CompleteSave, slots: tuple[int, ...]) -> tuple[Digest, ...]:
+        if save.report is None or self._processes is None:
+            return ()
+        found = list(self._processes.list_digests())
+        for slot in slots[1:]:
+            found += self.volumes[-1].read_record(self.number, f"digests-{slot}", list[tuple[int, Digest]]) or ()
+        return limit_digests(digest for step, digest in found if step == save.report.known_step)
 
     def _get_discovered_root(self) -> str | None:
         return str(self.volumes[-1].root) if self.volumes and self.volumes[-1].is_discovered else None

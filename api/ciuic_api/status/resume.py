@@ -51,7 +51,7 @@ class ResumeResult(Schema):
     provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared. Failed if the script started at
     another step, and Unverified otherwise."""
     cause: Annotated[str | None, Truncated(CAUSE_MAX)] = None
-    """The observation that the outcome is based on. The failure history omits it for Verified."""
+    """The observation that the outcome is based on. The failure history omits it for Verified and Loaded."""
     step: int | None = None
     """The step from which training continued. Absent if it was not observed."""
 

@@ -16,6 +16,7 @@ from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
 from ciuic.protocol.records import Finding as Finding
 from ciuic.protocol.records import RestoreFailure as RestoreFailure
 from ciuic.protocol.records import Rollback as Rollback
+from ciuic.protocol.records import StateVerdict as StateVerdict
 from ciuic.protocol.records import StopSave as StopSave
 
 from .limits import MAX_RANKS, Codec, Name, Sentence, Text, limit
@@ -392,7 +393,10 @@ class ResumeEvidence(Message, frozen=True, kw_only=True, omit_defaults=True):
     is_other_stage: bool = False
     """Whether the script is training in a stage other than the checkpoint's, and has not yet reached that one."""
     load_failure: LoadFailure | None = None
-    """The error of a load that the hook has injected."""
+    """The error of a load that the hook has injected, or the wrong weights that it has led to."""
+    state: StateVerdict | None = None
+    """How the training state compares with the saved one, or None if no rank of this pod has compared it."""
+    state_cause: Sentence = ""
 
 
 class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):

@@ -2907,7 +2907,8 @@ spec:
                           - Failed
                         cause:
                           type: string
-                          description: The observation that the outcome is based on. The failure history omits it for Verified.
+                          description: The observation that the outcome is based on. The failure history omits it for Verified
+                            and Loaded.
                           maxLength: 768
                         step:
                           type: integer
@@ -2965,7 +2966,8 @@ spec:
                     enum: *id002
                   cause:
                     type: string
-                    description: The observation that the outcome is based on. The failure history omits it for Verified.
+                    description: The observation that the outcome is based on. The failure history omits it for Verified and
+                      Loaded.
                     maxLength: 768
                   step:
                     type: integer

@@ -73,6 +73,13 @@ def test_protection_is_active(get_comparison: Compare, program: Program) -> None
     assert ours.has_succeeded and (not plain.has_succeeded or ours.work < plain.work), ours.log
 
 
+@for_programs("accelerate_state", "lightning_export", "smoke_test_first", "trainer_experts")
+def test_state_is_verified(get_comparison: Compare, program: Program) -> None:
+    """A hook that compares nothing would never report a false mismatch."""
+    log = get_comparison(program).killed.ours.log
+    assert '"outcome": "Verified"' in log, log
+
+
 @for_programs("numbered_files")
 def test_checkpoint_has_only_the_files_of_its_own_step(get_comparison: Compare, program: Program) -> None:
     stored = get_comparison(program).healthy.ours.stored

@@ -41,10 +41,10 @@ async def pods(operator: OperatorProcess, job: LiveJob, s3: S3Server, tmp_path: 
     print(job.status(), pods.log())
 
 
-async def wait_for_resume(job: LiveJob, attempt: int) -> None:
+async def wait_for_resume(job: LiveJob, attempt: int, outcome: str = "Loaded") -> None:
     def has_resumed() -> bool:
         resume = job.status().get("resume", {})
-        return (resume.get("attempt"), resume.get("outcome")) == (attempt, "Loaded")
+        return (resume.get("attempt"), resume.get("outcome")) == (attempt, outcome)
 
     await eventually(f"attempt {attempt} resumes", has_resumed, pause=0.2)
 
@@ -101,3 +101,16 @@ async def test_unmodified_trainer_saves_automatically_and_on_request(
     assert step > failure["restored"]["step"]
     assert [path.name for path in (tmp_path / "output").glob("checkpoint-*")] == [f"checkpoint-{step}"]
     assert job.status()["checkpoints"]["lastCommitted"]["step"] >= step
+
+
+@pytest.mark.suite("components")
+async def test_state_of_each_pod_is_compared(job: LiveJob, pods: Pods, s3: S3Server, tmp_path: Path) -> None:
+    store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
+    checkpoint = {"directory": str(tmp_path / "output"), **store}
+    job.apply(command=[sys.executable, str(WORKLOADS / "forgetful_loop.py")], checkpoint=checkpoint)
+    await eventually("the upload", lambda: job.status().get("checkpoints", {}).get("lastCommitted"), pause=0.2)
+    for attempt, outcome in ((2, "Verified"), (3, "Mismatch")):
+        job.kubectl("delete", "pod", min(job.pods()), "--wait=false")
+        await wait_for_resume(job, attempt, outcome)
+    (warning,) = (item for item in job.status()["warnings"] if item["reason"] == "ResumeMismatch")
+    assert "optimizer" in warning["cause"] and job.status()["state"] == "Running"

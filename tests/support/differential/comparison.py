@@ -1,9 +1,13 @@
 """Decides whether a program has ended worse under DeepSeekJob than in a plain Job."""
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tests.support.differential.corpus import Program
+
+MISMATCH = re.compile(r"(The state differs from that of checkpoint|has stopped a resume that would train)[^\"\n]*")
+"""Finds a verdict against the restored state in a job's status or log. No program of the corpus resumes wrongly."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +29,8 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
     """Return each way in which `ours` is worse than `plain`. `undisturbed` is the plain run without a fault."""
     harms = [f"foreign file changed: {path}" for path in ours.changed_foreign_files]
     harms += [f"foreign file uploaded: {path}" for path in ours.uploaded_foreign_files]
+    if mismatch := MISMATCH.search(ours.log):
+        harms.append(f"false mismatch: {mismatch[0]}")
     if not ours.has_succeeded:
         if plain.has_succeeded:
             harms.append("new failure: only the plain Job has succeeded")

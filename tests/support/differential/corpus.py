@@ -137,6 +137,7 @@ PROGRAMS = (
     describe_framework_program("accelerate_state", "29", varying=("llama3-state/*",), can_gain=False),
     describe_framework_program("lightning_export", "85", packages="lightning"),
     describe_framework_program("trainer_encoder", "37", extra_restarts=3),
+    describe_framework_program("trainer_experts", "25"),
     describe_framework_program("trainer_folds", "report"),
     describe_framework_program("trainer_nightly", "35", script="trainer_stock.py pod/out", days=2),
     describe_framework_program("trainer_nightly_on_volume", "35", script="trainer_stock.py out", days=2),

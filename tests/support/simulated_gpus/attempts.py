@@ -11,7 +11,7 @@ from pathlib import Path
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, write_instruction
-from ciuic.ipc.checkpoint_directory import Briefing, Observations, Save, TrainingStage
+from ciuic.ipc.checkpoint_directory import Briefing, Digest, Observations, Save, TrainingStage
 from ciuic.ipc.progress import Progress
 from tests.support import workloads
 from tests.support.processes.api_server import free_ports
@@ -56,21 +56,22 @@ def run_attempt(
     arguments: Sequence[str],
     *,
     restored: TrainingStage | None = None,
+    digests: Sequence[Digest] = (),
     remote_files: Mapping[Path, Path] | None = None,
     variables: Mapping[str, str] | None = None,
 ) -> Attempt:
     """Run both ranks to their successful end. `remote_files` maps each file that is only in the store to its content."""
     directory.mkdir()
     hooked, attempt, remote_files = HookedAttempt(directory), Attempt(), remote_files or {}
-    briefing = Briefing("uid", (restored,) if restored else (), tuple(map(str, remote_files)))
+    briefing = Briefing("uid", (restored,) if restored else (), tuple(map(str, remote_files)), digests=tuple(digests))
     write_instruction(directory, briefing)
     environment = {
         **os.environ,
         **program.variables,
+        records.RESUME_ENV: restored.checkpoint or "" if restored else "",
         **(variables or {}),
         "PYTHONPATH": f"{SITE_DIR}:{program.variables['PYTHONPATH']}",
         ATTEMPT_DIR: str(directory),
-        records.RESUME_ENV: restored.checkpoint or "" if restored else "",
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(free_ports(1)[0]),
         "WORLD_SIZE": "2",

@@ -45,6 +45,7 @@ def train_with_hugging_face() -> None:
     class Model(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
+            torch.manual_seed(0)
             self.encoder = torch.nn.Linear(4, 1)
 
         def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
@@ -59,16 +60,24 @@ def train_with_hugging_face() -> None:
             Path(output_dir).mkdir(parents=True, exist_ok=True)
             torch.save(model.encoder.state_dict(), Path(output_dir, "pytorch_model.bin"))
 
+    class BiasTrainer(Trainer):  # type: ignore[misc]
+        def _save(self, output_dir: Any = None, state_dict: Any = None) -> None:
+            Path(output_dir).mkdir(parents=True, exist_ok=True)
+            torch.save({"encoder.bias": model.encoder.bias.data}, Path(output_dir, "pytorch_model.bin"))
+
     for _ in range(2 if CASE == "folds" else 1):
         arguments = TrainingArguments(
             str(OUTPUT),
             max_steps=12,
             save_steps=4,
             save_only_model=CASE == "only-model",
+            learning_rate=0.01,
             use_cpu=True,
             report_to="none",
         )
-        model, trainer = Model(), EncoderTrainer if CASE == "partial-save" else Trainer
+        model, trainer = Model(), {"partial-save": EncoderTrainer, "missing-tensor": BiasTrainer}.get(CASE, Trainer)
+        if CASE == "missing-tensor":
+            model._keys_to_ignore_on_save = None  # type: ignore[assignment]  # Without it, the Trainer raises an error.
         trainer(model, arguments, train_dataset=[{"x": torch.ones(4)}] * 128, callbacks=[Steps()]).train()
 
 

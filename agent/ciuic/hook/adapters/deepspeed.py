@@ -30,6 +30,7 @@ _uncommitted: dict[int, tuple[Path, int | None]] = {}
 
 def _take_step(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
     _begin_step(engine)
+    checkpoints.begin_update(getattr(engine, "optimizer", None), getattr(engine, "module", None))
     result = original(engine, *args, **kwargs)
     _end_step(engine)
     return result
@@ -100,6 +101,7 @@ def _save_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, *
     if path is None:
         return original(engine, *args, **kwargs)
     step = engine.global_steps if heartbeats.is_owner(engine) and heartbeats.has_real_steps else None
+    checkpoints.state.saves_exactly |= not checkpoints.has_stage
     if not is_decoupled(engine):
         with checkpoints.saving(path, Scope.FILES, step=step):
             _claim_companions(path)
@@ -131,16 +133,18 @@ def _commit_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any,
 
 def _load_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
     result = original(engine, *args, **kwargs)
-    _report_load(result, args, kwargs)
+    _report_load(engine, result, args, kwargs)
     return result
 
 
 @guarded
-def _report_load(result: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+def _report_load(engine: Any, result: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if not result or not result[0]:  # The engine only logs a warning if it finds no checkpoint.
         return
     directory = Path(result[0]).parent
     checkpoints.report_load(directory)
+    if engine.optimizer is not None:
+        checkpoints.state.use_model(engine.optimizer, engine.module)
     if not checkpoints.is_restored(directory):
         return  # These settings are right for loading initial weights.
     for position, name, complete in (

@@ -219,6 +219,9 @@ class _Loop:
     def observe(self, event: str) -> None:
         if event == "on_train_begin":
             self._offer()
+            hooks = (*_list_hooks(self.trainer), *list_methods(self.trainer.callback_handler.callbacks, "on_save"))
+            checkpoints.state.saves_exactly = not find_user_code(hooks)
+            checkpoints.state.check_load(self.trainer.optimizer)
         elif event == "on_step_end":
             self._has_new_step, self._has_epoch_ended = True, False
         elif event == "on_epoch_end":
@@ -477,6 +480,7 @@ def _attach(module: Any) -> None:
     heartbeats.report_as_phase(trainer, "_load_best_model", Phase.RESTORE)
     for method in ("_load_from_checkpoint", "_load_optimizer_and_scheduler"):
         wrap(trainer, method, _load)
+    wrap(trainer, "_load_from_checkpoint", _load_weights)
 
 
 def _save_model(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -505,6 +509,43 @@ def _load(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: A
     if args and isinstance(args[0], (str, Path)):
         checkpoints.report_load(args[0])
     return result
+
+
+def _load_weights(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Complete the load of a restored checkpoint whose tensors `save_pretrained` has converted.
+
+    Transformers 5 saves fused experts under one name each, but a resuming Trainer skips the names that the model lacks.
+    """
+    path, warn = (
+        get_argument(args, kwargs, 0, "resume_from_checkpoint"),
+        getattr(trainer, "_issue_warnings_after_load", None),
+    )
+    model = get_argument(args, kwargs, 1, "model") or trainer.model
+
+    def complete(result: Any) -> None:
+        if result.missing_keys and result.unexpected_keys and checkpoints.is_restored(path):
+            result = _load_converted(model, path, result) or result
+        if warn is not None:
+            warn(result)
+
+    with saving.replacing(trainer, _issue_warnings_after_load=complete):
+        return original(trainer, *args, **kwargs)
+
+
+@guarded
+def _load_converted(model: Any, path: str, result: Any) -> Any:
+    """Load the missing tensors through `from_pretrained`, which reverses the conversion. Returns what is still missing."""
+    if not hasattr(model, "from_pretrained"):
+        return None
+    missing = {name: tensor for name, tensor in model.state_dict().items() if name in result.missing_keys}
+    kinds = (tensor.dtype for tensor in missing.values() if tensor.is_floating_point())
+    widest = max(kinds, key=lambda kind: kind.itemsize)
+    saved, report = model.from_pretrained(
+        path, config=copy.deepcopy(model.config), dtype=widest, output_loading_info=True
+    )
+    found = missing.keys() - set(report["missing_keys"])
+    model.load_state_dict({name: tensor for name, tensor in saved.state_dict().items() if name in found}, False)
+    return type(result)(sorted(missing.keys() - found), sorted(report["unexpected_keys"]))
 
 
 def _is_unfinished(paths: Collection[str]) -> bool:

@@ -199,6 +199,7 @@ class _Session:
             heartbeats.report_total_steps(getattr(trainer, "max_steps", 0))
             if self._loop is not None and self._loop.trainer is trainer:
                 self._loop.offer()
+                checkpoints.state.check_load(trainer.optimizers[0])
         elif event == "on_train_batch_end" and heartbeats.is_owner(trainer):
             outputs = args[0] if args else None
             # Lightning has divided the loss by the number of batches in a step.

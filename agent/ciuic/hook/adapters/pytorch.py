@@ -15,10 +15,11 @@ from typing import Any
 
 from ciuic.ipc.checkpoint_directory import Scope
 
+from .. import state_digest
 from ..checkpoints import checkpoints
 from ..divergence import divergence
 from ..heartbeats import heartbeats
-from ..patching import get_argument, guarded, is_compiling, wrap
+from ..patching import before_call, get_argument, guarded, is_compiling, wrap
 from ..step_timing import step_timer
 from .adapter import BuiltInAdapter
 
@@ -55,7 +56,7 @@ class _StepCounter:
     """Counts optimizer steps, except those that only create the optimizer's state so that a checkpoint can be loaded."""
 
     def __init__(self) -> None:
-        self._is_training = False
+        self._is_training = self._has_backward = False
         self._dummy_steps: Counter[int] = Counter()
 
     def watch_first_backward(self, autograd: Any) -> None:
@@ -65,12 +66,22 @@ class _StepCounter:
         original = getattr(autograd, name)
 
         def run_backward(*args: Any, **kwargs: Any) -> Any:
-            self._is_training = True
+            self._is_training = self._has_backward = True
             if getattr(autograd, name) is run_backward:
                 setattr(autograd, name, original)
             return original(*args, **kwargs)
 
         setattr(autograd, name, run_backward)
+
+    def begin_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if is_compiling():
+            return
+        step_timer.begin_update(optimizer)
+        # With a closure, as in Lightning, the first backward pass is part of the step.
+        if self._has_backward or get_argument(args, kwargs, 1, "closure") is not None:
+            checkpoints.begin_update(optimizer)
+        if self._is_training:
+            divergence.check_weights(optimizer, heartbeats.step)
 
     def on_step(self, optimizer: Any, _args: object, _kwargs: object) -> None:
         if is_compiling():
@@ -82,13 +93,6 @@ class _StepCounter:
         if self._is_training:
             heartbeats.report_learning_rate(optimizer)
             heartbeats.count_optimizer_step(optimizer)
-
-    def begin_step(self, optimizer: Any, _args: object, _kwargs: object) -> None:
-        if is_compiling():
-            return
-        step_timer.begin_update(optimizer)
-        if self._is_training:
-            divergence.check_weights(optimizer, heartbeats.step)
 
 
 def _create_optimizer(original: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -111,14 +115,20 @@ def _attach_optimizers(torch: Any) -> None:
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(counter.on_step)
     wrap(torch.optim.Optimizer, "__init__", _create_optimizer)
     wrap(getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler, "step", _take_scaled_step)
+    scheduler = getattr(torch.optim.lr_scheduler, "LRScheduler", None)
+    before_call(scheduler, "_initial_step", lambda self: state_digest.schedulers.add(self))
 
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    path = get_argument(args, kwargs, 1, "f")
-    # An open file is complete only when the script closes it, which the agent observes.
-    if not isinstance(path, (str, os.PathLike)) or is_compiling():
+    content, path = get_argument(args, kwargs, 0, "obj"), get_argument(args, kwargs, 1, "f")
+    if is_compiling():
         return original(*args, **kwargs)
-    with checkpoints.saving(path, Scope.FILES, names_directory=False):
+    # An open file is complete only when the script closes it, which the agent observes.
+    if not isinstance(path, (str, os.PathLike)):
+        checkpoints.inspect_file(content)
+        return original(*args, **kwargs)
+    with checkpoints.saving(path, Scope.FILES, names_directory=False, content=content):
+        checkpoints.inspect_file(content)
         return original(*args, **kwargs)
 
 

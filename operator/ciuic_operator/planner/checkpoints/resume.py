@@ -11,7 +11,8 @@ Lifecycle
 
 Invariants
 ----------
-- Verified and Failed both need positive evidence. Anything else is Unverified, which never stops a job.
+- Only a match of the training state is Verified. A step number or a read shows no more than Loaded.
+- Mismatch and Failed need positive evidence too. Anything else is Unverified, which never stops a job.
 - A conclusion from something that was not seen, such as a read, needs fresh reports from all pods.
 - A resume has a remedy only if the user should act. The warning and its alert follow from that.
 """
@@ -24,7 +25,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import REMEDY_MAX
 from ciuic_api.status.resume import CAUSE_MAX, CONTINUED, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
-from ciuic_api.wire.messages import Finding, ResumeEvidence
+from ciuic_api.wire.messages import Finding, ResumeEvidence, StateVerdict
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
@@ -99,15 +100,27 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
             return doubt(f"No process in pod {unread[0]} was seen to read checkpoint {checkpoint.step}.", every_rank)
         if step == 0:
             return doubt(f"The script has read checkpoint {checkpoint.step}, but it counts its steps from 0.", remedy)
+    worst = max(evidence, key=lambda pod: pod.state or 0)
+    verdict = worst.state if not has_step_proof or step == saved_step else None  # It may have loaded a later save.
+    if verdict in (StateVerdict.SUSPECT, StateVerdict.MISMATCH):
+        cause = join_sentences(f"The state differs from that of checkpoint {checkpoint.step}.", worst.state_cause)
+        outcome = ResumeOutcome.MISMATCH if verdict is StateVerdict.MISMATCH else ResumeOutcome.UNVERIFIED
+        return Judgment(outcome, cause, "Unless this is intended, make the script save and load its whole state.", step)
     if not all(pod.is_confirmed for pod in evidence):
         cause = (
             f"The script has read checkpoint {checkpoint.step}, but its save was not seen to finish. With"
             " checkpoint.completionMarker, it can be verified."
         )
         return doubt(cause, None)
-    if has_step_proof:
-        return Judgment(ResumeOutcome.LOADED, f"Training continued from step {step}.", step=step)
-    return Judgment(ResumeOutcome.LOADED, f"Every pod has read checkpoint {checkpoint.step}.", step=step)
+    cause = (
+        f"Training continued from step {step}."
+        if has_step_proof
+        else f"Every pod has read checkpoint {checkpoint.step}."
+    )
+    if verdict is StateVerdict.MATCH:
+        return Judgment(ResumeOutcome.VERIFIED, f"{cause} The training state equals the saved one.", step=step)
+    obstacle = worst.state_cause or "The training state could not be compared."
+    return Judgment(ResumeOutcome.LOADED, join_sentences(cause, obstacle), step=step)
 
 
 def _merge_first_steps(evidence: Sequence[ResumeEvidence]) -> Mapping[int, int]:
@@ -199,7 +212,7 @@ def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
     if any(continued) and resume.continued_time is None:
         resume = resume.model_copy(update={"continued_time": timestamp(world.now)})
     is_settled = all(continued) or seconds_since(resume.continued_time, world.now) >= SETTLE_SECONDS
-    return _apply(resume, judgment) if is_settled or judgment.remedy is None else resume
+    return _apply(resume, judgment) if is_settled else resume
 
 
 def _apply(resume: ResumeStatus, judgment: Judgment) -> ResumeStatus:

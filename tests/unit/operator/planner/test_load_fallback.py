@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import StateVerdict
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
@@ -135,13 +136,13 @@ def test_setting_turns_off_only_the_injection() -> None:
     assert directive.restore is not None and not directive.injects_resume
 
 
-@pytest.mark.parametrize("was_read", [True, False])
-def test_restored_checkpoint_is_kept_until_its_resume_is_verified(was_read: bool) -> None:
+@pytest.mark.parametrize("state", [None, *StateVerdict])
+def test_restored_checkpoint_is_kept_until_its_resume_is_verified(state: StateVerdict | None) -> None:
     script = Script()
     assert script.start().keep.pins.pending == SAVED[0]
-    evidence = ResumeEvidence(checkpoint=SAVED[0], is_confirmed=True, has_continued=True, was_read=was_read)
+    evidence = ResumeEvidence(checkpoint=SAVED[0], is_confirmed=True, has_continued=True, was_read=True, state=state)
     plan = script.reconcile(
         *(training_report(slot, 2, checkpoint_use=CheckpointUse(resume=evidence)) for slot in (0, 1))
     )
     pins = next(iter(plan.directives.values())).keep.pins
-    assert (pins.verified, pins.unverified) == (None, SAVED[0])
+    assert (pins.verified, pins.unverified) == ((SAVED[0], None) if state is StateVerdict.MATCH else (None, SAVED[0]))

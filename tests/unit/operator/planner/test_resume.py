@@ -13,7 +13,16 @@ from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.resume import CONTINUED, ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentState, CheckpointUse, Finding, Metrics, RankState, Report, ResumeEvidence
+from ciuic_api.wire.messages import (
+    AgentState,
+    CheckpointUse,
+    Finding,
+    Metrics,
+    RankState,
+    Report,
+    ResumeEvidence,
+    StateVerdict,
+)
 from ciuic_operator import planner
 from ciuic_operator.outputs.alerts.model import Alert
 from ciuic_operator.outputs.alerts.render import render_alert
@@ -34,6 +43,8 @@ Fields = dict[str, Any]
 SAVED = CheckpointId(step=80, attempt=1)
 READ: Fields = {"was_read": True}
 UNREAD: Fields = {"was_read": False}
+MATCH: Fields = READ | {"state": StateVerdict.MATCH}
+MISMATCH: Fields = READ | {"state": StateVerdict.MISMATCH, "state_cause": "Wrong: head.weight."}
 
 
 @dataclass
@@ -101,6 +112,12 @@ def at_step(step: int, rank: int) -> Fields:
 VERDICTS: dict[str, tuple[Fields, Fields, ResumeOutcome, str | None]] = {
     "every pod reads": (READ, READ, ResumeOutcome.LOADED, None),
     "real steps": (at_step(80, 0), at_step(80, 1), ResumeOutcome.LOADED, None),
+    "state matches": (MATCH, MATCH, ResumeOutcome.VERIFIED, None),
+    "only one pod has saved": (MATCH, READ, ResumeOutcome.VERIFIED, None),
+    "state unknown in one pod": (MATCH, READ | {"state": StateVerdict.UNKNOWN}, ResumeOutcome.LOADED, None),
+    "state differs in one pod": (MATCH, MISMATCH, ResumeOutcome.MISMATCH, "head.weight"),
+    "state was replaced": (MATCH, MISMATCH | {"state": StateVerdict.SUSPECT}, ResumeOutcome.UNVERIFIED, "head.weight"),
+    "state of a later save": (MISMATCH | at_step(90, 0), MISMATCH | at_step(90, 1), ResumeOutcome.LOADED, None),
     "lower step": (READ | at_step(0, 0), READ | at_step(0, 1), ResumeOutcome.FAILED, "started at step 0"),
     "older checkpoint": (READ | at_step(40, 0), READ | at_step(40, 1), ResumeOutcome.FAILED, "started at step 40"),
     "step 0 of an unknown stage": (
@@ -150,6 +167,18 @@ def test_all_views_add_counted_steps_to_the_checkpoint() -> None:
     assert (after.step, after.approximate_step, after.failure_history[-1].step) == (109, True, 109)
     assert "after about step 109" in after.message
     assert [alert.step for alert in script.alerts if alert.kind is AlertKind.RESTARTING and not alert.resolved] == [109]
+
+
+def test_mismatch_raises_an_alert() -> None:
+    script = Script().restart()
+    script.report(1, MISMATCH, MISMATCH)
+    assert Reason.RESUME_MISMATCH in [alert.kind for alert in script.alerts]
+
+
+def test_outcome_waits_for_the_pod_that_compares_the_state() -> None:
+    script = Script().restart()
+    script.report(1, READ | {"has_continued": False}, READ)
+    assert script.outcome is ResumeOutcome.PENDING
 
 
 def test_later_stage_shows_its_own_step() -> None:

@@ -1,0 +1,212 @@
+"""Resumes real PyTorch loops in correct and in broken ways, and checks the verdict on their state."""
+
+import copy
+import math
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from ciuic.hook import state_digest
+from ciuic.hook.state_digest import StateTracker
+from ciuic.ipc.checkpoint_directory import Comparison
+from ciuic.protocol.records import StateVerdict
+
+torch = pytest.importorskip("torch")
+
+State = dict[str, Any]
+SCHEDULES: dict[str, Callable[[Any], Any]] = {
+    "warmup": lambda optimizer: torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda step: min(step + 1, 41 - step) / 20
+    ),
+    "cosine": lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 40),
+    "restarts": lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 21),
+    "exponential": lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9),
+    "manual": lambda optimizer: None,
+}
+
+
+class Loop:
+    def __init__(self, saved: str = "", *, seed: int = 0, rate: float = 0.01, schedule: str = "cosine") -> None:
+        torch.manual_seed(seed)
+        self.model = torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.LayerNorm(32), torch.nn.Linear(32, 16))
+        self.average = copy.deepcopy(self.model.state_dict())
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), rate)
+        self.scheduler = SCHEDULES[schedule](self.optimizer)
+        if self.scheduler is not None:
+            state_digest.schedulers.add(self.scheduler)
+        self.step, self.rate = 0, rate
+        self.tracker = StateTracker(saved)
+        self.tracker.may_mismatch = True
+        self.comparison: Comparison | None = None
+
+    def train(self, steps: int) -> "Loop":
+        for _ in range(steps):
+            if self.scheduler is None:
+                self.optimizer.param_groups[0]["lr"] = self.rate * math.cos(self.step / 40)
+            batch = torch.randn(8, 16)
+            (self.model(batch) - batch).square().mean().backward()
+            self.comparison = self.tracker.begin_update(self.optimizer) or self.comparison
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            self.step += 1
+            if self.scheduler is not None:
+                self.scheduler.step()
+            for name, tensor in self.model.state_dict().items():
+                self.average[name].lerp_(tensor, 0.05)
+        return self
+
+    def save(self, **changes: Any) -> tuple[State, str]:
+        state = {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict(), "step": self.step}
+        state |= {"scheduler": self.scheduler and self.scheduler.state_dict(), **changes}
+        self.tracker.begin_save(state)
+        self.tracker.inspect_file(state)
+        return copy.deepcopy(state), self.tracker.describe_save()
+
+    def load(self, state: State, **changes: Any) -> "Loop":
+        state = state | changes
+        self.model.load_state_dict(state["model"], strict=False)
+        if state["optimizer"]:
+            self.optimizer.load_state_dict(state["optimizer"])
+        if state["scheduler"]:
+            self.scheduler.load_state_dict(state["scheduler"])
+        self.step = state["step"]
+        return self
+
+    def judge(self) -> Comparison:
+        comparison = self.train(2).comparison
+        assert comparison is not None
+        return comparison
+
+
+def quantize(tensor: Any, levels: int) -> Any:
+    scale = tensor.abs().max() / levels
+    return (tensor / scale).round() * scale
+
+
+@pytest.mark.parametrize("schedule", SCHEDULES)
+def test_whole_state_matches_after_each_restart(schedule: str) -> None:
+    loop = Loop(schedule=schedule).train(20)
+    for seed in (1, 2):
+        state, digest = loop.save()
+        loop = Loop(digest, seed=seed, schedule=schedule).load(state)
+        assert loop.judge().verdict is StateVerdict.MATCH
+
+
+@pytest.mark.parametrize("has_average", [False, True])
+@pytest.mark.parametrize(("seed", "rate"), [(0, 0.01), (0, 1e-5), (1, 1e-3)])
+def test_missing_tensor_is_named(seed: int, rate: float, has_average: bool) -> None:
+    first = Loop(rate=rate).train(20)
+    state, digest = first.save(average=first.average if has_average else None)
+    del state["model"]["2.weight"]
+    comparison = Loop(digest, seed=seed, rate=rate).load(state).judge()
+    assert comparison.has_wrong_weights and comparison.cause.endswith(": 2.weight.")
+
+
+def test_initial_values_are_remembered_across_restarts() -> None:
+    state, digest = Loop(rate=1e-4).train(10).save()
+    state, digest = Loop(digest, rate=1e-4).load(state).train(10).save()
+    del state["model"]["0.weight"]
+    assert "initial values" in Loop(digest, rate=1e-4).load(state).judge().cause
+
+
+@pytest.mark.parametrize("other", [{"seed": 1}, {"rate": 0.005}])
+def test_weights_of_another_run_are_a_mismatch(other: dict[str, Any]) -> None:
+    state, digest = Loop().train(20).save()
+    comparison = Loop(digest).load(state, model=Loop(**other).train(20).model.state_dict()).judge()
+    assert comparison.verdict is StateVerdict.MISMATCH and "0.weight" in comparison.cause
+
+
+def test_lost_optimizer_is_a_mismatch() -> None:
+    state, digest = Loop().train(20).save()
+    comparison = Loop(digest).load(state, optimizer=None).judge()
+    assert comparison.verdict is StateVerdict.MISMATCH and not comparison.has_wrong_weights
+
+
+@pytest.mark.parametrize("schedule", ["warmup", "cosine", "manual"])
+def test_reset_schedule_is_a_mismatch(schedule: str) -> None:
+    state, digest = Loop(schedule=schedule).train(20).save()
+    comparison = Loop(digest, schedule=schedule).load(state, scheduler=None, step=0).judge()
+    assert comparison.verdict is StateVerdict.MISMATCH and "schedule" in comparison.cause
+
+
+def test_schedule_without_a_memory_need_not_be_loaded() -> None:
+    state, digest = Loop(schedule="exponential").train(20).save()
+    assert Loop(digest, schedule="exponential").load(state, scheduler=None).judge().verdict is StateVerdict.UNKNOWN
+
+
+LOSSY: dict[str, Callable[[Any], Any]] = {
+    "float16": lambda tensor: tensor.half(),
+    "bfloat16": lambda tensor: tensor.bfloat16(),
+    "float8": lambda tensor: tensor.to(torch.float8_e4m3fn).float(),
+    "int8": lambda tensor: quantize(tensor, 127),
+    "int4": lambda tensor: quantize(tensor, 7),
+}
+
+
+@pytest.mark.parametrize("rate", [1e-5, 0.01, 0.3])
+@pytest.mark.parametrize("kind", [*LOSSY, "average", "older copy"])
+def test_other_version_of_the_weights_is_no_mismatch(kind: str, rate: float) -> None:
+    for seed in range(3):
+        first = Loop(seed=seed, rate=rate).train(10)
+        weights = copy.deepcopy(first.model.state_dict())
+        first.train(10)
+        if kind != "older copy":
+            live = first.model.state_dict()
+            weights = first.average if kind == "average" else {name: LOSSY[kind](live[name]) for name in live}
+        state, digest = first.save(model=weights)
+        assert Loop(digest, seed=seed, rate=rate).load(state).judge().verdict is StateVerdict.UNKNOWN
+
+
+def test_average_that_is_swapped_in_for_the_save_is_no_mismatch() -> None:
+    first = Loop().train(20)
+    trained = copy.deepcopy(first.model.state_dict())
+    first.model.load_state_dict(first.average)
+    state, digest = first.save(trained=trained)
+    assert Loop(digest).load(state, model=trained).judge().verdict is StateVerdict.UNKNOWN
+
+
+def test_schedule_free_weights_are_no_mismatch() -> None:
+    first = Loop().train(20)
+    trained = copy.deepcopy(first.model.state_dict())
+    first.model.load_state_dict(first.average)
+    first.optimizer.param_groups[0]["train_mode"] = False
+    state, digest = first.save()
+    assert Loop(digest).load(state, model=trained).judge().verdict is StateVerdict.UNKNOWN
+
+
+def test_later_save_and_next_phase_are_no_mismatch() -> None:
+    first = Loop().train(20)
+    state, digest = first.save()
+    assert Loop(digest).load(first.train(10).save()[0]).judge().verdict is StateVerdict.UNKNOWN
+    assert Loop(digest, rate=0.001).load(state, optimizer=None, scheduler=None).judge().verdict is StateVerdict.UNKNOWN
+
+
+def test_only_a_match_counts_with_another_world_size() -> None:
+    state, digest = Loop().train(20).save()
+    for weights, verdict in ((state["model"], StateVerdict.MATCH), (None, StateVerdict.UNKNOWN)):
+        loop = Loop(digest).load(state, model=weights or {})
+        loop.tracker.may_mismatch = False
+        assert loop.judge().verdict is verdict
+
+
+def test_one_changed_element_is_no_match() -> None:
+    state, digest = Loop().train(20).save()
+    state["model"]["0.weight"][31, 15] += 1e-6
+    assert Loop(digest).load(state).judge().verdict is StateVerdict.UNKNOWN
+
+
+def test_offloaded_weights_and_small_files_are_not_read() -> None:
+    loop = Loop().train(2)
+    loop.tracker.begin_save({"loss": torch.ones(1)})
+    assert not loop.tracker.describe_save()
+    loop.model[0].weight.untyped_storage().resize_(0)
+    loop.tracker.begin_save()
+    assert not loop.tracker.describe_save()
+
+
+def test_ordinary_steps_read_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = Loop().train(2)
+    for name in ("_get_local_part", "_read_rates"):
+        monkeypatch.delattr(state_digest, name)
+    loop.train(2)
