@@ -26,7 +26,7 @@ CAUSES = {
 @pytest.mark.parametrize("strategy", ["ddp", "zero3", "fsdp"])
 @pytest.mark.parametrize("loop", ["plain", "trainer"])
 def test_each_broken_resume_is_detected(loop: str, strategy: str, tmp_path: Path) -> None:
-    variables = simulated_gpus.build_variables(tmp_path / "gpus")
+    variables = simulated_gpus.build_variables(tmp_path / "gpus") | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
     program = Program(Path(sys.executable), (str(SCRIPTS / "broken_resumes.py"),), variables)
     arguments = (loop, strategy, str(tmp_path))
 

@@ -75,7 +75,9 @@ async def test_trainer_that_cannot_load_its_checkpoints_completes(run: Run, tmp_
 async def test_trainer_that_loses_a_tensor_never_trains_on_from_it(run: Run, tmp_path: Path) -> None:
     status, pinned = await run("missing-tensor")
     assert [entry["reason"] for entry in status["failureHistory"]] == ["RankKilled", *["LoadFailed"] * 3]
-    assert "initial values instead of the saved ones: encoder.weight." in list_warnings(status)["ResumeAbandoned"]
+    assert (
+        "initial values instead of the saved ones: module.encoder.weight." in list_warnings(status)["ResumeAbandoned"]
+    )
     assert pinned == ["4.a1", "8.a1"]
     assert (tmp_path / "result").read_text() == "12 steps"
 

@@ -22,6 +22,7 @@ RANK, SAVE_STEP = int(os.environ["RANK"]), 4
 CASES = ("correct", "missing-tensor", "no-optimizer", "reset-schedule", "other-run")
 ZERO = {"train_micro_batch_size_per_gpu": 2, "zero_optimization": {"stage": 3, "reduce_bucket_size": 1000}}
 if LOOP == "trainer":
+    sys.modules["torchao"] = None  # type: ignore[assignment]  # Its import would initialize CUDA before the forks.
     from transformers import Trainer, TrainerCallback, TrainingArguments
 if STRATEGY == "zero3":
     import deepspeed
