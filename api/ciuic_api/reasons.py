@@ -535,11 +535,11 @@ class Reason(enum.StrEnum):
         remedy=_CHECK_NODE,
         command=_NODE,
     )
-    STORAGE_EXCEEDED = Entry(
-        "StorageExceeded",
+    RESOURCES_EXCEEDED = Entry(
+        "ResourcesExceeded",
         Severity.WARNING,
-        Text("A rank pod was evicted for exceeding its ephemeral storage limit.", "训练 Pod 因临时存储超限被驱逐。"),
-        remedy=Text("Raise the limit, or write large files to a volume.", "请调大存储上限，或将大文件写入存储卷。"),
+        Text("A rank pod was evicted for using too much memory or disk.", "训练 Pod 因内存或磁盘用量超限被驱逐。"),
+        remedy=Text("Raise the request or the limit, or use less.", "请调大资源请求或上限，或减少用量。"),
         command="kubectl {n} get events --field-selector reason=Evicted",
     )
     POD_FAILED = Entry(
@@ -596,7 +596,7 @@ class Reason(enum.StrEnum):
     CRASH_LOOP = Entry(
         "CrashLoop",
         Severity.CRITICAL,
-        Text("The same failure occurred three times without progress.", "同一故障出现三次且训练无进展。"),
+        Text("The same exception or deadlock recurred at the same step.", "同一异常或死锁在同一步再次出现。"),
         remedy=_FIX_AND_RETRY,
         command=_FAILED_LOG,
     )
@@ -1008,6 +1008,15 @@ class Reason(enum.StrEnum):
             "Raise the number of steps to train further, or choose another checkpoint.run to start again.",
             "如需继续训练请增大总步数；如需从头开始请更换 checkpoint.run。",
         ),
+        alert=Alerting.ONCE,
+    )
+    EXITED_WITHOUT_TRAINING = Entry(
+        "ExitedWithoutTraining",
+        Severity.WARNING,
+        Text("The restarted script exited without a load or a step.", "重启后的脚本未加载检查点、未训练即退出。"),
+        effect=Text("The job is complete, but training may be unfinished.", "任务已完成，但训练可能并未结束。"),
+        remedy=Text("Read the script's log, and check its resume options.", "请查看脚本日志，并检查其恢复参数。"),
+        command=_ALL_LOGS,
         alert=Alerting.ONCE,
     )
     GRACE_PERIOD_TOO_SHORT = Entry(

@@ -66,7 +66,7 @@ def test_memory_tier_that_is_too_small_is_reported(apply: Apply, run_name: str) 
 def test_out_of_memory_is_reported(apply: Apply, run_name: str) -> None:
     little = {"resources": {"requests": {"memory": "300Mi"}, "limits": {"memory": "300Mi"}}}
     template = {"spec": {"containers": [{"name": "trainer", **little}]}}
-    job = apply(tiny("tiny", run_name, nodes=1, podTemplate=template))
+    job = apply(tiny("tiny", run_name, nodes=1, podTemplate=template, watchdog={"restarts": {"max": 1}}))
     status = job.wait_state("Failed")
     assert "Out of memory at the container's limit of " in status["message"]
 

@@ -123,6 +123,6 @@ def test_exceeded_volume_limit_is_reported(apply: Apply) -> None:
     job = apply(script("fills", FILL_VOLUME, nodes=1, podTemplate=template))
     status = job.wait(
         "the eviction is reported",
-        lambda status: (status.get("failureHistory") or [{}])[-1].get("reason") == "StorageExceeded",
+        lambda status: (status.get("failureHistory") or [{}])[-1].get("reason") == "ResourcesExceeded",
     )
     assert "scratch" in status["failureHistory"][-1]["cause"] and "sizeLimit" in status["failureHistory"][-1]["remedy"]

@@ -82,7 +82,7 @@ def count_restarts(operator: Operator) -> int:
 
 def kill_rank_and_wait(victim: TrainingJob) -> None:
     """Kill one rank and wait for the next attempt. Fail if the job is put in backoff in between."""
-    # Without new progress, a repeated kill would trigger the job's own crash-loop backoff.
+    # Without new progress, a repeated kill would escalate.
     attempt = victim.wait_step(victim.status().get("internal", {}).get("highestStep", 0) + 10)["attempt"]
     victim.signal_ranks(1)
 

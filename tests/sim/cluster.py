@@ -31,7 +31,7 @@ from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.pods.builder import termination_grace_seconds
 from tests.sim.clock import EPOCH, Clock
 from tests.sim.invariants import Cause, InvariantChecker, Violation, identity
-from tests.sim.pod import STEP_SECONDS, SimulatedPod
+from tests.sim.pod import STEP_SECONDS, Bug, SimulatedPod
 from tests.sim.store import Store
 from tests.support import builders
 from tests.support.builders import termination
@@ -152,6 +152,7 @@ class Cluster:
     """The pod UID and checkpoint of each deletion by the retention policy."""
     poisoned: set[int] = field(default_factory=set)
     """Steps whose samples make the loss diverge unless they are skipped."""
+    bug: Bug | None = None
     skips: dict[CheckpointId, frozenset[Skip]] = field(default_factory=dict)
     """The skipped sample ranges stored in each checkpoint."""
     crash_during_snapshot: bool = False
@@ -223,6 +224,9 @@ class Cluster:
         for attempt, group in groups.items():
             step = min(actor.ranks.step for actor in group.values() if actor.ranks)
             if len(group) == self.get_size(attempt) and step < self.steps and self.can_communicate(group.values()):
+                if self.bug is not None and step + 1 == self.bug.step:
+                    group[max(group)].hit_bug(self.bug)
+                    continue
                 diverges = step + 1 in self.poisoned
                 for actor in group.values():
                     if diverges and not actor.skips_step(step + 1):

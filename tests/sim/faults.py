@@ -9,7 +9,7 @@ from ciuic_api.wire.messages import AgentState
 from ciuic_operator.model.node_signals import Response, Signal, Source
 from tests.sim.cluster import Cluster
 from tests.sim.invariants import OBSERVATION_LAG_SECONDS
-from tests.sim.pod import COLLECTIVE, STEP_SECONDS, SimulatedPod
+from tests.sim.pod import COLLECTIVE, STEP_SECONDS, Bug, SimulatedPod, Symptom
 
 RETRY_SECONDS = 2.0
 LONG_OUTAGE_SECONDS = 300.0
@@ -248,6 +248,13 @@ def samples_poisoned(cluster: Cluster) -> str | None:
     cluster.poisoned.add(step)
     cluster.record_fault(Reason.ROLLED_BACK)
     return f"the samples of step {step} are poisoned"
+
+
+def plant_bug(cluster: Cluster) -> str | None:
+    """Make every attempt fail at a step that is still to come."""
+    reached = max((actor.ranks.step for actor in cluster.actors.values() if actor.ranks), default=0)
+    cluster.bug = Bug(reached + cluster.random.randint(1, 8), cluster.random.choice(list(Symptom)))
+    return f"{cluster.bug} is planted"
 
 
 def terminate_node(cluster: Cluster) -> str | None:

@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import MAX_FAILURE_HISTORY, TERMINAL, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.lineage import CheckpointId
@@ -72,6 +73,8 @@ class InvariantChecker:
     """The last time each pod, by UID, could deliver a heartbeat to the operator or a peer."""
     reached_since: dict[str, float] = field(default_factory=dict)
     causes: list[Cause] = field(default_factory=list)
+    futile_attempts: int = 0
+    """The attempts that have run into the job's bug."""
     started_at: float = 0.0
     explained_at: float = 0.0
     """The last time at which the job was running, finished, queued or suspended, had an alert, or had no operator."""
@@ -92,6 +95,14 @@ class InvariantChecker:
                 return False
             limit = restored.step if limit is None else min(limit, restored.step)
         return False
+
+    def check_futile_attempt(self, cluster: Cluster) -> None:
+        """Check that a job that makes no saved progress ends. Each attempt that ended otherwise may renew its limit."""
+        self.futile_attempts += 1
+        limit = (cluster.spec.watchdog or Watchdog()).restarts.max
+        # The first attempt saves progress, and a save that it could not finish may be progress in the second.
+        if self.futile_attempts > (limit + 2) * (1 + len(self.starts) - self.futile_attempts):
+            raise Violation(f"{self.futile_attempts} attempts have ended at {cluster.bug}, and the job goes on")
 
     # --- waits
 

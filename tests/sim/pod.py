@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -54,6 +55,22 @@ SCAN_SECONDS = (0.05, 0.6)
 LOAD_SECONDS = (0.5, 1.5)
 
 
+class Symptom(enum.Enum):
+    EXCEPTION = enum.auto()
+    VARYING_EXCEPTION = enum.auto()
+    MEMORY_ERROR = enum.auto()
+    KILL = enum.auto()
+    DEADLOCK = enum.auto()
+
+
+@dataclass(frozen=True)
+class Bug:
+    """A step that no attempt completes."""
+
+    step: int
+    symptom: Symptom
+
+
 @dataclass
 class Ranks:
     """The processes of one attempt in this pod (one rank is enough)."""
@@ -74,6 +91,7 @@ class Ranks:
     hangs_at: str = ""
     """The stack frame in which the rank hangs, or an empty string if it is healthy."""
     has_sigterm: bool = False
+    error: str = ""
 
 
 @dataclass
@@ -489,6 +507,23 @@ class SimulatedPod:
         self.act()
         return True
 
+    def hit_bug(self, bug: Bug) -> None:
+        ranks = self.ranks
+        assert ranks is not None
+        self.cluster.record_fault()
+        self.cluster.invariants.check_futile_attempt(self.cluster)
+        errors = {
+            Symptom.EXCEPTION: "ValueError: bad record",
+            Symptom.VARYING_EXCEPTION: f"KeyError: {'x' * ranks.attempt}",
+            Symptom.MEMORY_ERROR: "MemoryError",
+        }
+        if bug.symptom is Symptom.DEADLOCK:
+            ranks.hangs_at = "team/train.py:40 main"
+        else:
+            ranks.error = errors.get(bug.symptom, "")
+            ranks.alive, ranks.exit_code = False, 1 if ranks.error else -9
+        self.act()
+
     def restart_container(self) -> None:
         """Restart the container, which kills the agent and ranks but keeps the memory tier."""
         self.leftovers = 0
@@ -590,4 +625,6 @@ class SimulatedPod:
             return AgentFailure(reason=RANKS_REMAIN, message="")
         if self.local.state is AgentState.EXITED and self.ranks is None:
             return AgentFailure(reason=AGENT_RESTARTED, message="the container restarted")
+        if self.ranks is not None and (error := self.ranks.error):
+            return AgentFailure(reason="RankExited", message=error, rank=self.slot, cause=error, fingerprint=error)
         return None

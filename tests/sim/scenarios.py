@@ -13,6 +13,7 @@ from random import Random
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.spec.scheduling import DEFAULT_RELEASE_AFTER_SECONDS
+from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.wire.messages import Tier
 from tests.sim.cluster import Cluster, Workload, make_spec
@@ -32,6 +33,7 @@ from tests.sim.faults import (
     inject_fault,
     long_store_outage,
     make_invalid_edit,
+    plant_bug,
     stick_pod,
     store_outage,
     suspend,
@@ -187,6 +189,10 @@ def add_long_store_fault(scenario: Scenario, rng: Random) -> Scenario:
     return scenario.add_faults(rng, rng.choice((long_store_outage, long_store_outage, fill_store)))
 
 
+def add_bug(scenario: Scenario, rng: Random) -> Scenario:
+    return scenario.add_faults(rng, plant_bug)
+
+
 Feature = Callable[[Scenario, Random], Scenario]
 FEATURES: dict[Feature, float] = {
     add_script: 0.35,
@@ -198,6 +204,7 @@ FEATURES: dict[Feature, float] = {
     add_grace_periods: 0.4,
     add_permanent_fault: 0.12,
     add_long_store_fault: 0.2,
+    add_bug: 0.15,
 }
 """The probability of each feature. They are applied in this order."""
 
@@ -227,7 +234,7 @@ def run_to_completion(cluster: Cluster) -> None:
         return cluster.status.state in TERMINAL or is_beyond_help(cluster)
 
     cluster.clock.run(LIMIT_SECONDS, has_ended)
-    if cluster.has_lasting_fault:
+    if cluster.has_lasting_fault or cluster.bug is not None:
         cluster.clock.run(4 * LIMIT_SECONDS, has_ended)
     if cluster.status.state is not State.COMPLETE and not is_failure_justified(cluster) and not is_beyond_help(cluster):
         raise Violation(f"ended as {cluster.status.state}: {cluster.status.reason} {cluster.status.message}")
@@ -260,10 +267,12 @@ def is_beyond_help(cluster: Cluster) -> bool:
 
 
 def is_failure_justified(cluster: Cluster) -> bool:
-    """Return whether enough faults were injected to justify a CrashLoop or Diverged failure."""
+    """Return whether enough faults were injected to justify the job's failure."""
     if cluster.status.reason == Reason.DIVERGED:
         return len(cluster.poisoned) >= 3
-    return cluster.status.reason == Reason.CRASH_LOOP and len(cluster.invariants.causes) >= 3
+    if cluster.status.reason == Reason.RESTART_LIMIT_EXCEEDED:
+        return len(cluster.invariants.causes) > (cluster.spec.watchdog or Watchdog()).restarts.max
+    return cluster.status.reason == Reason.CRASH_LOOP and cluster.invariants.futile_attempts >= 2
 
 
 def find_violation(cluster: Cluster) -> str | None:

@@ -51,7 +51,12 @@ def test_stop_loses_no_steps_although_the_operator_crashes(interruption: str, wo
     assert ranks is not None and status.restored is not None and status.restored.step == ranks.step, (
         cluster.format_log()
     )
-    assert (status.stop, status.wait, status.budget, cluster.has_wait_alert) == (None, None, None, False)
+    assert (status.stop, status.wait, status.failures_without_progress, cluster.has_wait_alert) == (
+        None,
+        None,
+        0,
+        False,
+    )
 
 
 @pytest.mark.parametrize("resumes", [True, False])

@@ -31,7 +31,11 @@ def test_update_replaces_all_pods_and_loses_no_steps(crash: str | None) -> None:
     wait_for_image(cluster, "new")
     assert old is not None and cluster.status.restored is not None
     assert (cluster.status.restored.step, cluster.status.lost_steps) == (old.step, 0)
-    assert (cluster.status.attempt, cluster.status.restarts.total, cluster.status.budget) == (2, 0, None)
+    assert (cluster.status.attempt, cluster.status.restarts.total, cluster.status.failures_without_progress) == (
+        2,
+        0,
+        0,
+    )
 
 
 def test_update_corrects_an_image_that_cannot_be_pulled() -> None:
@@ -133,7 +137,7 @@ def test_failed_job_is_retried_with_its_history(correction: str) -> None:
     wait_for_image(cluster, cluster.spec.image)
     advance_clock(cluster, 20)
     status = cluster.status
-    assert (status.attempt, status.completion_time, status.budget) == (2, None, None)
+    assert (status.attempt, status.completion_time, status.failures_without_progress) == (2, None, 0)
     assert snapshot is not None and status.restored is not None and status.restored.step >= snapshot.step
     assert [entry.reason for entry in status.failure_history] == [Reason.RANK_KILLED]
     assert status.last_failure is not None and float(status.ettr or 0) > 0.5

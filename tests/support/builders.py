@@ -47,7 +47,9 @@ def spec(nodes: int = 2, **fields: Any) -> JobSpec:
     return JobSpec.model_validate(base | fields)
 
 
-def job(status: JobStatus | None = None, watchdog: bool = True, **fields: Any) -> Job:
+def job(status: JobStatus | None = None, watchdog: bool | dict[str, Any] = True, **fields: Any) -> Job:
+    if isinstance(watchdog, dict):
+        fields["watchdog"] = watchdog
     job_fields = {name: fields.pop(name) for name in ("problems", "deleting", "take_over") if name in fields}
     return Job(
         namespace="team",
@@ -57,7 +59,7 @@ def job(status: JobStatus | None = None, watchdog: bool = True, **fields: Any) -
         created_at=NOW - timedelta(minutes=5),
         spec=spec(**fields),
         status=status or JobStatus(),
-        watchdog=watchdog,
+        watchdog=watchdog is not False,
         **job_fields,
     )
 

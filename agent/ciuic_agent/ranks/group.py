@@ -153,7 +153,7 @@ class RankGroup:
         """
         specs = self._launcher.prepare_ranks(directive)
         self._attempt = directive.attempt
-        if not self._launcher.capabilities.has_phases:
+        if not self._launcher.capabilities.has_managed_loop:
             self._activity = {rank.number: ActivityTracker() for rank in specs}
         self._memory_at_start = cgroup_memory.read_memory_stats()
         self._metrics_tracker = MetricsTracker(directive.restore.checkpoint.step if directive.restore else 0)

@@ -19,7 +19,7 @@ from pydantic import ConfigDict, Field
 
 from ciuic.protocol.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from ciuic.protocol.records import MAX_ADAPTER_NAME_CHARACTERS, MAX_ADAPTERS
-from ciuic_api.capabilities import Capabilities, derive_capabilities
+from ciuic_api.capabilities import Capabilities
 from ciuic_api.launchers import LaunchMode, find_launcher, is_rank_command
 from ciuic_api.schedulers.adapter import Request
 from ciuic_api.schema import Schema, bounded, cel, rules
@@ -301,8 +301,8 @@ class JobSpec(Schema):
     @property
     def capabilities(self) -> Capabilities:
         checkpoint, is_built_in = self.checkpoint, self.training is not None
-        return derive_capabilities(
-            is_built_in=is_built_in,
+        return Capabilities(
+            has_managed_loop=is_built_in,
             has_store=checkpoint is not None and checkpoint.path is not None,
             has_checkpoint_directory=checkpoint is not None and not is_built_in,
         )

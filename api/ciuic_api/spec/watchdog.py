@@ -14,13 +14,16 @@ MAX_RESTARTS = 1000
 
 
 class Restarts(Schema):
-    """Limits how often the job is restarted."""
+    """Limits the restarts after the job's own failures. Disruptions, such as drains and preemptions, never count."""
 
-    max: Annotated[int, bounded("watchdog.restarts.max", 0, MAX_RESTARTS, "10 is common")] = 10
-    """The maximum number of restarts after software failures within windowSeconds. One more fails the job. Disruptions,
-    such as evictions, do not count."""
-    window_seconds: Annotated[int, bounded("watchdog.restarts.windowSeconds", 60, 10**8, "3600 is an hour")] = 3600
-    """The length in seconds of the sliding window in which restarts are counted."""
+    max: Annotated[int, bounded("watchdog.restarts.max", 0, MAX_RESTARTS, "6 is the default")] = 6
+    """The maximum number of restarts without progress. One more failure fails the job. Progress is a checkpoint of a later
+    step than any before. If no checkpoints are seen, this limits all restarts, like the backoffLimit of a Job."""
+    max_total: Annotated[int | None, bounded("watchdog.restarts.maxTotal", 0, MAX_RESTARTS, "or omit it")] = None
+    """The maximum number of restarts in the job's life, with or without progress. By default, there is no such limit."""
+    fail_on_repeat: bool = True
+    """Whether the job fails before it reaches `max` if it repeats a failure at the same step after starting from the same
+    checkpoint: the second time for an exception of its code, and the third time for a deadlock."""
 
 
 class Detector(enum.StrEnum):

@@ -15,7 +15,6 @@ from ciuic_api.reasons import WARNINGS
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schema import OMIT_IF_EMPTY, Schema, Truncated
 from ciuic_api.spec.scheduling import SchedulerName
-from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import Tier, Transport
 
@@ -124,9 +123,9 @@ class Failure(Problem):
     step: int = 0
     """The last step that the job completed before the failure."""
     made_progress: Annotated[bool, OMIT_IF_EMPTY] = False
-    """Whether a custom script without comparable step numbers ran for 10 minutes or committed a checkpoint in this
-    attempt. Such a failure does not continue a crash loop.
-    """
+    """Whether the job had saved a later step than ever before since its previous failure."""
+    start_step: Annotated[int, OMIT_IF_EMPTY] = 0
+    """The step from which the attempt had started."""
     incarnation: int | None = None
     """The serial number of the failed pod, which is the last number in its name."""
     attempt: int = 0
@@ -221,21 +220,8 @@ class Repair(Schema):
     """The serial number of the pod that failed."""
     boot: Annotated[str, Truncated(32)]
     """Identifies the agent process, and thus the container, that failed."""
-    step: int
-    """The highest step that the job had completed. The record is removed when the job passes it."""
     at: str
     """When the operator ordered the repair, in RFC 3339 format."""
-
-
-class RestartBudget(Schema):
-    """The restarts that count toward watchdog.restarts.max."""
-
-    times: Annotated[tuple[str, ...], Truncated(MAX_RESTARTS + 1)]
-    """RFC 3339 times of the counted restarts within watchdog.restarts.windowSeconds of the latest one, oldest first."""
-
-    @property
-    def used(self) -> int:
-        return len(self.times)
 
 
 class PhaseDuration(Schema):
@@ -461,10 +447,13 @@ class InternalState(Schema):
     schedulers: Annotated[tuple[SchedulerName, ...], Truncated(len(SCHEDULERS))] = ()
     """The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before one is created."""
     min_uptime_reached: bool = False
-    """Whether the ranks have run for 10 minutes without interruption. This counts as progress for a custom script."""
+    """Whether the ranks have run for 10 minutes without interruption. This shows that the job can work, but is no progress."""
     announces_restart: bool = False
     """True while `reason` and `message` describe the failure that caused a restart, not something the job waits for."""
-    budget: RestartBudget | None = None
+    failures_without_progress: int = 0
+    """The failures that count toward watchdog.restarts.max."""
+    saved_step: int = 0
+    """The highest step that was saved before the last failure. A checkpoint of a later step is progress."""
     phase_durations: Annotated[tuple[PhaseDuration, ...], Truncated(16)] = ()
     """The measured phase durations from which hang timeouts are computed."""
     longest_pause_seconds: int | None = None

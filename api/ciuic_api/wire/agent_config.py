@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ciuic_api.capabilities import Capabilities, derive_capabilities
+from ciuic_api.capabilities import Capabilities
 
 ENV = "CIUIC_AGENT_CONFIG"
 TOKEN_PATH = "/var/run/secrets/ciuic.io/token"
@@ -140,8 +140,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def capabilities(self) -> Capabilities:
-        return derive_capabilities(
-            is_built_in=not self.command,
+        return Capabilities(
+            has_managed_loop=not self.command,
             has_store=self.store is not None,
             has_checkpoint_directory=self.checkpoint_directory is not None,
         )

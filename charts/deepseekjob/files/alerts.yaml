@@ -20,7 +20,7 @@ groups:
             sum by (namespace, name) (increase(deepseekjob_job_restarts_total{class!="disruption"}[30m])) >= 3
             and on (namespace, name) deepseekjob_job_state{state!~"Complete|Suspended"}
           )
-          or max by (namespace, name) (deepseekjob_job_state{state="Failed", reason="CrashLoop"})
+          or max by (namespace, name) (deepseekjob_job_state{state="Failed", reason=~"CrashLoop|RestartLimitExceeded"})
         for: 1m
         labels:
           severity: critical

@@ -2075,24 +2075,32 @@ spec:
                           rule: self >= 1 && self <= 8
                   restarts:
                     type: object
-                    description: Limits how often the job is restarted.
+                    description: Limits the restarts after the job's own failures. Disruptions, such as drains and preemptions,
+                      never count.
                     default: {}
                     properties:
                       max:
                         type: integer
-                        description: The maximum number of restarts after software failures within windowSeconds. One more
-                          fails the job. Disruptions, such as evictions, do not count.
-                        default: 10
+                        description: The maximum number of restarts without progress. One more failure fails the job. Progress
+                          is a checkpoint of a later step than any before. If no checkpoints are seen, this limits all restarts,
+                          like the backoffLimit of a Job.
+                        default: 6
                         x-kubernetes-validations:
-                        - message: watchdog.restarts.max must be from 0 to 1000; 10 is common
+                        - message: watchdog.restarts.max must be from 0 to 1000; 6 is the default
                           rule: self >= 0 && self <= 1000
-                      windowSeconds:
+                      maxTotal:
                         type: integer
-                        description: The length in seconds of the sliding window in which restarts are counted.
-                        default: 3600
+                        description: The maximum number of restarts in the job's life, with or without progress. By default,
+                          there is no such limit.
                         x-kubernetes-validations:
-                        - message: watchdog.restarts.windowSeconds must be from 60 to 100000000; 3600 is an hour
-                          rule: self >= 60 && self <= 100000000
+                        - message: watchdog.restarts.maxTotal must be from 0 to 1000; or omit it
+                          rule: self >= 0 && self <= 1000
+                      failOnRepeat:
+                        type: boolean
+                        description: 'Whether the job fails before it reaches `max` if it repeats a failure at the same step
+                          after starting from the same checkpoint: the second time for an exception of its code, and the third
+                          time for a deadlock.'
+                        default: true
                   spares:
                     type: integer
                     description: The number of warm standby pods in addition to `nodes`. A spare has pulled the image, passed
@@ -2419,7 +2427,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 49
+                      maxItems: 50
                       items:
                         type: string
                         enum:
@@ -2454,6 +2462,7 @@ spec:
                         - CodeChanged
                         - SettingsChanged
                         - NothingToTrain
+                        - ExitedWithoutTraining
                         - GracePeriodTooShort
                         - NodeFlagged
                         - SpareNotReady
@@ -2823,8 +2832,10 @@ spec:
                       description: The last step that the job completed before the failure.
                     madeProgress:
                       type: boolean
-                      description: Whether a custom script without comparable step numbers ran for 10 minutes or committed
-                        a checkpoint in this attempt. Such a failure does not continue a crash loop.
+                      description: Whether the job had saved a later step than ever before since its previous failure.
+                    startStep:
+                      type: integer
+                      description: The step from which the attempt had started.
                     incarnation:
                       type: integer
                       description: The serial number of the failed pod, which is the last number in its name.
@@ -3067,7 +3078,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 43
+                maxItems: 44
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.
@@ -3513,7 +3524,6 @@ spec:
                       - action
                       - incarnation
                       - boot
-                      - step
                       - at
                       properties:
                         slot:
@@ -3532,10 +3542,6 @@ spec:
                           type: string
                           description: Identifies the agent process, and thus the container, that failed.
                           maxLength: 32
-                        step:
-                          type: integer
-                          description: The highest step that the job had completed. The record is removed when the job passes
-                            it.
                         at:
                           type: string
                           description: When the operator ordered the repair, in RFC 3339 format.
@@ -4062,25 +4068,19 @@ spec:
                       - Kubernetes
                   minUptimeReached:
                     type: boolean
-                    description: Whether the ranks have run for 10 minutes without interruption. This counts as progress for
-                      a custom script.
+                    description: Whether the ranks have run for 10 minutes without interruption. This shows that the job can
+                      work, but is no progress.
                   announcesRestart:
                     type: boolean
                     description: True while `reason` and `message` describe the failure that caused a restart, not something
                       the job waits for.
-                  budget:
-                    type: object
-                    description: The restarts that count toward watchdog.restarts.max.
-                    required:
-                    - times
-                    properties:
-                      times:
-                        type: array
-                        description: RFC 3339 times of the counted restarts within watchdog.restarts.windowSeconds of the
-                          latest one, oldest first.
-                        maxItems: 1001
-                        items:
-                          type: string
+                  failuresWithoutProgress:
+                    type: integer
+                    description: The failures that count toward watchdog.restarts.max.
+                  savedStep:
+                    type: integer
+                    description: The highest step that was saved before the last failure. A checkpoint of a later step is
+                      progress.
                   phaseDurations:
                     type: array
                     description: The measured phase durations from which hang timeouts are computed.

@@ -66,7 +66,7 @@ def describe_incident(incident: Incident, job: JobSummary) -> Json:
 def _find_resumed_step(failure: Json, job: JobSummary) -> int | None:
     """Return the step from which training continued. A restored checkpoint alone does not show that for a script."""
     resume = failure.get("resume") or {}
-    is_certain = job.capabilities.resumes_exactly or (resume.get("outcome") in CONTINUED and not job.counts_saves)
+    is_certain = job.capabilities.has_managed_loop or (resume.get("outcome") in CONTINUED and not job.counts_saves)
     restored = (failure.get("restored") or {}) if is_certain else {}
     step: int | None = resume.get("step", restored.get("step"))
     return step

@@ -174,14 +174,20 @@ def _convert_policies(source: Spec, notes: list[str]) -> Json:
     fields: Json = {}
     if run_policy := policy.model_dump(by_alias=True, exclude_none=True, include=copied):
         fields["runPolicy"] = run_policy
-    limits = {
-        "spec.runPolicy.backoffLimit": policy.backoff_limit,
-        "spec.elasticPolicy.maxRestarts": source.elastic_policy.max_restarts,
-    }
-    if given := {path: limit for path, limit in limits.items() if limit is not None}:
-        restarts = min(max(given.values()), MAX_RESTARTS)
-        fields["watchdog"] = {"restarts": {"max": restarts}}
-        notes.append(f"{' and '.join(given)} became watchdog.restarts.max: {restarts}, which is a limit per hour.")
+    pod_restarts, worker_restarts = policy.backoff_limit, source.elastic_policy.max_restarts
+    if pod_restarts is not None:
+        # Each start of a pod has its own restarts by torchrun.
+        restarts = min((pod_restarts + 1) * ((worker_restarts or 0) + 1) - 1, MAX_RESTARTS)
+        fields["watchdog"] = {"restarts": {"max": restarts, "maxTotal": restarts, "failOnRepeat": False}}
+        notes.append(
+            f"spec.runPolicy.backoffLimit became watchdog.restarts, which allows {restarts} restarts in total. Without that"
+            " block, the job restarts as long as it saves progress, and fails as soon as it repeats an exception."
+        )
+    elif worker_restarts is not None:
+        fields["watchdog"] = {"restarts": {"max": min(worker_restarts, MAX_RESTARTS)}}
+        notes.append(
+            "spec.elasticPolicy.maxRestarts became watchdog.restarts.max, which counts restarts without progress."
+        )
     return fields
 
 

@@ -42,7 +42,7 @@ def format_totals(job: JobSummary) -> str:
     parts = [f"restarts {format_restarts(job.restarts)}"]
     if job.restarts.false_positive:
         parts.append(f"{job.restarts.false_positive} false positive")
-    if job.capabilities.resumes_exactly or job.lost_steps:
+    if job.capabilities.has_managed_loop or job.lost_steps:
         parts.append(f"{format_count(job.lost_steps, 'step')} lost")
     if ratio := format_ettr(job.ettr, job.ettr_last_hour):
         parts.append(f"ETTR {ratio}")
@@ -126,12 +126,12 @@ def _format_recovery(entry: Failure, job: JobSummary) -> str:
     if entry.stages is None:
         return UNKNOWN
     start = ""
-    if entry.restored is not None and job.capabilities.resumes_exactly:
+    if entry.restored is not None and job.capabilities.has_managed_loop:
         start = f"from step {entry.restored.step} ({entry.tier})"
     elif entry.restored is not None:
         start = f"restored {entry.restored.step} ({entry.tier})"
         start += f", {entry.resume.outcome.lower()}" if entry.resume is not None else ""
-    elif not job.capabilities.resumes_exactly and entry.stages.restore is not None:
+    elif not job.capabilities.has_managed_loop and entry.stages.restore is not None:
         start = "script restarted"
     elif entry.tier:
         start = "from step 0"

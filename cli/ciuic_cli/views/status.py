@@ -182,7 +182,7 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         start = ""
         if job.restored:
             start = f", checkpoint {job.restored.step} restored"
-        elif job.ranks_started and job.capabilities.resumes_exactly:
+        elif job.ranks_started and job.capabilities.has_managed_loop:
             start = ", from step 0"
         table.add_row("attempt", f"{job.attempt}{start}")
     if job.run_start:
@@ -285,7 +285,7 @@ def _render_progress(job: JobSummary, total: int) -> Table:
 
 
 def _format_step(job: JobSummary) -> str:
-    if not job.capabilities.has_steps and not job.step:
+    if not job.capabilities.has_managed_loop and not job.step:
         return ""
     text = f"~{job.step:,}" if job.approximate_step else f"{job.step:,}"
     if job.total_steps:

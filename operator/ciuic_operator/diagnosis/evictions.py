@@ -1,4 +1,4 @@
-"""This module recognizes evictions caused by a pod's own disk usage, which a replacement pod would repeat.
+"""This module recognizes evictions caused by a pod's own use of disk or memory, which a replacement pod would repeat.
 
 The kubelet uses the same reason for these as for node pressure evictions, so only its message distinguishes them.
 """
@@ -12,11 +12,9 @@ CONTAINER_LIMIT_PATTERN = re.compile(
     r"exceeded its local ephemeral storage limit|ephemeral local storage usage exceeds the total limit"
 )
 _BYTES = r"(\d+(?:k|[KMGTP]i|[MGTP])?)"
-DISK_PRESSURE_PATTERN = re.compile(rf"low on resource: ephemeral-storage\. Threshold quantity: {_BYTES}, ")
-DISK_USAGE_PATTERN = re.compile(
-    rf"Container (\S+) was using {_BYTES}, request is \w+, has larger consumption of ephemeral-storage"
-)
-"""This pattern extracts a container's disk usage from an eviction message. Usage above the eviction threshold is blamed on it."""
+PRESSURE_PATTERN = re.compile(rf"low on resource: (ephemeral-storage|memory)\. Threshold quantity: {_BYTES}, ")
+USAGE_PATTERN = re.compile(rf"Container (\S+) was using {_BYTES}, request is {_BYTES}, has larger consumption of ")
+"""A container is blamed for the pressure on its node if it exceeds its request by more than the eviction threshold."""
 VOLUME_SIZE_FIELDS = {"cache": "cache.size"}
 """These spec fields set the size limits of disk-backed volumes. Memory-backed volumes cannot exceed their limits."""
 
@@ -28,8 +26,8 @@ def suggest_remedy(message: str) -> str:
         return f"raise {VOLUME_SIZE_FIELDS.get(name, f'the sizeLimit of volume {name} in spec.podTemplate')}, or write less there"
     if CONTAINER_LIMIT_PATTERN.search(message):
         return "raise limits.ephemeral-storage in spec.resources, or write less to its disk"
-    if pressure := DISK_PRESSURE_PATTERN.search(message):
-        for container, used in DISK_USAGE_PATTERN.findall(message):
-            if quantity_bytes(used) > quantity_bytes(pressure[1]):
-                return f"write less to its disk, or set requests.ephemeral-storage of container {container} in spec.podTemplate"
+    if pressure := PRESSURE_PATTERN.search(message):
+        for container, used, requested in USAGE_PATTERN.findall(message):
+            if quantity_bytes(used) - quantity_bytes(requested) > quantity_bytes(pressure[2]):
+                return f"use less, or set requests.{pressure[1]} of container {container} in spec.podTemplate to what it needs"
     return ""

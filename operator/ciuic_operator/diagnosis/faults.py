@@ -3,6 +3,7 @@
 They use only Kubernetes state and explicit agent reports. Missing heartbeats are handled in `heartbeats`.
 """
 
+import re
 import signal
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -72,6 +73,7 @@ MEGATRON_SIGNATURES = (
 )
 EXTERNAL_EXIT_CODES = (-signal.SIGKILL, -signal.SIGTERM, -signal.SIGBUS, UNKNOWN_SIGNAL_EXIT_CODE, STOPPED_EXIT_CODE)
 MAX_NAME_LENGTH = 64
+_EXCEPTION = re.compile(r"[\w.]*(Error|Exception)\b")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,7 +95,9 @@ class Fault:
     is_verified: bool = False
     """Whether the GPU driver or the probe has confirmed the fault. Log text and exit codes can be forged."""
     is_environmental: bool = True
-    """False only if a rank has ended by itself, and not with an error of a connection, a timeout, I/O, memory or a device."""
+    """False for a deadlock, and for a rank's own exit without an error of a connection, a timeout, I/O, memory or a device."""
+    is_exception: bool = False
+    """Whether a rank has exited with an exception, or its command cannot be run."""
     peer: str | None = None
     """The IP address that the error names as the other end of a connection."""
     adapter: str | None = None
@@ -266,7 +270,7 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
     by_taint = pod.status_reason == "DeletionByTaintManager"
     has_no_node = pod.status_reason == "DeletionByPodGC"  # The node was removed from the cluster.
     if remedy := evictions.suggest_remedy(pod.status_message):
-        reason, outcome = Reason.STORAGE_EXCEEDED, f"was evicted: {pod.status_message}"
+        reason, outcome = Reason.RESOURCES_EXCEEDED, f"was evicted: {pod.status_message}"
     elif pod.status_reason in EVICTIONS:
         detail = f": {pod.status_message}" if pod.status_message else detail
         reason, outcome = Reason.POD_EVICTED, f"was evicted ({pod.status_reason}){detail}"
@@ -373,6 +377,10 @@ def _is_environmental(failure: AgentFailure | None) -> bool:
     return failure is not None and signatures.is_environmental(failure.cause, find_signature(failure.signature))
 
 
+def _is_exception(failure: AgentFailure) -> bool:
+    return bool(_EXCEPTION.match(failure.cause)) or find_signature(failure.signature) in signatures.CODE_SIGNATURES
+
+
 def _is_aborting(failure: AgentFailure) -> bool:
     return failure.rank is not None and failure.exit_code is None and bool(failure.signature)
 
@@ -412,6 +420,7 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
         fingerprint=(failure.fingerprint if failure is not None and is_same_rank else "") or f"{reason}/{code}",
         seconds_ago=failure.at_seconds_ago if failure is not None and is_same_rank else 0.0,
         is_environmental=code in EXTERNAL_EXIT_CODES or _is_environmental(failure),
+        is_exception=reason is Reason.RANK_FAILED and failure is not None and _is_exception(failure),
     )
     action = world.job.watchdog_config.find_exit_action(code)
     # The agent describes only the first failure in its pod, which explains the others.

@@ -77,7 +77,7 @@ def _get_timeout_seconds(world: World, rank: RankState) -> float:
 def _seconds_until_check(world: World, rank: RankState) -> float:
     """Return the seconds until a rank counts as stalled. The result is zero or negative if it already does."""
     seconds = _get_timeout_seconds(world, rank)
-    if not world.job.capabilities.has_phases and find_configured_timeout(world, rank) is None:
+    if not world.job.capabilities.has_managed_loop and find_configured_timeout(world, rank) is None:
         if world.has_halted_rank:
             seconds = EARLY_CHECK_SECONDS
         elif rank.instrumented and rank.phase is Phase.STEP:
@@ -186,7 +186,7 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAs
         usual = StallAssessment(
             idle, stall.limit_seconds
         )  # Utilization is too weak a signal for any of the shortcuts below.
-    if world.job.capabilities.has_phases:
+    if world.job.capabilities.has_managed_loop:
         return usual
     if any(map(is_stopped, stacks)):
         return StallAssessment(suspect, 0.0, _STOPPED)
@@ -221,7 +221,7 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAs
 
 def describe_ended_rank(world: World) -> str:
     """Describe a rank of a custom script that has ended while the job keeps running, or return an empty string."""
-    if world.job.capabilities.stops_together:
+    if world.job.capabilities.has_managed_loop:
         return ""
     for slot, report in world.reports.items():
         location = world.current_pods[slot].location

@@ -146,10 +146,10 @@ def follows_failure(status: JobStatus, failure: Failure) -> bool:
 
 def has_started_before(status: JobStatus) -> bool:
     """Return whether the job's ranks have run, which shows that its spec can pass preflight."""
-    return has_made_progress(status) or bool(status.failure_history)
+    return has_ever_worked(status) or bool(status.failure_history)
 
 
-def has_made_progress(status: JobStatus) -> bool:
+def has_ever_worked(status: JobStatus) -> bool:
     """Return whether the job has completed a step, started with or written a checkpoint, or reached the minimum uptime."""
     # A new job inherits the last checkpoint of its run before any of its own ranks have started.
     is_saved = status.last_committed is not None or status.last_checkpoint is not None

@@ -340,13 +340,18 @@ def find_ray_leader(reports: Iterable[Report]) -> Report | None:
 def find_completed_step(reports: Iterable[Report]) -> int | None:
     """Return the latest step that all ranks have completed, given reports of one attempt, or None if they list no ranks.
 
-    Ranks are never more than one step apart, so a larger difference only means that some reports are older.
+    Ranks are never more than one step apart, so a larger difference only means that some reports are older. A crash
+    is reported at once, so its step can be ahead of all other reports.
     """
     reports = list(reports)
     if (leader := find_ray_leader(reports)) is not None:
         reports = [leader]
-    steps = [rank.step for report in reports for rank in report.ranks]
-    return max(min(steps), max(steps) - 1) if steps else None
+    ranks = [rank for report in reports for rank in report.ranks]
+    steps = [rank.step for rank in ranks]
+    if not steps:
+        return None
+    crashed_step = min((rank.step for rank in ranks if rank.exit_code), default=0)
+    return max(min(steps), max(steps) - 1, crashed_step)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -491,8 +496,6 @@ class World:
     @cached_property
     def counts_steps(self) -> bool:
         """Return whether the steps of the current attempt are counted from zero, because the script reports none."""
-        if self.job.capabilities.has_steps:
-            return False
         leader = find_ray_leader(self.attempt_reports)
         return any(rank.relative_step for rank in (self.ranks if leader is None else leader.ranks))
 
@@ -508,7 +511,7 @@ class World:
         """Return the job's last completed step, from its status or from more recent agent reports."""
         status = self.job.status
         # The goodput record of a custom script may add up the steps of several attempts.
-        if status.goodput is None or not self.job.capabilities.has_steps:
+        if status.goodput is None or not self.job.capabilities.has_managed_loop:
             return status.highest_step
         return max(get_current_step(status), self.completed_step or 0)
 
@@ -552,7 +555,7 @@ class World:
     def awaits_script_step(self) -> bool:
         """Return whether a custom script reported steps in an earlier attempt, but has not yet in this one."""
         status = self.job.status
-        if self.job.capabilities.has_steps or status.goodput is None:
+        if self.job.capabilities.has_managed_loop or status.goodput is None:
             return False
         return 0 < status.goodput.attempt < status.attempt and not self.has_script_stepped
 
@@ -577,7 +580,10 @@ class World:
         """Return how many seconds a rank may spend in the given phase without making progress."""
         job = self.job
         return compute_timeout_seconds(
-            phase, job.status.phase_durations, job.watchdog_config.timeouts, has_phases=job.capabilities.has_phases
+            phase,
+            job.status.phase_durations,
+            job.watchdog_config.timeouts,
+            has_phases=job.capabilities.has_managed_loop,
         )
 
     @cached_property

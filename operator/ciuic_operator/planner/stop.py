@@ -307,7 +307,7 @@ def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) 
     Only a drain asks, because the restart that follows it still protects the older snapshots. The exit codes of ranks that
     stop independently mean nothing, so these always get their time.
     """
-    if not world.job.capabilities.stops_together:
+    if not world.job.capabilities.has_managed_loop:
         return None
     agents = [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
     if world.stale_agents or (world.unreported_pods and not world.reconnecting):
@@ -345,7 +345,7 @@ def _assess_ranks(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts)
     is_in_time = seconds_since(stop.since, world.now) <= timeouts.ranks
     if not any(_should_wait_for_ranks(world, pod, is_in_time) for pod in pods):
         return None
-    if job.capabilities.saves_on_request or can_save_before_stop(world):
+    if job.capabilities.has_managed_loop or can_save_before_stop(world):
         return Assessment(stop, StopResult.PENDING, "All ranks are stopping after the same step to save a checkpoint.")
     message = (
         f"The program of each rank gets SIGTERM and {timeouts.ranks} s to exit. A shell that started it, such as sh -c, gets"
@@ -360,7 +360,7 @@ def _should_wait_for_ranks(world: World, pod: Pod, is_in_time: bool) -> bool:
     agent = world.agents.get(pod.uid)
     if agent is not None and agent.fresh:
         return True
-    if not pod.active and world.job.capabilities.stops_together:
+    if not pod.active and world.job.capabilities.has_managed_loop:
         return False  # The pod has left. Its ranks exited no later than those of the other pods.
     return is_in_time
 

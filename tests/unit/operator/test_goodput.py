@@ -179,7 +179,7 @@ def test_stale_reports_do_not_reduce_lost_steps() -> None:
     failure = AgentFailure(reason="RankKilled", message="", rank=1, fingerprint="killed", at_seconds_ago=0.1)
     scenario.at(101, training_report(0, 1, 9), exited_report(1, -9, 1, 14, failure=failure))
     scenario.start_ranks(105, 2, 8)
-    assert (scenario.entry().lost_steps, scenario.status.lost_steps) == (5, 5)
+    assert (scenario.entry().lost_steps, scenario.status.lost_steps) == (6, 6)
 
 
 def test_first_completed_step_is_written_immediately() -> None:

@@ -211,7 +211,7 @@ def test_lost_pod_ends_the_attempt_before_it_is_replaced() -> None:
         " The replacement pod will run on another node. Location: pod tiny-1-1, node node1. If this recurs, check the node."
     )
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
-    assert plan.status.restarts.disruption == 1 and plan.status.budget is None
+    assert plan.status.restarts.disruption == 1 and plan.status.failures_without_progress == 0
     assert not [item for item in plan.actions if isinstance(item, DeletePod)], "the attempt must be persisted first"
     after = planner.plan(subject.with_status(plan.status))
     (gone,) = [item for item in after.actions if isinstance(item, DeletePod)]
@@ -251,7 +251,7 @@ def test_unreachable_pod_is_blamed_for_failures_of_other_ranks(
     assert planner.plan(healthy).reason is Reason.RANK_FAILED
     if reason is Reason.POD_LOST:
         assert plan.status.last_failure is not None and plan.status.last_failure.slot == 1
-        assert plan.status.budget is None and plan.status.restarts.disruption == 1
+        assert plan.status.failures_without_progress == 0 and plan.status.restarts.disruption == 1
 
 
 def test_directives_include_peer_addresses() -> None:

@@ -330,7 +330,7 @@ export function renderCurveOptions() {
 export function renderCharts(data) {
   model = data.history ? buildModel(data) : null;
   if (!model?.charts.length) {
-    const help = t(data.job?.capabilities.has_steps ? "curves.emptyHelp" : "curves.scriptHelp");
+    const help = t(data.job?.capabilities.has_managed_loop ? "curves.emptyHelp" : "curves.scriptHelp");
     return card(t("curves"), null, model ? empty(t("curves.empty"), help) : empty(t("loading")));
   }
   const [main, ...others] = model.charts;

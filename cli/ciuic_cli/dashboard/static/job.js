@@ -52,7 +52,7 @@ function renderStats({ job, history }) {
       ? stat(t("throughput"), [number(stepRate), h("span.unit", ` ${t("stepsPerSecond")}`)], stepTime)
       : stat(t("throughput"), [number(job.tokens_per_second), job.tokens_per_second != null && h("span.unit", " tokens/s")], stepTime),
     stat(h("abbr", { title: t("ettr.help") }, t("ettr")), percent(job.ettr), job.ettr_last_hour && t("lastHour", { value: percent(job.ettr_last_hour) })),
-    stat(t("restarts"), integer(job.restarts.total), (job.capabilities.resumes_exactly ? job.restarts.total : job.lost_steps) > 0 && t("stepsLost", { count: integer(job.lost_steps) })),
+    stat(t("restarts"), integer(job.restarts.total), (job.capabilities.has_managed_loop ? job.restarts.total : job.lost_steps) > 0 && t("stepsLost", { count: integer(job.lost_steps) })),
     stat(t("storedCheckpoint"), committed ? t(job.counts_saves ? "saveNumber" : "atStep", { step: integer(committed.step) }) : MISSING, [committed?.at && ago(committed.at), atRisk]),
   );
 }

@@ -133,7 +133,7 @@ def _make_alert_factory(job: Job, now: datetime) -> Callable[..., Alert]:
 
 def _find_known_step(job: Job) -> int | None:
     """Return the job's last completed step, or None if it has reported none."""
-    if job.capabilities.has_steps:
+    if job.capabilities.has_managed_loop:
         return get_current_step(job.status)
     return job.status.highest_step or None
 
@@ -149,7 +149,7 @@ def _find_committed_step(job: Job) -> int | None:
 
 def _find_failed_step(job: Job, failures: Sequence[Failure]) -> int | None:
     """Return the step that the job had reached before a series of failures, or None if it is unknown."""
-    if failures and (job.capabilities.has_steps or failures[0].step > 0):
+    if failures and (job.capabilities.has_managed_loop or failures[0].step > 0):
         return failures[0].step
     return None
 
@@ -157,7 +157,7 @@ def _find_failed_step(job: Job, failures: Sequence[Failure]) -> int | None:
 def _find_repeated_steps(job: Job, before: JobStatus, failures: Sequence[Failure]) -> tuple[int | None, int | None]:
     """Return the step that a recovered job had reached and the one from which it resumed. Each is None if unknown."""
     failed_step, restored = _find_failed_step(job, failures), job.status.restored
-    if job.capabilities.resumes_exactly:
+    if job.capabilities.has_managed_loop:
         return failed_step, restored.step if restored is not None else 0
     # The job may ignore the restored checkpoint, so only the loss that its first step revealed counts.
     if failed_step is None or failures[-1].lost_steps is None:

@@ -45,7 +45,7 @@ TIMED_OUT = SaveLimitation(
 def saves_on_request(world: World) -> bool:
     """Return whether a stop makes the ranks save first, by design or because their loop has accepted requests."""
     saves = world.job.status.saves
-    return world.job.capabilities.saves_on_request or (saves is not None and saves.on_request)
+    return world.job.capabilities.has_managed_loop or (saves is not None and saves.on_request)
 
 
 def can_save_before_stop(world: World) -> bool:

@@ -162,7 +162,7 @@ def begin_resume(job: Job, status: JobStatus, selection: CheckpointSelection) ->
         is_automatic=selection.is_automatic or None,
         base=selection.base,
     )
-    if selection.checkpoint is None and not job.capabilities.resumes_exactly:
+    if selection.checkpoint is None and not job.capabilities.has_managed_loop:
         judgment = Judgment(ResumeOutcome.UNVERIFIED, "No checkpoint was restored.")
         if job.spec.checkpoint is None:
             judgment = Judgment(ResumeOutcome.UNVERIFIED, "Without spec.checkpoint, resuming is left to the script.")
@@ -179,7 +179,7 @@ def assess_resume(world: World) -> ResumeStatus | None:
     job, resume = world.job, world.job.status.resume
     if resume is None or resume.attempt != job.status.attempt or job.status.state in TERMINAL:
         return resume
-    if job.capabilities.resumes_exactly:
+    if job.capabilities.has_managed_loop:
         step = resume.checkpoint.step if resume.checkpoint is not None else 0
         if resume.outcome is ResumeOutcome.PENDING and any(rank.step > step for rank in world.ranks):
             return _apply(resume, Judgment(ResumeOutcome.VERIFIED, f"Training continued from step {step}.", step=step))
@@ -261,7 +261,7 @@ def describe_finished_run(world: World) -> str | None:
     restored = status.restored
     if restored is None or not world.ranks or (world.completed_step or 0) > restored.step:
         return None
-    if not world.job.capabilities.has_steps:
+    if not world.job.capabilities.has_managed_loop:
         has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt == status.attempt
         has_real_steps = any(rank.first_step is not None for rank in world.ranks)
         if world.has_script_stepped or (has_saved and not has_real_steps):

@@ -20,6 +20,7 @@ from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.status import find_warning, is_overdue, seconds_since
 from ciuic_operator.model.world import Agent, Job, Pod, World
+from ciuic_operator.planner.recovery.saved_progress import find_stuck_failures
 
 from .selection import find_complete_snapshots, find_usable_snapshots, get_quarantined, merge_attempts
 
@@ -189,8 +190,7 @@ def is_pod_unhealthy(world: World, pod: Pod) -> bool:
     failed_nodes = {
         exclusion.node for exclusion in status.excluded_nodes if exclusion.required and not exclusion.terminating
     }
-    failure_steps = [entry.step for entry in status.failure_history if entry.counts_toward_limit][-2:]
-    return pod.node in failed_nodes and len(failure_steps) == 2 and failure_steps[1] <= failure_steps[0]
+    return pod.node in failed_nodes and bool(find_stuck_failures(status))
 
 
 # Handoffs

@@ -21,9 +21,9 @@ from ciuic_operator.model.plan_builders import (
     make_wait_plan,
     set_warning,
 )
-from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_status
+from ciuic_operator.model.status import has_ever_worked, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World, find_saved_checkpoint
-from ciuic_operator.planner.checkpoints.resume import describe_finished_run
+from ciuic_operator.planner.checkpoints.resume import describe_finished_run, list_evidence
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint
@@ -77,7 +77,7 @@ def enforce_deadlines(world: World) -> Plan | None:
         return fail_job(world, status, Reason.DEADLINE_EXCEEDED, message)
     limit = policy.startup_deadline_seconds
     # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
-    if limit is not None and status.state is State.PENDING and age_seconds > limit and not has_made_progress(status):
+    if limit is not None and status.state is State.PENDING and age_seconds > limit and not has_ever_worked(status):
         summary = f"The pods were not ready after {int(age_seconds)} s, which exceeds runPolicy.startupDeadlineSeconds."
         message = join_sentences(status.problem.cause if status.problem else status.message, summary)
         return fail_job(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, message)
@@ -102,7 +102,7 @@ def complete_job(world: World) -> Plan | None:
     if len(reports) < world.job.nodes:
         return None
     is_stopping = status.stop is not None or any(report.terminating for report in reports.values())
-    if is_stopping and not world.job.capabilities.stops_together:
+    if is_stopping and not world.job.capabilities.has_managed_loop:
         return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
     if not all(_has_succeeded(report, status.attempt, steps) for report in reports.values()):
         return None
@@ -141,15 +141,28 @@ def _get_committed_step(world: World) -> int:
 
 def _mark_complete(world: World, message: str) -> Plan:
     status = update_status(clear_stall(world, world.job.status), completion_time=timestamp(world.now))
-    if (finished := describe_finished_run(world)) is not None:
+    has_trained = bool(status.failure_history) or (status.goodput is not None and len(status.goodput.marks) > 1)
+    finished = describe_finished_run(world)
+    if has_trained and _has_exited_without_resuming(world, has_done_nothing=finished is not None):
+        cause = "After the restart, the script was not seen to load a checkpoint or complete a step, so it may not have finished."
+        message += f" {cause}"
+        status = set_warning(world, status, Reason.EXITED_WITHOUT_TRAINING, Notice(cause))
+    elif finished is not None:
         message += f" {finished}"
-        has_trained = bool(status.failure_history) or (status.goodput is not None and len(status.goodput.marks) > 1)
         if not has_trained:
             status = set_warning(world, status, Reason.NOTHING_TO_TRAIN, Notice(finished))
     if (saved := find_saved_checkpoint(world.job, status)) is not None:
         position = f"number {saved.step}" if status.counts_saves else f"at step {saved.step}"
         message += f" The last checkpoint is {position}."
     return make_plan(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True)
+
+
+def _has_exited_without_resuming(world: World, *, has_done_nothing: bool) -> bool:
+    """Return whether a restarted script has neither read a checkpoint nor trained. A plain Job would hide that."""
+    if world.job.status.restored is None:
+        return world.awaits_script_step and not any(rank.first_step for rank in world.ranks)
+    evidence = list_evidence(world)
+    return has_done_nothing and bool(evidence) and not any(pod.was_read or pod.first_steps for pod in evidence)
 
 
 def _has_succeeded(report: Report, attempt: int, steps: int) -> bool:

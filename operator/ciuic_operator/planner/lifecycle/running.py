@@ -12,8 +12,8 @@ from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_run
 from ciuic_operator.model.status import seconds_since, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
-from ciuic_operator.planner.recovery.failure_policy import MIN_UPTIME_SECONDS
 
+MIN_UPTIME_SECONDS = 600
 RECHECK_SECONDS = 5.0
 MIN_RECHECK_SECONDS = 0.5
 
@@ -51,7 +51,9 @@ def _describe_training_ranks(world: World) -> str:
     if world.uses_ray:
         return f"Ray is running in {format_count(world.job.nodes, 'pod')}"
     ranks, unreachable = world.job.world_size, len(find_disconnected_pods(world))
-    exited = [] if world.job.capabilities.stops_together else [rank.rank for rank in world.ranks if rank.exit_code == 0]
+    exited = (
+        [] if world.job.capabilities.has_managed_loop else [rank.rank for rank in world.ranks if rank.exit_code == 0]
+    )
     if len(exited) == ranks:
         return "All ranks exited successfully. Waiting for the command to finish"
     if exited:
@@ -77,7 +79,7 @@ def _has_started_training(world: World, status: JobStatus) -> bool:
         return False
     if any(report.attempt != status.attempt or report.state not in LAUNCHED_STATES for report in reports.values()):
         return False
-    if not world.job.capabilities.has_steps:
+    if not world.job.capabilities.has_managed_loop:
         return True
     start = status.restored.step if status.restored else 0
     all_exited = all(report.state is AgentState.EXITED for report in reports.values())

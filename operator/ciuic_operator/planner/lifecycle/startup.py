@@ -109,11 +109,15 @@ def _check_changed_settings(world: World, run: RunState | None, restored: Checkp
     if restored is None:
         return None
     # The built-in trainer applies its spec to a checkpoint, and the user who has edited the job knows about the change.
-    if run is None or not run.changed_settings or (job.capabilities.resumes_exactly and job.status.goodput is not None):
+    if (
+        run is None
+        or not run.changed_settings
+        or (job.capabilities.has_managed_loop and job.status.goodput is not None)
+    ):
         return KEEP
     changes = "; ".join(run.changed_settings)
     cause = f"The restored checkpoint was saved with other settings ({changes})."
-    if not job.capabilities.resumes_exactly:
+    if not job.capabilities.has_managed_loop:
         cause += " Its state, such as the optimizer's learning rate, can override the new values."
     return Notice(cause, findings=(f"{zlib.crc32(changes.encode()):08x}",))
 
@@ -306,10 +310,12 @@ def _start_checked_ranks(world: World) -> Plan:
         status = update_status(status, highest_step=0, last_checkpoint=None)
     elif restored is not None:
         status = update_status(status, highest_step=min(status.highest_step, restored.step))
-    initial_step = 0 if job.capabilities.has_steps else None  # A custom script may never report steps.
+    initial_step = 0 if job.capabilities.has_managed_loop else None  # A custom script may never report steps.
     step = restored.step if restored and not status.counts_saves else initial_step
     status = update_status(status, ranks_started=True, restored=restored, step=step, stage=None, stage_step=None)
-    status = update_status(status, approximate_step=(step is not None and not job.capabilities.resumes_exactly) or None)
+    status = update_status(
+        status, approximate_step=(step is not None and not job.capabilities.has_managed_loop) or None
+    )
     status = begin_resume(job, status, selection)
     status = choose_start(world, status)
     status = set_warning(world, status, Reason.SETTINGS_CHANGED, _check_changed_settings(world, run, restored))

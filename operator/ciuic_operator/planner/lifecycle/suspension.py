@@ -93,7 +93,13 @@ def resume_job(world: World, cause: str = "") -> Plan:
     if status.attempt > 0:
         status = next_attempt(world, status)
     status = update_status(
-        status, start_time=timestamp(world.now), image=None, agent_image=None, budget=None, stop=None
+        status,
+        start_time=timestamp(world.now),
+        image=None,
+        agent_image=None,
+        failures_without_progress=0,
+        saved_step=0,
+        stop=None,
     )
     message = f"Resuming the job as attempt {status.attempt}." if status.attempt else "Starting the job."
     return make_plan(world, status, State.PENDING, Reason.RESUMED, f"{cause} {message}".lstrip(), urgent=True)

@@ -30,6 +30,8 @@ from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost
 from ciuic_operator.model.status import parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import Pod, World
 
+RECENT_SECONDS = 3600
+"""Older failures are not held against a node."""
 NODE_FAILURE_THRESHOLD = 2
 EXCLUDED_IMMEDIATELY = {
     Reason.GPU_FAULT: (ExclusionReason.GPU_FAULT, "a GPU failed"),
@@ -71,7 +73,7 @@ def needs_free_nodes(world: World) -> bool:
     """Return whether planning needs the list of free nodes, which requires a scan of the whole cluster."""
     job = world.job
     last = job.status.last_failure
-    failed = last is not None and seconds_since(last.at, world.now) <= job.watchdog_config.restarts.window_seconds
+    failed = last is not None and seconds_since(last.at, world.now) <= RECENT_SECONDS
     return (
         failed
         or job.status.reason in (Reason.RUNNING_PREFLIGHT, Reason.PREFLIGHT_FAILED)
@@ -206,11 +208,10 @@ def _get_forbidden_nodes(world: World, status: JobStatus) -> set[str]:
 
 def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> bool:
     """Return whether enough consecutive recent failures happened on one node to exclude it."""
-    window_seconds = world.job.watchdog_config.restarts.window_seconds
     reasons = {reason} if reason is Reason.RESTORE_FAILED else NODE_FAULT_REASONS
 
     def is_node_fault(entry: Failure) -> bool:
-        recent = seconds_since(entry.at, world.now) <= window_seconds
+        recent = seconds_since(entry.at, world.now) <= RECENT_SECONDS
         signature = find_signature(entry.signature)
         is_in_spec = signature is not None and signature.scope is Scope.SPEC
         return entry.reason in reasons and not is_in_spec and recent

@@ -23,6 +23,7 @@ from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, get_quarantined
 
+from .saved_progress import measure_progress
 from .warm_restart import is_warm
 
 
@@ -56,7 +57,7 @@ def check_repeated_failure(world: World, status: JobStatus, fault: Fault) -> Fal
     if checkpoint is None or not fault.counts_toward_limit or len(status.failure_history) < 2:
         return None
     earlier, last = status.failure_history[-2:]
-    has_continued = max(last.step, world.current_step) > checkpoint.step or last.made_progress
+    has_continued = max(last.step, world.current_step) > checkpoint.step or measure_progress(world, status).is_made
     was_disrupted = not last.counts_toward_limit and last.reason != Reason.WARM_RESTART_FAILED
     if earlier.restored != checkpoint or has_continued or was_disrupted:
         return None

@@ -4,7 +4,7 @@ A first restart is always immediate. Two kinds of repeated failure without progr
 
 - Symptoms of an outage, such as connection errors and hangs, back off from one minute to five, with jitter. For
   OUTAGE_SECONDS after the first one, they do not count toward the job's limits. After that, they are ordinary failures.
-- Any other failure waits once, before the last attempt of a crash loop.
+- Other errors of the environment back off from 10 seconds, as in a Job. Waiting cures no error of the code.
 
 A job decides from its own history only, so no job can delay another. See docs/design/fault-detection.md.
 """
@@ -19,17 +19,20 @@ from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import make_wait_plan
-from ciuic_operator.model.status import has_made_progress, parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.model.status import has_ever_worked, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World
 
-INITIAL_BACKOFF_SECONDS = 60
+from .saved_progress import list_failures_without_progress
+
+INITIAL_BACKOFF_SECONDS = 10
+OUTAGE_BACKOFF_SECONDS = 60
 MAX_BACKOFF_SECONDS = 300
 OUTAGE_SECONDS = 2400
 """This covers an outage of 30 minutes, and the time until the last attempt within it is seen to have failed."""
 CONNECTIVITY_REASONS = frozenset({Reason.NETWORK_PARTITION, Reason.NODE_LOST, Reason.POD_LOST})
 
 
-def list_outage_failures(status: JobStatus) -> list[Failure]:
+def _list_outage_failures(status: JobStatus) -> list[Failure]:
     """Return the symptoms of an outage since the job last made progress, oldest first.
 
     The list ends with the newest failure, and is empty if that is no such symptom.
@@ -38,13 +41,11 @@ def list_outage_failures(status: JobStatus) -> list[Failure]:
         return []
     failures: list[Failure] = []
     highest_step = 0
-    for entry in reversed(status.failure_history):
-        if entry.at < (status.start_time or ""):
-            break
+    for entry in reversed(list_failures_without_progress(status)):
+        if failures and seconds_since(entry.at, parse_time(failures[0].at)) > OUTAGE_SECONDS:
+            break  # This was an earlier outage.
         if entry.step >= highest_step and _may_be_outage(entry):
             failures.insert(0, entry)
-        if entry.made_progress:
-            break
         highest_step = max(highest_step, entry.step)
     return failures
 
@@ -58,26 +59,31 @@ def _may_be_outage(failure: Failure) -> bool:
     return signature is SERVICE_UNAVAILABLE or signature.is_remote
 
 
-def is_excused_by_outage(world: World, status: JobStatus) -> bool:
+def is_excused_by_outage(world: World, status: JobStatus, fault: Fault) -> bool:
     """Return whether the newest failure repeats a recent symptom of an outage that has already been counted.
 
-    A job that has never made progress is not excused, because its address of the service may simply be wrong.
+    A job that has never worked is not excused, because its address of the service may simply be wrong.
     """
-    counted = [entry for entry in list_outage_failures(status) if entry.counts_toward_limit]
-    if len(counted) < 2 or not has_made_progress(status):
+    counted = [entry for entry in _list_outage_failures(status) if entry.counts_toward_limit]
+    if len(counted) < 2 or not fault.is_environmental or not has_ever_worked(status):
         return False
     backoff = world.job.status.backoff
     detected_at = world.now if backoff is None else parse_time(backoff.since)
     return seconds_since(counted[0].at, detected_at) <= OUTAGE_SECONDS
 
 
-def compute_outage_backoff_seconds(world: World, status: JobStatus) -> float:
-    """Return the delay after the newest failure, or 0 unless it repeats a symptom of an outage and is not counted."""
-    failures = list_outage_failures(status)
-    if len(failures) < 2 or failures[-1].counts_toward_limit:
+def choose_backoff_seconds(world: World, status: JobStatus, fault: Fault, *, is_repaired: bool) -> float:
+    """Return the delay after the newest failure. `is_repaired` tells whether more than the processes is replaced."""
+    if not fault.counts_toward_limit:
+        repeats = len(_list_outage_failures(status)) - 1
+        seconds = backoff_seconds(repeats, OUTAGE_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS) if repeats > 0 else 0
+        return add_jitter(seconds, f"{world.job.namespace}/{world.job.name}/{status.attempt}")
+    # A hang has already waited, and waiting helps neither a killed process nor a broken GPU.
+    has_error = fault.reason is Reason.RANK_FAILED or (fault.signature is not None and not fault.is_verified)
+    repeats = status.failures_without_progress - 1
+    if not (fault.is_environmental and has_error) or is_repaired or repeats < 1:
         return 0
-    seconds = backoff_seconds(len(failures) - 1, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
-    return add_jitter(seconds, f"{world.job.namespace}/{world.job.name}/{status.attempt}")
+    return backoff_seconds(repeats, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
 
 
 def begin_backoff(world: World, fault: Fault, seconds: float) -> Plan | None:

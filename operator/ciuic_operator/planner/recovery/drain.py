@@ -41,7 +41,7 @@ from ciuic_operator.planner.stop import (
 
 from .failure_policy import restart_or_fail
 
-GRACEFUL_REASONS = frozenset({Reason.POD_DELETED, Reason.POD_EVICTED, Reason.STORAGE_EXCEEDED})
+GRACEFUL_REASONS = frozenset({Reason.POD_DELETED, Reason.POD_EVICTED, Reason.RESOURCES_EXCEEDED})
 
 
 def drain_pods(world: World) -> Plan | None:
@@ -75,7 +75,7 @@ def _find_drained_pod(world: World) -> DrainedPod | None:
 
 def _have_stopped_together(world: World) -> bool:
     have_stopped = bool(world.ranks) and all(rank.exit_code == STOPPED_EXIT_CODE for rank in world.ranks)
-    return have_stopped and world.job.capabilities.stops_together
+    return have_stopped and world.job.capabilities.has_managed_loop
 
 
 def _build_fault(world: World, drained: DrainedPod) -> Fault:
@@ -97,7 +97,7 @@ def _build_fault(world: World, drained: DrainedPod) -> Fault:
 
 def wait_for_terminating_ranks(world: World) -> Plan | None:
     """Delay a new attempt while a replaced pod still reports running ranks, which may be writing to a shared volume."""
-    if world.job.capabilities.stops_together:
+    if world.job.capabilities.has_managed_loop:
         return None  # Such ranks write only to the memory tier.
     # The agent kills its ranks after the grace period.
     remaining_seconds = 2 * rank_grace_seconds(world) - abs(startup_wait_seconds(world))

@@ -3,7 +3,7 @@
 Every restart replaces the processes. The scope of the fault's signature decides what else can help:
 
 Scope             First failure          Next failures without progress
-Spec              processes              processes; the job soon fails as a crash loop
+Spec              processes              processes
 Container         container              pod, then node
 Node              node                   without a free node: processes, or a wait if the GPU is known to be broken
 Link              processes              node; without a free node: pod
@@ -16,7 +16,7 @@ Lifecycle of a repair
 1. `escalate` records it in `status.internal.repairs`, together with the container or pod that it applies to.
 2. Before the next attempt, that agent exits so that the kubelet restarts its container, or that pod is deleted. A new container
    keeps the snapshots. A pod is deleted only through the stop protocol.
-3. The record stays until the job makes progress, so that the next failure takes the next step and none is taken twice.
+3. The record stays until a failure follows progress, so that the next failure takes the next step and none is taken twice.
 """
 
 from dataclasses import replace
@@ -24,18 +24,20 @@ from typing import NamedTuple
 
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import NODE_OUT_OF_MEMORY, SERVICE_UNAVAILABLE, Scope
-from ciuic_api.status.job import Failure, JobStatus, Repair, RepairAction
+from ciuic_api.status.job import JobStatus, Repair, RepairAction
 from ciuic_api.status.waits import WaitKind
-from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, find_faults, find_gpu_faults
+from ciuic_operator.diagnosis.faults import Fault, find_faults, find_gpu_faults
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import make_wait_plan
-from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_status
+from ciuic_operator.model.status import has_ever_worked, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 from ciuic_operator.planner.placement.pods import replace_idle_pods
 
+from .saved_progress import find_stuck_failures
+
 REPAIR_SECONDS = 3600
-"""A repair is forgotten after this time, even if the job reports no steps. It can then be tried again."""
+"""A repair is forgotten after this time. It can then be tried again."""
 ACTIONS: dict[Scope | None, tuple[RepairAction, ...]] = {
     Scope.SPEC: (),
     Scope.NODE: (),
@@ -61,16 +63,19 @@ class Escalation(NamedTuple):
     """A sentence that says what is replaced, or None if it is only the processes."""
     is_untried: bool = False
     """Whether this step may end a series of failures in one place, so that it is too early to call them a crash loop."""
-    is_last: bool = True
-    """Whether nothing is left to try after this step, so that it is worth a backoff."""
 
 
-def escalate(world: World, status: JobStatus, fault: Fault) -> Escalation:
-    """Decide what to replace for a fault, and record it. A fault that has ended an attempt must be in the history."""
+def escalate(world: World, status: JobStatus, fault: Fault, *, is_reproduced: bool = False) -> Escalation:
+    """Decide what to replace for a fault, and record it. A fault that has ended an attempt must be in the history.
+
+    An exception `is_reproduced` if the job has trained up to it twice. Only a node that differs from the others can explain that.
+    """
     status = _forget_repairs(world, status)
-    if fault.scope is Scope.SPEC:
+    if fault.scope is Scope.SPEC or (
+        is_reproduced and (world.job.nodes == 1 or not _may_be_local(world, status, fault))
+    ):
         return Escalation(status)
-    action = _get_next_action(world, status, fault)
+    action = None if is_reproduced else _get_next_action(world, status, fault)
     if action is not None and fault.scope is Scope.CONTAINER:
         return _order_repair(world, status, fault, action)
     is_stuck = _repeats_in_place(status, fault)
@@ -79,7 +84,7 @@ def escalate(world: World, status: JobStatus, fault: Fault) -> Escalation:
         if is_excluded:
             return Escalation(status, note, is_untried=is_stuck)
     if action is not None and is_stuck and (fault.scope is Scope.LINK or _may_be_local(world, status, fault)):
-        return _order_repair(world, status, fault, action)._replace(is_last=action is RepairAction.REPLACE_POD)
+        return _order_repair(world, status, fault, action)
     return Escalation(status)
 
 
@@ -94,7 +99,7 @@ def lacks_other_node(world: World, status: JobStatus, fault: Fault) -> bool:
 def _may_be_local(world: World, status: JobStatus, fault: Fault) -> bool:
     """Return whether an error may be its pod's. If the job has never worked or other pods have it too, it is in the code."""
     is_shared = any(other.slot != fault.slot and other.fingerprint == fault.fingerprint for other in find_faults(world))
-    return has_made_progress(status) and not is_shared
+    return has_ever_worked(status) and not is_shared
 
 
 def is_on_every_node(world: World, fault: Fault) -> bool:
@@ -132,15 +137,10 @@ def _get_next_action(world: World, status: JobStatus, fault: Fault) -> RepairAct
 
 def _repeats_in_place(status: JobStatus, fault: Fault) -> bool:
     """Return whether the last two failures were in the fault's slot and on its node, with no progress between them."""
-    failures = [entry for entry in status.failure_history if entry.reason not in DISRUPTIONS]
-    recent = [entry for entry in failures if entry.at >= (status.start_time or "")][-2:]
-    if len(recent) < 2 or fault.node is None or recent[1].step > recent[0].step or recent[1].made_progress:
-        return False
-
-    def is_same_place(entry: Failure) -> bool:
-        return (entry.slot, entry.node) == (fault.slot, fault.node) and entry.reason in REPAIRABLE_REASONS
-
-    return all(map(is_same_place, recent))
+    stuck = find_stuck_failures(status)
+    places = {(entry.slot, entry.node) for entry in stuck}
+    is_repairable = all(entry.reason in REPAIRABLE_REASONS for entry in stuck)
+    return fault.node is not None and places == {(fault.slot, fault.node)} and is_repairable
 
 
 def _order_repair(world: World, status: JobStatus, fault: Fault, action: RepairAction) -> Escalation:
@@ -155,7 +155,6 @@ def _order_repair(world: World, status: JobStatus, fault: Fault, action: RepairA
             action=action,
             incarnation=pod.incarnation,
             boot=world.reports[pod.slot].boot,
-            step=max(status.highest_step, world.current_step),
             at=timestamp(world.now),
         )
         for pod in pods
@@ -163,19 +162,18 @@ def _order_repair(world: World, status: JobStatus, fault: Fault, action: RepairA
     slots = {repair.slot for repair in ordered}
     status = update_status(status, repairs=(*(entry for entry in status.repairs if entry.slot not in slots), *ordered))
     others = f" So are those of {len(pods) - 1} other pods with the same error." if len(pods) > 1 else ""
-    return Escalation(status, NOTES[action] + others, is_untried=True, is_last=False)
+    return Escalation(status, NOTES[action] + others, is_untried=True)
 
 
 def _forget_repairs(world: World, status: JobStatus) -> JobStatus:
     if not status.repairs:
         return status
-    step = max(status.highest_step, world.current_step)
     recent = (repair for repair in status.repairs if 0 <= seconds_since(repair.at, world.now) < REPAIR_SECONDS)
-    return update_status(status, repairs=tuple(repair for repair in recent if repair.step >= step))
+    return update_status(status, repairs=tuple(recent))
 
 
 def remove_ended_repairs(world: World, plan: Plan) -> Plan:
-    """Remove the repairs that have worked or expired."""
+    """Remove the repairs that have expired."""
     return replace(plan, status=_forget_repairs(world, plan.status)) if plan.status.repairs else plan
 
 

@@ -11,8 +11,9 @@ from collections.abc import Sequence, Set
 from dataclasses import replace
 from datetime import timedelta
 
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import HARDWARE_REASONS, Reason
-from ciuic_api.signatures import MEGATRON_RERUN_REQUESTED, RESTART_REQUESTED_BY_RANK
+from ciuic_api.signatures import CODE_SIGNATURES, MEGATRON_RERUN_REQUESTED, RESTART_REQUESTED_BY_RANK
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.goodput import Stages
 from ciuic_api.status.job import (
@@ -21,11 +22,10 @@ from ciuic_api.status.job import (
     Failure,
     JobStatus,
     Quarantined,
-    RestartBudget,
     State,
 )
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Tier
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE
 from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import (
     HEARTBEAT_TIMEOUT_SECONDS,
@@ -39,27 +39,19 @@ from ciuic_operator.model.goodput import format_timestamp
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import build_problem, fail_job, keep_state, make_plan, next_attempt
-from ciuic_operator.model.status import has_made_progress, seconds_since, timestamp, update_last_failure, update_status
+from ciuic_operator.model.status import seconds_since, timestamp, update_last_failure, update_status
 from ciuic_operator.model.world import RECONNECT_SECONDS, World
 from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_evidence
 
 from .automatic_save_fallback import Fallback, check_repeated_failure, check_restored_automatic_save
-from .backoff import (
-    INITIAL_BACKOFF_SECONDS,
-    begin_backoff,
-    compute_outage_backoff_seconds,
-    continue_backoff,
-    is_excused_by_outage,
-)
-from .escalation import Escalation, escalate, lacks_other_node
+from .backoff import begin_backoff, choose_backoff_seconds, continue_backoff, is_excused_by_outage
+from .escalation import escalate, lacks_other_node
 from .load_fallback import check_load_failure
+from .saved_progress import has_stepped, list_failures_without_progress, measure_progress
 from .warm_restart import blame_warm_restart, is_warm, may_be_caused_by_warm_restart
 
-CRASH_LOOP_FAILURES = 3
-NO_BACKOFF_REASONS = frozenset({Reason.HANG, Reason.GPU_FAULT, Reason.ROLLED_BACK})
-"""These failures get no crash-loop backoff. A hang has already waited, and waiting fixes neither a GPU nor a diverged model."""
-MIN_UPTIME_SECONDS = 600
-"""A job that runs continuously for this long is assumed to have made progress, even if it reports no steps."""
+DEADLOCK_REPEATS = 3
+"""A hang is inferred and may be a false alarm, so it gets one more try than an exception."""
 ROOT_CAUSE_WAIT_SECONDS = 5.0
 """After a rank fails, the operator waits up to this long for reports from other pods that may reveal the root cause."""
 RERUN_WAIT_SECONDS = 30.0
@@ -69,7 +61,6 @@ MAX_UNCOUNTED_RESTARTS = 3
 MISSED_HEARTBEAT_SECONDS = 1.0
 """A pod may be lost if both the operator and a peer have missed its heartbeats for this long."""
 POD_FAULT_REASONS = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reason.AGENT_RESTARTED})
-FALLBACK_REASONS = frozenset({Reason.AUTOMATIC_SAVE_UNUSABLE, Reason.LOAD_FAILED})
 ROLLBACKS_ALLOWED = 2
 OLD_CAUSE_CHARACTERS = 300
 
@@ -98,15 +89,9 @@ def handle_failure(world: World) -> Plan | None:
 
 
 def _has_used_uncounted_restarts(world: World, fault: Fault) -> bool:
-    """Return whether the ranks have already asked for the allowed number of restarts since the job last got further."""
-    status = world.job.status
-    count, highest_step = 0, -1
-    for entry in status.failure_history:
-        if entry.signature == RESTART_REQUESTED_BY_RANK.name and entry.at >= (status.start_time or ""):
-            count = 1 if entry.step > highest_step or entry.made_progress else count + 1
-            highest_step = max(highest_step, entry.step)
-    has_progressed = world.current_step > highest_step or _has_unnumbered_progress(world, status, fault)
-    return count >= MAX_UNCOUNTED_RESTARTS and not has_progressed
+    """Return whether the ranks have already asked for the allowed number of restarts since the job last made progress."""
+    failures = list_failures_without_progress(_record_failure(world, world.job.status, fault))
+    return sum(entry.signature == RESTART_REQUESTED_BY_RANK.name for entry in failures) > MAX_UNCOUNTED_RESTARTS
 
 
 def _is_root_cause_pending(world: World, detected: list[Fault]) -> bool:
@@ -241,7 +226,7 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
         since = fault.seconds_ago or waited  # Faults derived from the pod status have no timestamp.
         fault = replace(fault, seconds_ago=since, reported_seconds_ago=max(fault.reported_seconds_ago, waited))
     status = update_status(status, backoff=None)
-    fault = replace(fault, is_excused=is_excused_by_outage(world, _record_failure(world, status, fault)))
+    fault = replace(fault, is_excused=is_excused_by_outage(world, _record_failure(world, status, fault), fault))
     status = _record_failure(world, status, fault)
     if not job.watchdog:
         notice = fault.to_notice("The job is not restarted because the watchdog is disabled.")
@@ -249,14 +234,19 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
         if notice.remedy is not None and general is not None:  # The fault's own remedy must not hide this one.
             notice = notice._replace(remedy=f"{notice.remedy} {general.en}")
         return fail_job(world, status, Reason.WATCHDOG_OFF, notice)
-    escalation = escalate(world, status, fault)
+    repeat = _describe_repeat(world, status, fault)
+    escalation = escalate(
+        world, status, fault, is_reproduced=bool(repeat) and fault.is_exception and has_stepped(world)
+    )
     if escalation.note is None and lacks_other_node(world, status, fault):
         fault = replace(fault, cause=join_sentences(fault.cause, "No other node is free."))
         status = update_last_failure(status, cause=fault.cause)
         escalation = escalation._replace(status=update_last_failure(escalation.status, cause=fault.cause))
-    if (failure_plan := enforce_restart_limits(world, status, fault, may_loop=escalation.is_untried)) is not None:
+    if repeat and not escalation.is_untried:
+        return fail_job(world, status, Reason.CRASH_LOOP, fault.to_notice(repeat))
+    if (failure_plan := enforce_restart_limits(world, status, fault)) is not None:
         return failure_plan
-    delay_seconds = _choose_backoff_seconds(world, status, fault, escalation)
+    delay_seconds = choose_backoff_seconds(world, status, fault, is_repaired=escalation.note is not None)
     if (backoff_plan := begin_backoff(world, fault, delay_seconds)) is not None:
         return backoff_plan
     status = escalation.status
@@ -266,15 +256,39 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     return _begin_restart(world, status, fault)
 
 
-def enforce_restart_limits(world: World, status: JobStatus, fault: Fault, *, may_loop: bool = False) -> Plan | None:
-    """Fail a job that is in a crash loop or over its restart limit. `status` must already have `fault` recorded."""
-    if not may_loop and (loop := _describe_crash_loop(world, status)):
-        return fail_job(world, status, Reason.CRASH_LOOP, fault.to_notice(f"The job failed {loop}."))
-    restarts = world.job.watchdog_config.restarts
-    if fault.counts_toward_limit and status.budget is not None and status.budget.used > restarts.max:
-        note = f"The job needed more than watchdog.restarts.max ({restarts.max}) restarts within {restarts.window_seconds} s."
-        return fail_job(world, status, Reason.RESTART_LIMIT_EXCEEDED, fault.to_notice(note))
-    return None
+def _describe_repeat(world: World, status: JobStatus, fault: Fault) -> str:
+    """Describe how the newest failure repeats earlier ones so exactly that a restart cannot help, or return ""."""
+    is_deadlock = fault.reason is Reason.HANG
+    if fault.is_environmental or not fault.counts_toward_limit or not (fault.is_exception or is_deadlock):
+        return ""
+    failures, last = list_failures_without_progress(status), status.failure_history[-1]
+    # A program that shows neither steps nor checkpoints may get further each time.
+    is_located = last.step > 0 or fault.signature in CODE_SIGNATURES or world.job.capabilities.has_managed_loop
+    if not is_located or not world.job.watchdog_config.restarts.fail_on_repeat:
+        return ""
+    count = sum(
+        (entry.fingerprint, entry.step, entry.start_step) == (last.fingerprint, last.step, last.start_step)
+        for entry in failures
+        if entry.counts_toward_limit
+    )
+    if count < (DEADLOCK_REPEATS if is_deadlock else 2):
+        return ""
+    place = f" at step {last.step}, each time after starting from step {last.start_step}" if last.step else ""
+    return f"The job failed {count} times in the same way{place}."
+
+
+def enforce_restart_limits(world: World, status: JobStatus, fault: Fault) -> Plan | None:
+    """Fail a job that is over a restart limit. `status` must have `fault` recorded, but not yet its restart."""
+    limits, counts, failures = world.job.watchdog_config.restarts, status.restarts, status.failures_without_progress
+    if not fault.counts_toward_limit:
+        return None
+    if failures > limits.max:
+        note = f"No newer checkpoint was seen in {format_count(limits.max, 'restart')}, which is the limit (watchdog.restarts.max)."
+    elif limits.max_total is not None and counts.software + counts.hardware >= limits.max_total:
+        note = f"The job has had {format_count(limits.max_total, 'restart')}, which is the limit (watchdog.restarts.maxTotal)."
+    else:
+        return None
+    return fail_job(world, status, Reason.RESTART_LIMIT_EXCEEDED, fault.to_notice(note))
 
 
 def _begin_restart(world: World, status: JobStatus, fault: Fault) -> Plan:
@@ -299,6 +313,7 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     problem = build_problem(world, fault.reason, fault.to_notice())
     # Node exclusion reads the node, so it is recorded only if the fault blames it.
     problem = problem.model_copy(update={"node": fault.node, "diagnostics_uri": fault.diagnostics_uri})
+    progress = measure_progress(world, status)
     entry = Failure(
         **dict(problem),
         at=now,
@@ -307,81 +322,22 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         is_verified=fault.is_verified,
         counts_toward_limit=fault.counts_toward_limit,
         step=world.current_step,
-        made_progress=_has_unnumbered_progress(world, status, fault),
+        made_progress=progress.is_made,
+        start_step=progress.start_step,
         incarnation=fault.incarnation,
         attempt=status.attempt,
         failed_at=format_timestamp(world.now - timedelta(seconds=fault.seconds_ago)),
         stages=Stages(detect=detect_milliseconds, decide=decide_milliseconds),
     )
     status = update_status(status, failure_history=append_failure(status.failure_history, entry))
+    if progress.is_made:
+        status = update_status(status, failures_without_progress=0, repairs=())
+    counted = status.failures_without_progress + fault.counts_toward_limit
+    status = update_status(status, failures_without_progress=counted, saved_step=progress.saved_step)
     if fault.checkpoint is not None:
         quarantined = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, message=fault.cause)
         status = update_status(status, quarantined=(*status.quarantined, quarantined))
-    return count_restart(world, status) if fault.counts_toward_limit else status
-
-
-def _has_unnumbered_progress(world: World, status: JobStatus, fault: Fault) -> bool:
-    """Return whether a custom script made progress in this attempt that its step numbers cannot show."""
-    if world.job.capabilities.has_steps or any(rank.step and not rank.relative_step for rank in world.ranks):
-        return False
-    # A save in the pods counts too, because a store that is full or unreachable commits nothing.
-    if any(saved and saved.attempt == status.attempt for saved in (status.last_checkpoint, status.last_committed)):
-        return True
-    uptime_seconds = seconds_since(status.state_since, world.now) - max(fault.seconds_ago, _get_stall_seconds(world))
-    return status.state is State.RUNNING and uptime_seconds >= MIN_UPTIME_SECONDS
-
-
-def _get_stall_seconds(world: World) -> float:
-    """Return the duration of the job's current stall, which can end in a crash such as a collective timeout."""
-    return min((rank.stalled_seconds for rank in world.ranks if rank.exit_code is None), default=0.0)
-
-
-def count_restart(world: World, status: JobStatus) -> JobStatus:
-    """Count one more restart and forget those that have left the sliding window."""
-    window_seconds = world.job.watchdog_config.restarts.window_seconds
-    times = status.budget.times if status.budget is not None else ()
-    # A time in the future means that the clock was set back. Its real age is unknown, so it does not count.
-    recent = [time for time in times if 0 <= seconds_since(time, world.now) <= window_seconds]
-    return update_status(status, budget=RestartBudget(times=(*recent, timestamp(world.now))))
-
-
-def _describe_crash_loop(world: World, status: JobStatus) -> str:
-    """Describe the job's crash loop, or return an empty string if there is none.
-
-    A few identical failures without progress are a crash loop. So is a longer series of different failures, because the rank
-    that reports an error first varies in a large job.
-    """
-    return _describe_repeated_failures(world, status, CRASH_LOOP_FAILURES) or _describe_repeated_failures(
-        world, status, RECENT_FAILURES, identical=False
-    )
-
-
-def _choose_backoff_seconds(world: World, status: JobStatus, fault: Fault, escalation: Escalation) -> float:
-    """Return how long to delay the restart after a recorded fault.
-
-    A job that has never made progress gets no backoff before a crash loop, so that its user sees the error quickly.
-    """
-    if not fault.counts_toward_limit:
-        return compute_outage_backoff_seconds(world, status)
-    if fault.reason in NO_BACKOFF_REASONS or not escalation.is_last or not has_made_progress(status):
-        return 0
-    is_last_attempt = bool(_describe_repeated_failures(world, status, CRASH_LOOP_FAILURES - 1))
-    return INITIAL_BACKOFF_SECONDS if is_last_attempt else 0
-
-
-def _describe_repeated_failures(world: World, status: JobStatus, count: int, identical: bool = True) -> str:
-    """Describe the last `count` failures if the job made no progress between them. Otherwise return an empty string."""
-    recent = list_crash_loop_candidates(status)[-count:]
-    if len(recent) < count or (identical and len({entry.fingerprint for entry in recent}) > 1):
-        return ""
-    if any(entry.step > recent[0].step or entry.made_progress for entry in recent[1:]):
-        return ""
-    if world.job.capabilities.has_steps:
-        return f"{count} times without progress past step {recent[0].step}"
-    # A custom script may not report progress, so only failures in quick succession count as a crash loop.
-    window_seconds = world.job.watchdog_config.restarts.window_seconds
-    is_close = identical and seconds_since(recent[0].at, world.now) <= window_seconds
-    return f"{count} times in a row with the same error" if is_close else ""
+    return status
 
 
 # The failure history
@@ -399,38 +355,5 @@ def prune_history(history: Sequence[Failure]) -> tuple[Failure, ...]:
     keep = set(indexes[-RECENT_FAILURES:])
     keep.update([i for i in indexes if history[i].counts_toward_limit][-RECENT_FAILURES:])
     keep.update([i for i in indexes if history[i].reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:])
-    keep.update(_find_last_setback(history))
+    keep.update([i for i in indexes if history[i].made_progress][-1:])
     return tuple(history[i] for i in sorted(keep))
-
-
-def list_crash_loop_candidates(status: JobStatus) -> list[Failure]:
-    """Return the failures that count toward crash-loop detection, oldest first.
-
-    Counting starts over when the job is resumed, because the user may have fixed the cause. It also starts over when a
-    disruption forces the job back to an older step, because it has to repeat steps before it can show progress.
-    """
-    start = max(_find_last_setback(status.failure_history), default=0)
-    return [
-        entry
-        for entry in status.failure_history[start:]
-        if entry.counts_toward_limit and entry.at >= (status.start_time or "")
-    ]
-
-
-def _find_last_setback(history: Sequence[Failure]) -> tuple[int, ...]:
-    """Find the last disruption that restored an older step than the recovery before it, as the loss of a node can.
-
-    Returns the indexes of both entries, or an empty tuple.
-    """
-    setback: tuple[int, ...] = ()
-    previous_index = previous_step = 0
-    for index, entry in enumerate(history):
-        if entry.restored is None and entry.tier != Tier.NONE:
-            continue  # The ranks were not started again after this failure.
-        step = entry.restored.step if entry.restored is not None else 0
-        # A script that always fails in the step after an automatic save must not start over forever.
-        is_disruption = not entry.counts_toward_limit and entry.reason not in FALLBACK_REASONS
-        if is_disruption and step < previous_step:
-            setback = (previous_index, index)
-        previous_index, previous_step = index, step
-    return setback

@@ -29,7 +29,6 @@ from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .failure_policy import (
     MISSED_HEARTBEAT_SECONDS,
-    count_restart,
     enforce_restart_limits,
     fail_without_retry,
     make_lost_pod_fault,
@@ -75,7 +74,7 @@ def handle_lost_pods(world: World) -> Plan | None:
 
 
 def reclassify_eviction(world: World) -> Plan | None:
-    """Count the last pod deletion toward the restart limit if the pod was evicted for exceeding its storage limit."""
+    """Count the last pod deletion toward the restart limit if the pod was evicted for its own use of memory or disk."""
     status = world.job.status
     entry = status.last_failure
     if entry is None or entry.reason != Reason.POD_DELETED or status.attempt != entry.attempt + 1:
@@ -84,16 +83,17 @@ def reclassify_eviction(world: World) -> Plan | None:
     if evicted is None:
         return None
     fault = classify_pod_fault(world, evicted.slot, evicted)
-    if fault.reason is not Reason.STORAGE_EXCEEDED:
+    if fault.reason is not Reason.RESOURCES_EXCEEDED:
         return None
     notice = fault.to_notice()
     problem = build_problem(world, fault.reason, notice).model_dump(include={"reason", "cause", "remedy"})
     status = update_last_failure(status, **problem, fingerprint=fault.fingerprint, counts_toward_limit=True)
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
-    status = update_status(count_restart(world, status), restarts=status.restarts.model_copy(update=counts))
-    return enforce_restart_limits(world, status, fault) or make_plan(
+    status = update_status(status, failures_without_progress=status.failures_without_progress + 1)
+    plan = enforce_restart_limits(world, status, fault) or make_plan(
         world, status, status.state, fault.reason, notice, urgent=True
     )
+    return replace(plan, status=update_status(plan.status, restarts=status.restarts.model_copy(update=counts)))
 
 
 # Launchers

@@ -37,6 +37,7 @@ from ciuic_operator.model.status import (
 from ciuic_operator.model.world import World
 
 from .failure_policy import restart_or_fail
+from .saved_progress import has_stepped
 
 DIAGNOSTICS_TIMEOUT_SECONDS = 10.0
 """The operator waits this long for stack traces before it decides without the missing ones."""
@@ -78,7 +79,9 @@ def handle_hang(world: World) -> Plan | None:
         return _report_stall(world, status, join_sentences(summary, _describe_verdict(verdict)))
     if stall.seconds < stall.limit_seconds and verdict.early_evidence:
         summary = f"{summary} This counts as a hang before the timeout, because {verdict.early_evidence}."
-    fault = fault or _make_hang_fault(world, summary, suspect)
+    if fault is None:
+        is_deadlock = _is_deadlock(world, stacks, suspect)
+        fault = replace(_make_hang_fault(world, summary, suspect), is_environmental=not is_deadlock)
     if not job.watchdog:
         return _report_stall(world, status, "The job is not restarted because the watchdog is disabled.", fault)
     if not job.restarts_on(Detector.HANG):
@@ -205,13 +208,23 @@ def _describe_verdict(verdict: StallAssessment) -> str:
     )
 
 
+def _is_deadlock(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:
+    """Return whether a hang is no symptom of an outage, because no rank waits for I/O and the ranks could reach each other."""
+    if not stacks or any(map(hang_attribution.may_wait_for_io, stacks)):
+        return False
+    if any(rank.phase in (Phase.DATA, Phase.CHECKPOINT, Phase.RESTORE) for rank in world.ranks):
+        return False
+    # Before its first step, a script may be sleeping between tries to reach a service.
+    return has_stepped(world) or (suspect is not None and world.job.capabilities.has_managed_loop)
+
+
 def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:
     """Return whether a stall is caused by a data storage outage, which a restart cannot fix.
 
     A single blocked pod among several is not an outage. Jobs without phases or with a data timeout are exempt.
     """
     spec = world.job.spec
-    if not world.job.capabilities.has_phases or world.job.watchdog_config.timeouts.data_seconds is not None:
+    if not world.job.capabilities.has_managed_loop or world.job.watchdog_config.timeouts.data_seconds is not None:
         return False
     if len({rank // spec.ranks_per_node for rank in hang_attribution.find_ranks_waiting_for_storage(stacks)}) >= min(
         2, world.job.nodes

@@ -20,6 +20,8 @@ from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.status import follows_failure, update_last_failure, update_status
 from ciuic_operator.model.world import World
 
+from .saved_progress import find_stuck_failures
+
 MAX_FAILED_WARM_RESTARTS = 2
 """Restarts are cold while the failure history has this many failed warm ones."""
 SCRIPT_REASONS = frozenset({Reason.RANK_FAILED, Reason.RANK_KILLED, Reason.HANG, Reason.LOG_RULE_TRIGGERED})
@@ -64,8 +66,7 @@ def _find_doubt(world: World, status: JobStatus) -> str | None:
         return "The warm restart before it has failed."
     if sum(entry.reason == Reason.WARM_RESTART_FAILED for entry in history) >= MAX_FAILED_WARM_RESTARTS:
         return f"{MAX_FAILED_WARM_RESTARTS} recent warm restarts have failed."
-    counted = [entry for entry in history if entry.counts_toward_limit]
-    if len(counted) > 1 and counted[-1] is last and last.step <= counted[-2].step and not last.made_progress:
+    if last in find_stuck_failures(status):
         return "The job has failed twice without progress."
     return None
 

@@ -22,8 +22,9 @@ from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, saves
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
-EARLY_NOTICE_SECONDS = 10.0
-"""After this time, the status shows that nothing is saved yet. The script may still be starting, so there is no alert."""
+EARLY_NOTICE_SECONDS, STARTUP_SECONDS = 10.0, 600.0
+"""The status shows that nothing is saved yet after the first time. Without a step, the script may be loading or compiling
+until the second."""
 UNUSED_SECONDS = 1800.0
 """After this time, a script that shows no sign of saving checkpoints causes an alert."""
 FIELD = "podTemplate.spec.terminationGracePeriodSeconds"
@@ -61,7 +62,7 @@ def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
         return KEEP
     if _saves_checkpoints(status, use):
         return None
-    if use.running_seconds < EARLY_NOTICE_SECONDS:
+    if use.running_seconds < (EARLY_NOTICE_SECONDS if world.has_script_stepped else STARTUP_SECONDS):
         return KEEP
     cause = "No checkpoints are being saved yet, which is normal while the script starts."
     return Notice(cause, remedy=_describe_remedy(world))

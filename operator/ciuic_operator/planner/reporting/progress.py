@@ -96,7 +96,7 @@ def aggregate_reports(world: World) -> JobStatus:
 def _reveals_first_step(world: World) -> bool:
     """Return whether a restarted script shows where it has really started, which may be before the expected step."""
     status = world.job.status
-    if world.job.capabilities.resumes_exactly or status.goodput is None or not world.has_script_stepped:
+    if world.job.capabilities.has_managed_loop or status.goodput is None or not world.has_script_stepped:
         return False
     has_failed = status.resume is not None and status.resume.outcome is ResumeOutcome.FAILED
     return has_failed or 0 < status.goodput.attempt < status.attempt
@@ -271,7 +271,7 @@ def _update_phase_durations(world: World, status: JobStatus, reports: list[Repor
     if status.phase_durations_hash != key:
         status = update_status(status, phase_durations=(), longest_pause_seconds=None, phase_durations_hash=key)
     pause_seconds = update_longest_pause(
-        status.longest_pause_seconds, reports, has_phases=world.job.capabilities.has_phases
+        status.longest_pause_seconds, reports, has_phases=world.job.capabilities.has_managed_loop
     )
     durations = update_phase_durations(status.phase_durations, reports)
     if len(reports) == world.job.nodes:

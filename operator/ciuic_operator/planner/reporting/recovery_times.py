@@ -37,7 +37,7 @@ def update_accounting(world: World, plan: Plan) -> Plan:
 
 def _count_lost_steps(world: World, before: JobStatus, after: JobStatus) -> int | None:
     """Return how many steps must be repeated if this plan starts ranks that resume exactly, otherwise None."""
-    if before.ranks_started or not after.ranks_started or not world.job.capabilities.resumes_exactly:
+    if before.ranks_started or not after.ranks_started or not world.job.capabilities.has_managed_loop:
         return None
     step = after.restored.step if after.restored is not None else 0
     return goodput.count_lost_steps(before.goodput, step) if before.goodput is not None else 0
@@ -156,19 +156,21 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
     failure = _find_new_failure(before, after)
     until = parse_time(failure.failed_at) if failure is not None and failure.failed_at else world.now
     capabilities = world.job.capabilities
-    if not capabilities.resumes_exactly and record.attempt != before.attempt and world.has_script_stepped:
+    if not capabilities.has_managed_loop and record.attempt != before.attempt and world.has_script_stepped:
         record, after = _record_script_resume(world, record, after)
         record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
-    elif capabilities.resumes_exactly or record.attempt == before.attempt:
+    elif capabilities.has_managed_loop or record.attempt == before.attempt:
         record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
     if after.ranks_started and not before.ranks_started:
         record = goodput.record_resumption(record, world.now)
-        if capabilities.resumes_exactly:
+        if capabilities.has_managed_loop:
             record = goodput.record_restore(record, after.restored.step if after.restored is not None else 0)
+    if after.reason == Reason.CRASH_LOOP and failure is not None:  # The last attempt has only repeated an earlier one.
+        record = goodput.record_restore(record, failure.start_step)
     if after.state is State.SUSPENDED:
         record = goodput.record_suspension(record, world.now)
     # A script may never report a step, and a restored run may already be complete.
-    if (not capabilities.has_steps or after.state is State.COMPLETE) and len(record.marks) == 1:
+    if (not capabilities.has_managed_loop or after.state is State.COMPLETE) and len(record.marks) == 1:
         return update_status(after, goodput=record)
     at = (
         record.marks[-1].elapsed_milliseconds
@@ -187,11 +189,16 @@ def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tu
     """Discard the work that a custom script repeats. Only its first step shows where it has resumed."""
     if world.counts_steps and (origin := get_counting_origin(after)):
         return goodput.record_restore(record, origin).model_copy(update={"step_offset": 0}), after
-    if world.counts_steps:
-        # Steps that restart from zero do not show what is repeated, so only the downtime counts as lost.
+    has_started_over = after.restored is None or (after.resume is not None and after.resume.step == 0)
+    if world.counts_steps and not (has_started_over and world.job.capabilities.has_checkpoint_directory):
+        # The script may have resumed at an unknown step, so only the downtime counts as lost.
         return record.model_copy(update={"step_offset": record.marks[-1].step}), after
     first_steps = [rank.first_step for rank in world.ranks if rank.first_step is not None]
-    step = max(first_steps, default=(world.completed_step or 1) - 1)
+    # Several steps may have passed before the first report.
+    step = (world.completed_step or 1) - 1
+    if after.restored is not None or world.counts_steps:
+        step = min(step, get_counting_origin(after))
+    step = max(first_steps, default=step)
     lost = goodput.count_lost_steps(record, step) if record.attempt else 0
     history = tuple(
         entry.model_copy(update={"lost_steps": lost}) if entry.attempt + 1 == world.job.status.attempt else entry

@@ -73,7 +73,7 @@ def test_damaged_automatic_save_in_the_store_does_not_fail_a_job_without_own_sav
     script.start({}, {}, **stored)
     failure = RestoreFailure(checkpoint=AUTOMATIC, message="it fails its checksum")
     plan = script.reconcile(quiesced_report(0, 2, restore_failed=failure), training_report(1, 2, 0))
-    assert plan.reason is Reason.AUTOMATIC_SAVE_UNUSABLE and plan.status.budget is None
+    assert plan.reason is Reason.AUTOMATIC_SAVE_UNUSABLE and plan.status.failures_without_progress == 0
     assert script.start({}, {}, **stored).reason is Reason.NO_CHECKPOINT_YET
 
 
@@ -85,7 +85,8 @@ def test_second_failure_before_a_step_gives_up_the_automatic_save_and_a_real_cra
     assert script.start().status.restored == AUTOMATIC
     assert script.crash(15).reason is Reason.AUTOMATIC_SAVE_UNUSABLE
     assert script.start().status.restored == OWN
-    assert script.crash(15).status.state is State.FAILED
+    while script.crash(15).status.state is not State.FAILED:
+        assert script.start().status.failures_without_progress <= 6
 
 
 def test_automatic_save_is_given_up_only_after_a_warm_restart_was_repeated_cold() -> None:

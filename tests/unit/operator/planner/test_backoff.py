@@ -12,13 +12,14 @@ from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Node, World
-from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS, OUTAGE_SECONDS
+from ciuic_operator.planner.recovery.backoff import MAX_BACKOFF_SECONDS, OUTAGE_BACKOFF_SECONDS, OUTAGE_SECONDS
 from tests.support.builders import (
     NOW,
     PODS,
     AgentFailure,
     JobStatus,
     State,
+    committed,
     exited_report,
     job,
     pod,
@@ -88,7 +89,7 @@ class FailingJob:
 def test_outage_of_30_minutes_uses_one_restart_of_the_limit(spec: dict[str, Any], signature: str) -> None:
     subject = FailingJob(signature, spec | {"watchdog": {"restarts": {"max": 1}}}).fail_until(1800)
     assert subject.status.state is State.RUNNING
-    assert subject.status.budget is not None and subject.status.budget.used == 1
+    assert subject.status.failures_without_progress == 1
     first, *later = subject.backoffs
     assert first == 0
     for seconds, limit in zip(later, (60, 120, 240, *[MAX_BACKOFF_SECONDS] * 20), strict=False):
@@ -102,26 +103,33 @@ def test_service_that_no_pod_can_reach_blames_no_node(signature: str, is_blamed:
 
 
 @pytest.mark.parametrize("spec", [{}, SCRIPT], ids=["trainer", "script"])
-def test_endless_outage_ends_in_a_crash_loop(spec: dict[str, Any]) -> None:
-    subject = FailingJob(spec=spec).fail_until(3600)
-    assert subject.status.reason == Reason.CRASH_LOOP and subject.seconds > OUTAGE_SECONDS
+def test_endless_outage_exceeds_the_limit(spec: dict[str, Any]) -> None:
+    subject = FailingJob(spec=spec).fail_until(7200)
+    assert subject.status.reason == Reason.RESTART_LIMIT_EXCEEDED and subject.seconds > OUTAGE_SECONDS
 
 
 @pytest.mark.parametrize(
     ("fields", "backoffs"),
-    [({"signature": ""}, [0, INITIAL_BACKOFF_SECONDS, 0]), ({"step": 0}, [0, 0, 0])],
+    [({"signature": ""}, [0] * 7), ({"step": 0}, [0, 10, 20, 40, 80, 160, 0])],
     ids=["another error", "the job has never made progress"],
 )
-def test_ordinary_crash_loop_fails_promptly(fields: dict[str, Any], backoffs: list[int]) -> None:
-    subject = FailingJob(**fields).fail_until(3600)
-    assert (subject.status.reason, subject.backoffs) == (Reason.CRASH_LOOP, backoffs)
+def test_other_failures_get_six_restarts(fields: dict[str, Any], backoffs: list[int]) -> None:
+    subject = FailingJob(**fields).fail_until(7200)
+    assert (subject.status.reason, subject.backoffs) == (Reason.RESTART_LIMIT_EXCEEDED, backoffs)
 
 
 def test_second_outage_after_progress_starts_over() -> None:
     subject = FailingJob().fail_until(1800)
     subject.step += 100
+    subject.status = update_status(subject.status, last_committed=committed(100, subject.status.attempt))
     assert subject.fail().backoffs[-1] == 0
     assert subject.fail_until(subject.seconds + 1800).status.state is State.RUNNING
+
+
+def test_second_outage_starts_over_although_no_progress_is_visible() -> None:
+    subject = FailingJob(spec=SCRIPT).fail_until(1800)
+    subject.seconds += 86400
+    assert subject.fail_until(subject.seconds + 1800).status.failures_without_progress == 2
 
 
 def test_jobs_do_not_restart_together() -> None:
@@ -190,7 +198,7 @@ def test_repeated_multi_node_failure_backs_off() -> None:
     assert first.status.failure_history[-1].node is None and "2 nodes failed at the same time" in first.message
     delayed = planner.plan(two_lost_nodes(update_status(first.status, ranks_started=True, state=State.RUNNING)))
     assert delayed.status.backoff is not None
-    later = replace(two_lost_nodes(delayed.status), now=NOW + timedelta(seconds=INITIAL_BACKOFF_SECONDS))
+    later = replace(two_lost_nodes(delayed.status), now=NOW + timedelta(seconds=OUTAGE_BACKOFF_SECONDS))
     failure = planner.plan(later).status.failure_history[-1]
     assert (failure.attempt, failure.failed_at) == (2, "2026-11-30T12:00:00.000Z"), (
         "the recovery time includes the backoff"

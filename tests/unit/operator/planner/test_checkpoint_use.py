@@ -53,7 +53,8 @@ def observe(
     "evidence", [{"step": 1}, {"running_seconds": 1800}, {"detected": True, "problem": "Disabled."}]
 )
 def test_unused_path_is_shown_early_and_alerts_once(evidence: dict[str, Any]) -> None:
-    early, alerts = observe(status(), running_seconds=10)
+    assert not observe(status(), running_seconds=300)[0].warnings, "the script may be compiling"
+    early, alerts = observe(status(), running_seconds=600)
     assert find_warning(early, "CheckpointNotDetected") and alerts == []
     confirmed, alerts = observe(early, **evidence)
     assert [entry.reason for entry in confirmed.warnings] == ["CheckpointUnused"]

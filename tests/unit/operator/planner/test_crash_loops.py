@@ -1,203 +1,210 @@
-"""Tests crash-loop detection, crash-loop backoff and the restart limit."""
+"""Tests that a job ends if it makes no saved progress, and only then."""
 
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from itertools import cycle
 from typing import Any
 
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import MAX_FAILURE_HISTORY, Failure, Repair, RepairAction, RestartBudget
+from ciuic_api.status.job import MAX_FAILURE_HISTORY
+from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import CheckpointUse, Diagnostics, RankState, ResumeEvidence, Stack
 from ciuic_operator import planner
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.status import timestamp, update_status
-from ciuic_operator.model.world import World
-from ciuic_operator.planner.recovery.backoff import INITIAL_BACKOFF_SECONDS
-from tests.support.builders import (
-    NOW,
-    PODS,
-    AgentFailure,
-    JobStatus,
-    State,
-    exited_report,
-    job,
-    status,
-    training_report,
-    world,
+from ciuic_operator.model.status import find_warning, timestamp, update_status
+from ciuic_operator.model.world import Node, World
+from tests.support import builders
+from tests.support.builders import KINDS, NOW, PODS, AgentFailure, JobStatus, Phase, State, committed, pod
+from tests.unit.operator.planner_cases.fixtures import make_history
+
+TRAINER, SCRIPT, BARE_SCRIPT = {"training": {"steps": 100_000}}, *list(KINDS.values())[1:]
+OVER_MEMORY = (
+    "The node was low on resource: memory. Threshold quantity: 100Mi, available: 40Mi. "
+    "Container trainer was using {}, request is 8Gi, has larger consumption of memory. "
 )
+BUG, LOCK, SOCKET = "ValueError: bad record", "train.py:9 main", "python3.11/socket.py:706 readinto"
+LOOP, LIMIT = Reason.CRASH_LOOP, Reason.RESTART_LIMIT_EXCEEDED
 
 
-def failed(step: int, restored: int, fingerprint: str = "nccl", counted: bool = True) -> Failure:
-    return Failure(
-        at="2026-11-30T11:30:00Z",
-        reason="RankFailed" if counted else "PodLost",
-        fingerprint=fingerprint,
-        counts_toward_limit=counted,
-        step=step,
-        restored=CheckpointId(step=restored, attempt=1),
-        cause="",
-    )
+@dataclass
+class Run:
+    """A job with two pods, each of whose attempts ends in pod 1."""
+
+    spec: dict[str, Any]
+    minutes: float = 5
+    rank: dict[str, Any] = field(default_factory=dict)
+    has_free_node: bool = False
+    status: JobStatus = field(default_factory=builders.status)
+    seconds: float = 0
+
+    def observe(self, end: str, step: int) -> World:
+        attempt, pods = self.status.attempt, PODS
+        rank = {"phase": Phase.STEP, "step": step} | self.rank
+        fields: list[dict[str, Any]] = [{"ranks": (RankState(rank=slot, **rank),)} for slot in (0, 1)]
+        if end.startswith("The node"):
+            pods = (pod(0), pod(1, attempt, phase="Failed", status_reason="Evicted", status_message=end))
+        elif end in (LOCK, SOCKET):
+            for slot, frame in enumerate(("torch/distributed/distributed_c10d.py:2501 all_reduce", end)):
+                stacks, request = (Stack(rank=slot, frames=(frame,)),), self.status.diagnostics_request_id
+                fields[slot]["diagnostics"] = Diagnostics(attempt=attempt, request_id=request, stacks=stacks)
+                fields[slot]["ranks"] = (RankState(rank=slot, stalled_seconds=2000, instrumented=True, **rank),)
+        elif end:
+            failure = AgentFailure(reason="RankExited", message="", rank=1, fingerprint=end, cause=end)
+            fields[1] = {"ranks": (RankState(rank=1, exit_code=1, **rank),), "failure": failure}
+        reports = {slot: builders.training_report(slot, attempt, step, **fields[slot]) for slot in (0, 1)}
+        nodes = {name: Node(name=name, ready=True, unreachable=False) for name in ("node0", "node1", "free")}
+        observed = builders.world(builders.job(self.status, **self.spec), pods, reports, nodes=nodes)
+        free_nodes = {"free": nodes["free"]} if self.has_free_node else {}
+        return replace(observed, now=NOW + timedelta(seconds=self.seconds), free_nodes=free_nodes)
+
+    def fail(self, end: str, step: int = 1500, saved: int = 0) -> "Run":
+        """Train up to a step, end the attempt, and start the next one from the newest checkpoint."""
+        attempt = self.status.attempt
+        self.status = planner.plan(self.observe("", min(step, 1))).status
+        self.seconds += 60 * self.minutes
+        if saved:
+            self.status = update_status(self.status, last_committed=committed(saved, attempt))
+        while (status := planner.plan(self.observe(end, step)).status).attempt == attempt:
+            self.status = status
+            if status.state is State.FAILED:
+                return self
+            self.seconds += 30
+        newest = status.last_committed
+        self.status = update_status(
+            status,
+            state=State.RUNNING,
+            state_since=timestamp(NOW + timedelta(seconds=self.seconds)),
+            ranks_started=True,
+            wait=None,
+            next_incarnation=attempt + 2,
+            restored=CheckpointId(newest.step, newest.attempt) if newest else None,
+        )
+        return self
+
+    def repeat(self, *ends: str, **place: int) -> tuple[str, int]:
+        """Fail in turn until the job ends, at most 50 times. Return its reason and the number of restarts."""
+        for _, end in zip(range(50), cycle(ends)):
+            if self.fail(end, **place).status.state is State.FAILED:
+                break
+        return self.status.reason, self.status.restarts.total
 
 
-SETBACK = failed(1000, 500, counted=False)
-
-
+@pytest.mark.parametrize("spec", [TRAINER, SCRIPT], ids=["trainer", "script"])
+@pytest.mark.parametrize("minutes", [5, 35, 600])
 @pytest.mark.parametrize(
-    ("history", "step", "ends"),
+    ("ends", "result"),
     [
-        ((failed(1000, 990), failed(995, 990)), 992, True),
-        ((failed(1000, 990), failed(995, 990)), 1010, False),
-        ((failed(1000, 990), SETBACK, failed(700, 690)), 900, False),
-        ((failed(1000, 490), SETBACK, failed(700, 490)), 700, True),
-        (tuple(failed(1000, 990, f"error {number % 2}") for number in range(6)), 1000, False),
-        (tuple(failed(1000, 990, f"error {number % 2}") for number in range(7)), 1000, True),
-        (tuple(failed(1000 + number, 990, f"error {number % 2}") for number in range(7)), 1007, False),
+        ((BUG,), (LOOP, 1)),
+        ((BUG, "OSError: flaky"), (LOOP, 2)),
+        (("OSError: flaky",), (LIMIT, 6)),
+        (("MemoryError",), (LIMIT, 6)),
+        (("no exception",), (LIMIT, 6)),
+        ((OVER_MEMORY.format("950Gi"),), (LIMIT, 6)),
+        ((OVER_MEMORY.format("8200Mi"),), (Reason.POD_EVICTED, 50)),
     ],
-    ids=[
-        "three identical failures",
-        "with progress",
-        "node loss restored an older step",
-        "node loss did not restore an older step",
-        "seven different failures",
-        "eight different failures",
-        "eight with progress",
-    ],
+    ids=["exception", "two errors", "I/O", "memory", "unknown", "own eviction", "eviction caused by others"],
 )
-def test_repeated_failures_without_progress_fail_the_job(history: tuple[Failure, ...], step: int, ends: bool) -> None:
-    error = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
-    persisted = status(
-        failure_history=history,
-        highest_step=1000,
-        restored=CheckpointId(step=500, attempt=1),
-        start_time="2026-11-30T08:00:00Z",
-    )
-    base = world(
-        job(persisted, training={"steps": 5000}),
-        PODS,
-        {0: exited_report(0, 1, step=step, failure=error), 1: training_report(1, step=step)},
-    )
-    assert (planner.plan(base).reason is Reason.CRASH_LOOP) == ends
-
-
-FAILED_ONCE = status(
-    State.RESTARTING, highest_step=17, failure_history=(failed(17, 16),), start_time="2026-11-30T08:00:00Z"
-)
-"""This job has made no progress since its last failure."""
-LONG_AGO = failed(17, 16).model_copy(update={"at": "2026-11-30T10:00:00Z"})
-
-
-def stale_handle_world(
-    persisted: JobStatus, seconds: float = 0.0, *, step: int = 17, fingerprint: str = "nccl", **fields: Any
-) -> World:
-    """Build a world in which a rank failed with a stale file handle two seconds before NOW."""
-    error = AgentFailure(
-        reason="RankExited",
-        message="",
-        rank=1,
-        fingerprint=fingerprint,
-        cause="Stale file handle",
-        at_seconds_ago=2 + seconds,
-    )
-    reports = {
-        0: training_report(0, persisted.attempt, step),
-        1: exited_report(1, 1, persisted.attempt, step, failure=error),
-    }
-    return replace(
-        world(job(persisted, **fields or {"training": {"steps": 5000}}), PODS, reports),
-        now=NOW + timedelta(seconds=seconds),
-    )
-
-
-def start_ranks(plan: Plan) -> JobStatus:
-    return plan.status.model_copy(update={"ranks_started": True})
-
-
-def test_last_attempt_of_a_crash_loop_backs_off_for_a_minute() -> None:
-    delayed = planner.plan(stale_handle_world(FAILED_ONCE))
-    assert (delayed.reason, delayed.status.state, delayed.status.attempt) == (Reason.RANK_FAILED, State.RESTARTING, 1)
-    assert delayed.status.problem is not None and delayed.status.problem.cause.endswith(
-        "The restart is delayed until 2026-11-30T12:01:00Z because the job has failed again without progress."
-    )
-    assert (
-        delayed.urgent
-        and delayed.recheck_after == INITIAL_BACKOFF_SECONDS
-        and delayed.status.failure_history == FAILED_ONCE.failure_history
-    )
-    assert planner.plan(stale_handle_world(delayed.status, 59)).recheck_after == 1
-    again = planner.plan(stale_handle_world(delayed.status, INITIAL_BACKOFF_SECONDS))
-    assert (again.status.attempt, again.status.backoff) == (2, None)
-    assert again.status.budget is not None and again.status.budget.used == 1, "the restart counts toward the limit"
-    stages = again.status.failure_history[-1].stages
-    assert stages is not None and (stages.detect, stages.decide) == (2100, 60000)
-    replaced = Repair(slot=1, action=RepairAction.REPLACE_POD, incarnation=0, boot="", step=17, at=timestamp(NOW))
-    ends = planner.plan(stale_handle_world(update_status(start_ranks(again), repairs=(replaced,)), 62))
-    assert ends.reason is Reason.CRASH_LOOP, "there is only one backoff"
-
-
-def test_manual_restart_skips_crash_loop_backoff() -> None:
-    base = stale_handle_world(planner.plan(stale_handle_world(FAILED_ONCE)).status, 5)
-    assert planner.plan(replace(base, job=replace(base.job, restart_request="now"))).status.attempt == 2
-
-
-@pytest.mark.parametrize(
-    ("description", "before", "fields"),
-    [
-        ("the job never made progress", {"highest_step": 0, "failure_history": (failed(0, 0),)}, {"step": 0}),
-        ("progress between the failures", {}, {"step": 18}),
-        ("a different failure", {}, {"fingerprint": "cuda"}),
-        ("the first failure", {"failure_history": ()}, {}),
-        ("a script with the same failure long ago", {"failure_history": (LONG_AGO,)}, {"command": ["x"]}),
-    ],
-    ids=lambda value: value if isinstance(value, str) else "",
-)
-def test_other_failures_restart_without_backoff(
-    description: str, before: dict[str, Any], fields: dict[str, Any]
+def test_job_that_saves_nothing_ends(
+    spec: dict[str, Any], minutes: int, ends: tuple[str, ...], result: tuple[str, int]
 ) -> None:
-    assert planner.plan(stale_handle_world(FAILED_ONCE.model_copy(update=before), **fields)).status.attempt == 2, (
-        description
+    assert Run(spec, minutes).repeat(*ends) == result
+
+
+def test_exception_must_repeat_from_the_same_checkpoint() -> None:
+    run = Run(SCRIPT, minutes=35)
+    assert run.repeat(BUG, step=12, saved=10) == (LOOP, 2)
+    assert "2 times in the same way at step 12, each time after starting from step 10" in run.status.message
+
+
+def test_late_typo_in_a_plain_loop_is_lost_time() -> None:
+    run = Run(SCRIPT, minutes=11, rank={"relative_step": True})
+    assert run.repeat("NameError: name 'modle' is not defined", step=620) == (LOOP, 1)
+    assert (run.status.ettr, run.status.lost_steps, run.status.failure_history[0].lost_steps) == ("0.000", 620, 620)
+
+
+def test_program_that_shows_nothing_gets_the_restarts_of_a_job() -> None:
+    assert Run(BARE_SCRIPT, minutes=600).repeat(BUG, step=0) == (LIMIT, 6)
+
+
+def test_exception_of_one_pod_is_tried_on_another_node_first() -> None:
+    run = Run(SCRIPT, has_free_node=True)
+    assert run.repeat(BUG) == (LOOP, 2) and run.status.excluded_nodes
+
+
+@pytest.mark.parametrize(
+    ("restarts", "result"), [({"failOnRepeat": False, "max": 20}, (LIMIT, 20)), ({"max": 0}, (LIMIT, 0))]
+)
+def test_limits_can_be_changed(restarts: dict[str, Any], result: tuple[str, int]) -> None:
+    assert Run(SCRIPT | {"watchdog": {"restarts": restarts}}).repeat(BUG) == result
+
+
+@pytest.mark.parametrize(("restarts", "total"), [({}, 30), ({"maxTotal": 9}, 9)])
+@pytest.mark.parametrize("evidence", ["checkpoint", "first step"])
+def test_only_the_total_limit_ends_a_job_that_saves_progress(
+    restarts: dict[str, int], total: int, evidence: str
+) -> None:
+    run = Run(SCRIPT | {"watchdog": {"restarts": restarts}}, minutes=0.1)
+    for step in range(10, 310, 10):
+        if run.status.state is not State.FAILED:
+            run.rank = {"first_step": step - 10} if evidence == "first step" else {}
+            run.fail(BUG, step + 2, saved=step if evidence == "checkpoint" else 0)
+    assert run.status.restarts.total == total
+
+
+def test_rising_numbers_of_a_script_that_starts_over_are_no_progress() -> None:
+    run = Run(SCRIPT, rank={"relative_step": True})
+    for attempt in range(1, 8):
+        resume = ResumeStatus(attempt=attempt, outcome=ResumeOutcome.UNVERIFIED, cause="Not read.", remedy="Load it.")
+        run.status = update_status(run.status, resume=resume)
+        run.fail(BUG, 25, saved=20 * attempt)
+    assert run.status.reason == LIMIT
+
+
+@pytest.mark.parametrize(("setback", "failures"), [("PodLost", 1), ("LoadFailed", 4)])
+def test_saving_steps_again_is_progress_only_after_a_disruption(setback: str, failures: int) -> None:
+    history, restored = make_history(1000, reason=setback), CheckpointId(500, 1)
+    before = builders.status(
+        attempt=2, failure_history=history, restored=restored, saved_step=1000, failures_without_progress=3
     )
+    assert Run(TRAINER, status=before).fail(BUG, 700, saved=690).status.failures_without_progress == failures
 
 
-def test_script_past_minimum_uptime_backs_off() -> None:
-    script = FAILED_ONCE.model_copy(
-        update={"highest_step": 0, "min_uptime_reached": True, "failure_history": (failed(0, 0),)}
-    )
-    assert planner.plan(stale_handle_world(script, step=0, command=["x"])).status.backoff is not None
+@pytest.mark.parametrize("spec", [TRAINER, SCRIPT], ids=["trainer", "script"])
+def test_deadlock_is_not_taken_for_an_outage(spec: dict[str, Any]) -> None:
+    deadlocked, blocked = Run(spec, minutes=1), Run(spec, minutes=1)
+    assert deadlocked.repeat(LOCK) == (LOOP, 3) and deadlocked.seconds < 600
+    assert blocked.repeat(SOCKET)[0] == LIMIT and blocked.seconds > 2400
 
 
-def test_restarts_with_future_timestamps_do_not_count() -> None:
-    """Future timestamps appear when the clock is set back."""
-    spent = status(budget=RestartBudget(times=("2026-12-01T12:00:00Z",) * 10))
-    after = planner.plan(world(job(spent), PODS, {0: exited_report(0, 1), 1: training_report(1)})).status
-    assert after.state is State.RESTARTING and after.budget == RestartBudget(times=("2026-11-30T12:00:00Z",))
-
-
-@pytest.mark.parametrize(("recent", "reason"), [(9, Reason.RANK_FAILED), (10, Reason.RESTART_LIMIT_EXCEEDED)])
-def test_restart_limit_uses_a_sliding_window(recent: int, reason: Reason) -> None:
-    budget = RestartBudget(times=("2026-11-30T10:59:59Z", *["2026-11-30T11:59:00Z"] * recent))
-    plan = planner.plan(stale_handle_world(status(budget=budget)))
-    assert plan.reason is reason
-    assert plan.status.budget is not None and plan.status.budget.used == recent + 1
-
-
-def preempt_repeatedly(current: JobStatus) -> JobStatus:
+def test_preemptions_neither_hide_nor_create_a_crash_loop() -> None:
+    run = Run(TRAINER).fail(BUG)
     for _ in range(MAX_FAILURE_HISTORY + 1):
-        plan = planner.plan(world(job(current), PODS[:1], {0: training_report(0, current.attempt)}))
-        assert plan.reason is Reason.POD_DELETED
-        current = start_ranks(plan)
-    return current
-
-
-@pytest.mark.parametrize(("setback", "is_loop"), [((), True), ((failed(17, 5, counted=False),), False)])
-def test_preemptions_neither_hide_nor_create_a_crash_loop(setback: tuple[Failure, ...], is_loop: bool) -> None:
-    before = FAILED_ONCE.model_copy(update={"failure_history": (failed(17, 16), failed(17, 16), *setback)})
-    assert (planner.plan(stale_handle_world(preempt_repeatedly(before))).reason is Reason.CRASH_LOOP) == is_loop
+        run.fail(OVER_MEMORY.format("8Gi"))
+    assert run.status.failures_without_progress == 1 and run.fail(BUG).status.reason == LOOP
 
 
 def test_rollbacks_stay_in_the_history_after_many_other_failures() -> None:
-    rollbacks = (failed(17, 16).model_copy(update={"reason": "RolledBack"}),) * 2
-    before = FAILED_ONCE.model_copy(
-        update={"failure_history": rollbacks + tuple(failed(step, 16) for step in range(20, 30))}
+    rollbacks = make_history(17, 17, reason="RolledBack")
+    run = Run(TRAINER, status=builders.status(attempt=3, failure_history=rollbacks))
+    for step in range(20, 40):
+        run.fail(BUG, step, saved=step)
+    assert [entry.reason for entry in run.status.failure_history[:2]] == ["RolledBack"] * 2
+
+
+@pytest.mark.parametrize("was_read", [False, None, True])
+def test_restart_that_exits_without_a_load_or_a_step_warns(was_read: bool | None) -> None:
+    restored = CheckpointId(120, 1)
+    before = builders.status(
+        attempt=2,
+        failure_history=make_history(130),
+        restored=restored,
+        resume=ResumeStatus(attempt=2, checkpoint=restored),
     )
-    assert preempt_repeatedly(before).failure_history[:2] == rollbacks
+    use = CheckpointUse(detected=True, resume=ResumeEvidence(checkpoint=restored, was_read=was_read))
+    fields: dict[str, Any] = {"uploads_done": True, "checkpoint_use": use}
+    reports = {slot: builders.exited_report(slot, 0, 2, 0, **fields) for slot in (0, 1)}
+    after = planner.plan(builders.world(builders.job(before, **SCRIPT), PODS, reports)).status
+    assert after.state is State.COMPLETE and ("nothing left to do" in after.message) == bool(was_read)
+    assert (find_warning(after, Reason.EXITED_WITHOUT_TRAINING) is None) == bool(was_read)

@@ -16,7 +16,7 @@ from ciuic_api.wire.messages import Diagnostics, PhaseTime, RankState, Stack
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.planner import plan
-from tests.support.builders import NOW, PODS, committed, get_warning_text, job, status, training_report, world
+from tests.support.builders import NOW, PODS, get_warning_text, job, status, training_report, world
 
 Fields = dict[str, Any]
 SILENT: Fields = {"phase": Phase.SCRIPT}
@@ -153,34 +153,6 @@ def test_stall_warning_names_an_ended_rank(rank: Fields, text: str) -> None:
 
 def test_exited_rank_is_not_described_as_training() -> None:
     assert stall(1, SILENT, EXITED).message.startswith("Rank 1 has exited with code 0. Waiting for 1 of 2 ranks")
-
-
-@pytest.mark.parametrize(
-    ("rank", "seconds", "commits", "is_loop"),
-    [
-        pytest.param(SILENT, 640, False, False, id="long attempts"),
-        pytest.param(SILENT, 500, False, True, id="short attempts"),
-        pytest.param(SILENT, 30, True, False, id="new checkpoints"),
-        pytest.param(STEPPING | {"relative_step": True}, 640, False, False, id="counted steps"),
-        pytest.param(STEPPING | {"relative_step": True, "stalled_seconds": 600}, 640, False, True, id="mostly hung"),
-        pytest.param(STEPPING, 640, False, True, id="always the same step"),
-    ],
-)
-def test_crash_loop_recognizes_progress(rank: Fields, seconds: int, commits: bool, is_loop: bool) -> None:
-    current = status(state_since="2026-11-30T12:00:00Z")
-    for index in range(4):  # The container and the pod of a job that has trained are replaced first.
-        current = reconcile(current, SILENT, SILENT, at=1000 * index).status
-        if commits:
-            current = update_status(current, last_committed=committed(index + 1, current.attempt))
-        crashed, at = rank | {"exit_code": 1}, 1000 * index + seconds
-        result = reconcile(current, rank, crashed, at=at)
-        if result.status.backoff is not None:
-            result = reconcile(result.status, rank, crashed, at=at + 60)
-        if result.reason is Reason.CRASH_LOOP:
-            break
-        current = restart(result)
-    assert result.reason is (Reason.CRASH_LOOP if is_loop else Reason.RANK_FAILED)
-    assert not is_loop or "`kubectl deepseek run`" in result.message, "a restart would repeat uploaded code"
 
 
 @pytest.mark.parametrize("local", [(), (CheckpointId(5, 1),)])

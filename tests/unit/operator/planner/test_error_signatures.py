@@ -11,7 +11,18 @@ from ciuic_api.status.job import Failure
 from ciuic_api.wire.messages import GpuUsage, Preflight, Report
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
-from tests.support.builders import PODS, JobStatus, State, exited_report, job, replace, status, training_report, world
+from tests.support.builders import (
+    PODS,
+    JobStatus,
+    State,
+    committed,
+    exited_report,
+    job,
+    replace,
+    status,
+    training_report,
+    world,
+)
 from tests.support.error_texts import ABORT, FULL_GPU, OWN_GPU, make_completion, make_nccl_traceback
 from tests.unit.operator.planner.test_node_exclusion import Job, node
 
@@ -148,6 +159,7 @@ def test_uncounted_restarts_are_bounded_without_progress(progress: int, counted:
     current, results = status(State.RUNNING), []
     for attempt in range(1, len(counted) + 1):
         step = 17 + attempt * progress
+        current = current.model_copy(update={"last_committed": committed(step, attempt)})
         reports = training_report(0, attempt, step), fail(1, [], 3, attempt, step)
         plan = decide(*reports, rules={3: "RestartWithoutCounting"}, before=current)
         results.append(get_failure(plan).counts_toward_limit)

@@ -9,7 +9,7 @@ from ciuic_api.signatures import SIGNATURES, Scope
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import AgentFailure, Report
 from ciuic_operator.model.plan import Plan
-from tests.support.builders import exited_report, pod, quiesced_report, status, training_report
+from tests.support.builders import committed, exited_report, pod, quiesced_report, status, training_report
 from tests.unit.operator.planner.test_node_exclusion import Job, deleted, node
 
 FREE = (node("spare", "gpu"),)
@@ -60,14 +60,14 @@ class FailingJob(Job):
 @pytest.mark.parametrize(
     ("scope", "free", "steps"),
     [
-        (None, (), ["processes", "container", "pod", "CrashLoop"]),
+        (None, (), ["processes", "container", "pod", *["processes"] * 3, "RestartLimitExceeded"]),
         (None, FREE, ["processes", "node"]),
-        (Scope.CONTAINER, (), ["container", "pod", "CrashLoop"]),
+        (Scope.CONTAINER, (), ["container", "pod", "processes"]),
         (Scope.CONTAINER, FREE, ["container", "pod", "node"]),
         (Scope.NODE, FREE, ["node"]),
-        (Scope.NODE, (), ["processes", "processes", "CrashLoop"]),
-        (Scope.LINK, (), ["processes", "pod", "CrashLoop"]),
-        (Scope.SPEC, FREE, ["processes", "processes", "CrashLoop"]),
+        (Scope.NODE, (), ["processes", "processes", "processes"]),
+        (Scope.LINK, (), ["processes", "pod", "processes"]),
+        (Scope.SPEC, FREE, ["processes", "processes", "processes"]),
     ],
 )
 def test_repeated_failure_takes_only_the_steps_that_can_help(scope: Scope | None, free: Any, steps: list[str]) -> None:
@@ -75,23 +75,24 @@ def test_repeated_failure_takes_only_the_steps_that_can_help(scope: Scope | None
     assert [job.recover(job.fail(scope)) for _ in steps] == steps
 
 
-def test_job_that_has_never_trained_fails_at_once() -> None:
+def test_job_that_has_never_trained_blames_no_container() -> None:
     job = FailingJob(free=(), status=status(highest_step=0))
-    assert [job.recover(job.fail(None, step=0)) for _ in range(3)] == ["processes", "processes", "CrashLoop"]
+    assert [job.recover(job.fail(None, step=0)) for _ in range(3)] == ["processes", "processes", "processes"]
     assert job.seconds == 0
 
 
 def test_error_of_all_ranks_blames_no_container() -> None:
     job = FailingJob(free=())
-    assert [job.recover(job.fail(None, slots=(0, 1))) for _ in range(3)] == ["processes", "processes", "CrashLoop"]
+    assert [job.recover(job.fail(None, slots=(0, 1))) for _ in range(3)] == ["processes", "processes", "processes"]
     assert not job.status.repairs
 
 
 def test_progress_starts_the_steps_again() -> None:
     job = FailingJob()
-    assert [job.recover(job.fail(Scope.CONTAINER, step)) for step in (17, 30, 45)] == ["container"] * 3
-    job.plan_at(0, *(training_report(slot, job.status.attempt, 46) for slot in (0, 1)))
-    assert not job.status.repairs and not job.exclusions()
+    for step in (17, 30, 45):
+        job.status = job.status.model_copy(update={"last_committed": committed(step, job.status.attempt)})
+        assert job.recover(job.fail(Scope.CONTAINER, step)) == "container"
+    assert not job.exclusions()
 
 
 def test_all_containers_with_the_error_restart_together() -> None:

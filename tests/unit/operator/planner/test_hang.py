@@ -305,7 +305,8 @@ def test_persistent_partition_blames_no_node(scenario: dict[str, Any], moves: bo
 
 def test_repeated_hang_backs_off_and_is_not_counted() -> None:
     """A network volume that is down blocks the ranks without an error."""
-    reports = [stalled_report(slot, 1000.0, diagnostics=make_diagnostics(slot, IN_COLLECTIVE)) for slot in (0, 1)]
+    frames = ("python3.11/pathlib.py:1050 read_bytes",)
+    reports = [stalled_report(slot, 1000.0, diagnostics=make_diagnostics(slot, frames)) for slot in (0, 1)]
     history = plan(make_hang_world(diagnostics_requested(), *reports)).status.failure_history
     delayed = plan(make_hang_world(diagnostics_requested(failure_history=history), *reports))
     assert (delayed.reason, delayed.status.attempt) == (Reason.HANG, 1) and delayed.status.backoff is not None

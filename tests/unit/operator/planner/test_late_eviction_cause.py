@@ -64,19 +64,19 @@ def test_storage_eviction_counts_once_its_cause_is_known() -> None:
     job = DiskFillingJob()
     first, second = job.fill_disk()
     assert first.reason is Reason.POD_DELETED and first.status.restarts.disruption == 1
-    assert second.reason is Reason.STORAGE_EXCEEDED and "Raise the sizeLimit of volume scratch" in second.message
+    assert second.reason is Reason.RESOURCES_EXCEEDED and "Raise the sizeLimit of volume scratch" in second.message
     counts = second.status.restarts
     assert (counts.total, counts.disruption, counts.software) == (1, 0, 1)
-    assert second.status.budget is not None and second.status.budget.used == 1
-    assert second.status.last_failure is not None and second.status.last_failure.reason == "StorageExceeded"
+    assert second.status.failures_without_progress == 1
+    assert second.status.last_failure is not None and second.status.last_failure.reason == "ResourcesExceeded"
 
 
-def test_repeated_storage_evictions_are_a_crash_loop() -> None:
+def test_repeated_storage_evictions_exceed_the_limit() -> None:
     job = DiskFillingJob()
-    for _ in range(3):
+    for _ in range(7):
         assert job.status.state is not State.FAILED
         job.fill_disk()
-    assert (job.status.state, job.status.reason) == (State.FAILED, "CrashLoop")
+    assert (job.status.state, job.status.reason) == (State.FAILED, "RestartLimitExceeded")
     assert "scratch" in job.status.message
 
 
@@ -94,7 +94,7 @@ def test_eviction_of_an_older_pod_is_ignored() -> None:
     plan = job.plan_at(pod(0), old, pod(1, 2, deleting=True), reports={0: training_report(0, 2)}, after=60.0)
     assert (plan.reason, plan.status.attempt) == (Reason.POD_DELETED, 3)
     plan = job.plan_at(pod(0), old, pod(1, 3), reports={0: quiesced_report(0, 3)})
-    assert job.status.restarts.software == 1 and plan.reason is not Reason.STORAGE_EXCEEDED
+    assert job.status.restarts.software == 1 and plan.reason is not Reason.RESOURCES_EXCEEDED
 
 
 def test_earlier_rank_failure_does_not_prevent_reclassification() -> None:
@@ -110,4 +110,4 @@ def test_earlier_rank_failure_does_not_prevent_reclassification() -> None:
     )
     job.status = job.status.model_copy(update={"failure_history": (crashed,)})
     _, second = job.fill_disk()
-    assert second.reason is Reason.STORAGE_EXCEEDED
+    assert second.reason is Reason.RESOURCES_EXCEEDED

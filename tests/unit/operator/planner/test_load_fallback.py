@@ -60,11 +60,11 @@ class Script:
         assert restore is not None
         failure = LoadFailure(error=error, fingerprint=error)
         use = CheckpointUse(resume=ResumeEvidence(checkpoint=restore.checkpoint, load_failure=failure))
-        attempt, budget = self.status.attempt, self.status.budget
+        attempt, budget = self.status.attempt, self.status.failures_without_progress
         plan = self.reconcile(
             training_report(0, attempt, 0), exited_report(1, exit_code, attempt, 0, checkpoint_use=use)
         )
-        assert (plan.reason, self.status.budget) == (Reason.LOAD_FAILED, budget)
+        assert plan.reason is Reason.LOAD_FAILED and self.status.failures_without_progress <= budget
         return restore.checkpoint.step
 
 

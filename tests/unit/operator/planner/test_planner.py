@@ -181,9 +181,9 @@ def test_highest_step_is_the_one_that_all_ranks_completed() -> None:
 
 
 def test_old_peer_report_does_not_lower_the_highest_step() -> None:
-    """Ranks are one step apart at most: a rank that died after step 20 had peers that completed 19."""
+    """A crash is reported at once, so the other reports are older."""
     plan = planner.plan(world(job(status()), PODS, {0: training_report(0, step=17), 1: exited_report(1, -9, step=20)}))
-    assert plan.status.highest_step == 19
+    assert plan.status.highest_step == 20
 
 
 def test_checkpoint_stays_on_the_lineage_after_many_failed_attempts() -> None:

@@ -152,7 +152,8 @@ def test_evidence_decides_the_outcome(name: str) -> None:
         assert after.state is State.RUNNING and text in get_warning_text(after, f"Resume{outcome}")
     else:
         assert after.state is State.RUNNING and not after.warnings
-    assert after.failure_history[0].lost_steps == (15 if outcome in CONTINUED else None)
+    lost_steps = 95 if name == "lower step" else None
+    assert after.failure_history[0].lost_steps == (15 if outcome in CONTINUED else lost_steps)
 
 
 def test_all_views_add_counted_steps_to_the_checkpoint() -> None:

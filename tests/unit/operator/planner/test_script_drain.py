@@ -69,7 +69,7 @@ def test_peers_keep_their_grace_period_after_the_pod_is_gone(draining: JobStatus
 def test_drain_ends_with_an_uncounted_restart_for_any_exit_code(draining: JobStatus, exit_code: int) -> None:
     plan = planner.plan(script_world(draining, {pod(0): exited_report(0, exit_code)}))
     assert (plan.reason, plan.status.attempt, plan.status.restarts.disruption) == (Reason.POD_EVICTED, 2, 1)
-    assert plan.status.stop is None and plan.status.budget is None
+    assert plan.status.stop is None and plan.status.failures_without_progress == 0
     assert plan.status.last_failure is not None and plan.status.last_failure.node == "node1"
 
 

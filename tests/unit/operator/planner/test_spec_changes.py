@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import PendingRollback, RestartBudget
+from ciuic_api.status.job import PendingRollback
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback, UploadState
 from ciuic_operator import planner
@@ -33,18 +33,6 @@ def test_pod_template_change_resets_phase_durations() -> None:
     assert hash_timing_fields(slower) != hash_timing_fields(spec())
 
 
-@pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.CRASH_LOOP), ("11:59", Reason.RANK_KILLED)])
-def test_resume_resets_crash_loop_detection(started_at: str, reason: Reason) -> None:
-    """The job fails twice before the suspension and once after it."""
-    before = make_history(17, 17, fingerprint="signal 9")
-    persisted = status(attempt=3, start_time=f"2026-11-30T{started_at}:00Z", failure_history=before)
-    killed = {0: training_report(0, 3, 17), 1: exited_report(1, -9, 3, 17)}
-    plan = planner.plan(world(job(persisted), PODS, killed))
-    fingerprint = plan.status.failure_history[-1].fingerprint
-    again = persisted.model_copy(update={"failure_history": make_history(17, 17, fingerprint=fingerprint)})
-    assert planner.plan(world(job(again), PODS, killed)).reason is reason
-
-
 @pytest.mark.parametrize(("started_at", "reason"), [("11:00", Reason.DIVERGED), ("11:59", Reason.ROLLED_BACK)])
 def test_resume_resets_the_rollback_limit(started_at: str, reason: Reason) -> None:
     """The job rolled back twice before the user lowered its learning rate."""
@@ -67,8 +55,8 @@ def test_pending_rollback_survives_suspension() -> None:
 
 
 def test_resume_resets_the_restart_limit() -> None:
-    spent = status(State.SUSPENDED, budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 10))
-    assert planner.plan(world(job(spent), ())).status.budget is None
+    spent = status(State.SUSPENDED, failures_without_progress=6)
+    assert planner.plan(world(job(spent), ())).status.failures_without_progress == 0
 
 
 @pytest.mark.parametrize(

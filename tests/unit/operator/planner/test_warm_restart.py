@@ -51,7 +51,7 @@ def test_failed_warm_restart_is_repeated_cold_and_not_counted(script: Script, fa
         crash(script, 0)
     status = script.status
     assert (status.state, status.failure_history[-1].reason) == (State.RESTARTING, Reason.WARM_RESTART_FAILED)
-    assert status.budget is not None and status.budget.used == 1
+    assert status.failures_without_progress == 1
     assert start(script).kind is StartKind.COLD
     script.report(1, READ | at_step(0, 0), READ | at_step(0, 1), first_step=0)
     assert script.status.state is State.RUNNING and script.status.warnings[0].reason == Reason.RESUME_FAILED

@@ -72,7 +72,7 @@ def restart_beside_old_ranks() -> World:
 
 def repairing(action: RepairAction) -> World:
     """Build a restarting job whose second pod has yet to undergo a repair."""
-    repair = Repair(slot=1, action=action, incarnation=1, boot="boot-1", step=100, at="2026-12-01T11:59:59Z")
+    repair = Repair(slot=1, action=action, incarnation=1, boot="boot-1", at="2026-12-01T11:59:59Z")
     return world(job(restarting(repairs=(repair,))), PODS, second_attempt_reports())
 
 

@@ -3,7 +3,6 @@
 from msgspec import structs
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import RestartBudget
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, ResumeEvidence, Transport, TransportUse
@@ -177,7 +176,8 @@ CASES: tuple[Case, ...] = (
         world(job(status()), (pod(0), pod(1, deleting=True)), {0: training_report(0)}),
         Reason.POD_DELETED,
         all_of(
-            attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1 and p.status.budget is None
+            attempt(2, False, State.RESTARTING),
+            lambda p: p.status.restarts.disruption == 1 and p.status.failures_without_progress == 0,
         ),
     ),
     Case(
@@ -201,7 +201,7 @@ CASES: tuple[Case, ...] = (
     Case(
         "a pod that has filled its node's disk",
         world(job(status()), (pod(0), full_disk("830Gi")), {0: training_report(0)}),
-        Reason.STORAGE_EXCEEDED,
+        Reason.RESOURCES_EXCEEDED,
         message_contains("Container trainer was using 830Gi", "set requests.ephemeral-storage of container trainer"),
     ),
     Case(
@@ -215,11 +215,11 @@ CASES: tuple[Case, ...] = (
     Case(
         "a pod evicted for exceeding its storage limit",
         world(job(status()), (pod(0), OVER_STORAGE_LIMIT), {0: training_report(0)}),
-        Reason.STORAGE_EXCEEDED,
+        Reason.RESOURCES_EXCEEDED,
         all_of(
             attempt(2, False, State.RESTARTING),
             message_contains('volume "cache" exceeds the limit "1Gi"', "Raise cache.size"),
-            lambda p: p.status.restarts.software == 1 and p.status.budget is not None,
+            lambda p: p.status.restarts.software == 1 and p.status.failures_without_progress == 1,
         ),
     ),
     Case(
@@ -229,22 +229,18 @@ CASES: tuple[Case, ...] = (
             (pod(0), OVER_STORAGE_LIMIT, pod(1, 2)),
             {0: training_report(0, 2), 1: training_report(1, 2)},
         ),
-        Reason.STORAGE_EXCEEDED,
+        Reason.RESOURCES_EXCEEDED,
         all_of(attempt(2, True, State.RUNNING), lambda p: p.status.restarts.software == 1),
     ),
     Case(
-        "three storage evictions are a crash loop",
+        "storage evictions exceed the restart limit",
         world(
-            job(
-                status(
-                    failure_history=make_history(17, 17, reason="StorageExceeded", fingerprint="StorageExceeded/Failed")
-                )
-            ),
+            job(status(failures_without_progress=6)),
             (pod(0), OVER_STORAGE_LIMIT),
             {0: training_report(0)},
         ),
-        Reason.CRASH_LOOP,
-        all_of(attempt(1, True, State.FAILED), message_contains("3 times without progress past step 17", "cache.size")),
+        Reason.RESTART_LIMIT_EXCEEDED,
+        all_of(attempt(1, True, State.FAILED), message_contains("in 6 restarts", "cache.size")),
     ),
     Case(
         "an eviction explains the failures of peers",
@@ -437,7 +433,10 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.SNAPSHOT_CORRUPT,
-        all_of(attempt(3, False, State.RESTARTING), lambda p: not p.status.quarantined and p.status.budget is None),
+        all_of(
+            attempt(3, False, State.RESTARTING),
+            lambda p: not p.status.quarantined and p.status.failures_without_progress == 0,
+        ),
     ),
     Case(
         "the final checkpoint cannot be restored",
@@ -474,12 +473,6 @@ CASES: tuple[Case, ...] = (
         ),
         Reason.COMPLETED,
         all_of(attempt(1, True, State.COMPLETE), message_contains("The last checkpoint is at step 100")),
-    ),
-    Case(
-        "the third identical failure without progress",
-        world(job(status(failure_history=make_history(17, 17), highest_step=17)), PODS, ONE_DEAD),
-        Reason.CRASH_LOOP,
-        all_of(attempt(1, True, State.FAILED), no_action),
     ),
     Case(
         "identical failures with progress cause a restart",
@@ -536,52 +529,16 @@ CASES: tuple[Case, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Case(
-        "a script with three identical failures in an hour",
-        world(
-            job(status(failure_history=make_history(17, 17), highest_step=17), command=["python", "x.py"]),
-            PODS,
-            ONE_DEAD,
-        ),
-        Reason.CRASH_LOOP,
-        lambda p: p.message.startswith("Rank 1 was killed by SIGKILL after step 17. The job failed 3 times in a row"),
-    ),
-    Case(
-        "a script with identical failures long ago",
-        world(
-            job(
-                status(
-                    failure_history=tuple(
-                        e.model_copy(update={"at": "2026-11-29T11:58:00Z"}) for e in make_history(17, 17)
-                    ),
-                    highest_step=17,
-                ),
-                command=["python", "x.py"],
-            ),
-            PODS,
-            ONE_DEAD,
-        ),
-        Reason.RANK_KILLED,
-        attempt(2, False, State.RESTARTING),
-    ),
-    Case(
         "a disruption is exempt from the restart limit",
-        world(
-            job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 11))), (pod(0),), {0: training_report(0)}
-        ),
+        world(job(status(failures_without_progress=7)), (pod(0),), {0: training_report(0)}),
         Reason.POD_DELETED,
         attempt(2, False, State.RESTARTING),
     ),
     Case(
         "the restart limit is exceeded",
-        world(job(status(budget=RestartBudget(times=("2026-11-30T11:30:00Z",) * 10))), PODS, ONE_DEAD),
+        world(job(status(failures_without_progress=6)), PODS, ONE_DEAD),
         Reason.RESTART_LIMIT_EXCEEDED,
         lambda p: p.status.state is State.FAILED,
-    ),
-    Case(
-        "restarts outside the window do not count",
-        world(job(status(budget=RestartBudget(times=("2026-11-30T10:30:00Z",) * 10))), PODS, ONE_DEAD),
-        Reason.RANK_KILLED,
-        lambda p: p.status.budget is not None and p.status.budget.used == 1,
     ),
     Case(
         "a terminating node is drained",

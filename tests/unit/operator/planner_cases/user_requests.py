@@ -311,7 +311,7 @@ CASES: tuple[Case, ...] = (
             no_action,
             lambda p: (
                 p.status.restarts.disruption == 1
-                and p.status.budget is None
+                and p.status.failures_without_progress == 0
                 and p.status.failure_history[-1].slot is None
             ),
         ),

@@ -1,0 +1,67 @@
+"""The one definition of progress between failures. See docs/design/recovery.md.
+
+A job has made progress if it is seen to have saved a later step than ever before. Uptime is no progress, and neither are steps
+that a restart repeats. Each failure records the answer, and the limits, the backoff and the escalation read those records.
+"""
+
+from typing import NamedTuple
+
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import Failure, JobStatus
+from ciuic_api.status.resume import ResumeOutcome
+from ciuic_operator.diagnosis.faults import DISRUPTIONS
+from ciuic_operator.model.world import World
+
+SETBACK_REASONS = DISRUPTIONS - {Reason.AUTOMATIC_SAVE_UNUSABLE, Reason.LOAD_FAILED, Reason.WARM_RESTART_FAILED}
+"""These can send a job back to an older checkpoint through no fault of its own, so it gets credit for saving steps again."""
+
+
+class Progress(NamedTuple):
+    is_made: bool
+    """Whether the job has saved a later step since its last failure."""
+    start_step: int
+    """The step from which the current attempt is known to have started."""
+    saved_step: int
+    """The step that the next save must exceed."""
+
+
+def measure_progress(world: World, status: JobStatus) -> Progress:
+    """Compare what the current attempt has started from and has saved with what was saved before the last failure."""
+    # A script's first step also reveals checkpoints that it keeps by itself.
+    first_steps = [rank.first_step for rank in world.ranks if rank.first_step is not None]
+    start_step = min(first_steps, default=status.restored.step if status.restored is not None else 0)
+    # A save in the pods counts too, because a store that is full or unreachable commits nothing.
+    known = (status.last_checkpoint, status.last_committed)
+    saved_step = max([start_step, *(save.step for save in known if save and save.attempt == status.attempt)])
+    target_step = status.saved_step
+    if status.ranks_started and status.last_failure is not None and status.last_failure.reason in SETBACK_REASONS:
+        target_step = min(target_step, start_step)
+    # Without real steps, the numbers rise even if a script starts over, or only saves again what it has loaded.
+    resume = status.resume
+    is_doubted = resume is not None and (resume.outcome is ResumeOutcome.FAILED or resume.remedy is not None)
+    is_inferred = world.counts_steps or bool(status.counts_saves)
+    is_made = saved_step > target_step + bool(status.counts_saves) and not (is_inferred and is_doubted)
+    return Progress(is_made, start_step, max(saved_step, target_step))
+
+
+def list_failures_without_progress(status: JobStatus) -> list[Failure]:
+    """Return the failures since the job last made progress or was resumed, oldest first."""
+    failures: list[Failure] = []
+    for entry in reversed(status.failure_history):
+        if entry.at < (status.start_time or ""):
+            break
+        failures.insert(0, entry)
+        if entry.made_progress:
+            break
+    return failures
+
+
+def find_stuck_failures(status: JobStatus) -> list[Failure]:
+    """Return the job's last two failures of its own if the second came without progress and at no later step."""
+    own = [entry for entry in list_failures_without_progress(status) if entry.reason not in DISRUPTIONS][-2:]
+    return own if len(own) == 2 and own[1].step <= own[0].step else []
+
+
+def has_stepped(world: World) -> bool:
+    """Return whether the current attempt has completed a step, saved or not."""
+    return (world.completed_step or 0) > measure_progress(world, world.job.status).start_step

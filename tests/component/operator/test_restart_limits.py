@@ -1,0 +1,53 @@
+"""Scripts that cannot succeed, with the real operator and a real agent."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.component.operator.test_launching import Launch, launch
+from tests.support.waiting import eventually
+
+__all__ = ["launch"]
+pytestmark = pytest.mark.suite("components")
+
+BAD_RECORD = """
+from ciuic import progress
+for step in range(1, 13):
+    progress.step(step)
+raise ValueError("bad record")
+"""
+REJECTS_RESUME = """
+import os, pathlib, sys, time
+if "--load" in sys.argv:
+    print("ERROR: --load is not allowed")
+    sys.exit()
+print("worker", os.getpid())
+save = pathlib.Path(sys.argv[1], "step-40")
+save.mkdir()
+(save / "state.bin").write_text("40")
+(save / ".complete").touch()
+time.sleep(600)
+"""
+
+
+async def test_repeated_exception_fails_the_job_the_second_time(launch: Launch, tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text(BAD_RECORD)
+    status = await launch.run("python", launch.worker, nodes=1, ranksPerNode=1, watchdog={"restarts": {"max": 6}})
+    assert (status["reason"], status["restarts"]["total"]) == ("CrashLoop", 1)
+    assert "ValueError: bad record" in status["message"] and "at step 12" in status["message"]
+
+
+async def test_restart_that_exits_without_training_warns(launch: Launch, tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text(REJECTS_RESUME)
+    directory, job = tmp_path / "out", launch.job
+    directory.mkdir()
+    job.labels = {"ciuic.io/watchdog": "true"}
+    checkpoint = {"directory": str(directory), "resumeArgs": ["--load", "$(CIUIC_RESUME_FROM)"]}
+    job.apply(command=["python", launch.worker, str(directory)], nodes=1, ranksPerNode=1, checkpoint=checkpoint)
+    await eventually("a checkpoint", lambda: "lastCheckpoint" in job.status().get("checkpoints", {}), pause=0.2)
+    await eventually("the process ID", lambda: bool(launch.list_output("worker")))
+    os.kill(int(launch.list_output("worker")[0]), signal.SIGKILL)
+    status = await job.wait_for_status("the job completes", state="Complete")
+    assert "ExitedWithoutTraining" in [warning["reason"] for warning in status["warnings"]]
