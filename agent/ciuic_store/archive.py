@@ -112,9 +112,10 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the script had saved in the same way before."""
     saved_step: int | None = None
     """The real step, if the script or its framework has reported it."""
-    step_is_known: bool = True
     digests: tuple[Digest, ...] = ()
     """The training state of the ranks that have saved on this volume. Only the archive of its first pod has them."""
+    script_step: int | None = None
+    """The step within its stage, from a report, the name or counting. Without it, `checkpoint.step` only counts saves."""
     fallback: CheckpointId | None = None
     """The previous save, which is retained as long as this one may be incomplete."""
     is_automatic: bool = False

@@ -20,6 +20,8 @@ DIRECTORY_ENV = "CIUIC_CHECKPOINT_DIR"
 """Holds `checkpoint.directory`, or an empty string if the directory is discovered."""
 RESUME_ENV = "CIUIC_RESUME_FROM"
 """Holds the path of the restored checkpoint or an empty string. It is unset unless the job uses a directory."""
+RESUME_STEP_ENV = "CIUIC_RESUME_STEP"
+"""Holds the step of that checkpoint as the script counts it, or an empty string if there is none or it is unknown."""
 STATE_PREFIX = ".ciuic"
 MAX_STAGES = 64
 MAX_DIGESTS, MAX_DIGEST_CHARACTERS = 32, 400_000
@@ -145,6 +147,10 @@ class Briefing:
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
     digests: tuple[Digest, ...] = ()
+
+
+def build_resume_variables(path: str, step: int | None) -> dict[str, str]:
+    return {RESUME_ENV: path, RESUME_STEP_ENV: str(step) if path and step is not None else ""}
 
 
 def mask_timestamps(path: str) -> str:

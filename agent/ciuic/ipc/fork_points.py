@@ -25,7 +25,7 @@ RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 ATTEMPT_VARIABLES = frozenset(
     {
         *(rank_env.ATTEMPT, rank_env.RANK_ENV, rank_env.PROGRESS_FILE),
-        checkpoint_directory.RESUME_ENV,
+        *(checkpoint_directory.RESUME_ENV, checkpoint_directory.RESUME_STEP_ENV),
         *(flight_recorder.ENV, fault_injection.ENV, "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT"),
     }
 )

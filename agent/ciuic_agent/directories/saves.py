@@ -116,7 +116,7 @@ class CompleteSave:
     consumed: Listing
     """The changes that this save accounts for."""
     saved_step: int | None
-    step_is_known: bool
+    script_step: int | None
     is_repeated: bool
     is_amendment: bool
     """Whether this adds late files to the previous save."""
@@ -625,7 +625,7 @@ class SaveDetector:
             saved=saved,
             consumed=consumed,
             saved_step=previous.saved_step if previous else saved_step,
-            step_is_known=step is not None,
+            script_step=None if step is None else step - scan.stage_offset,
             is_repeated=previous.is_repeated if previous else tracker.is_repeated or is_same_kind,
             is_amendment=previous is not None,
             is_training_state=is_training_state,

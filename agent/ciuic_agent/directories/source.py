@@ -26,9 +26,9 @@ from msgspec.structs import replace
 from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.checkpoint_directory import (
     DIRECTORY_ENV,
-    RESUME_ENV,
     STATE_PREFIX,
     Briefing,
+    build_resume_variables,
 )
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -332,7 +332,8 @@ class DirectorySource(CheckpointSource):
         self._attempt_dir = attempt_dir
         self._watcher.handle_ranks_starting(attempt_dir)
         self._last_started = self._watcher
-        return {DIRECTORY_ENV: self._config.checkpoint_directory or "", RESUME_ENV: self._resume_path}
+        variables = build_resume_variables(self._resume_path, plan.part.script_step if plan else None)
+        return {DIRECTORY_ENV: self._config.checkpoint_directory or "", **variables}
 
     def handle_rank_failed(self) -> None:
         if (watcher := self._watcher) is not None:
@@ -347,7 +348,7 @@ class DirectorySource(CheckpointSource):
         watcher = self._watcher
         if watcher is None:
             return CheckpointUse(problem=self._error)
-        return replace(watcher.use, problem=self._error)
+        return replace(watcher.use, newest=watcher.newest, problem=self._error)
 
     # --- Uploads ---
 

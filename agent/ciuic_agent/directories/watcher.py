@@ -43,7 +43,7 @@ from ciuic_agent.directories.saves import Activity, CompleteSave, SaveDetector, 
 from ciuic_agent.directories.volume import Volume
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
+from ciuic_api.wire.messages import CheckpointUse, Directive, Finding, ScriptCheckpoint
 from ciuic_store.archive import Part, SeriesEvidence
 
 logger = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ class LeaderRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AttemptWatcher:
-    """All methods block on the volume. Other threads only read `use`, `outputs` and `is_final`."""
+    """All methods block on the volume. Other threads only read `use`, `newest`, `outputs` and `is_final`."""
 
     def __init__(
         self,
@@ -128,6 +128,7 @@ class AttemptWatcher:
         self._exit: Exit | None = None
         self.has_failed_rank = False
         self.use = CheckpointUse()
+        self.newest = _describe_checkpoint(plan.name, plan.part, plan.stages) if plan else None
         self.is_final = False
         """Whether the ranks have exited and this pod will find no further checkpoint."""
         self.outputs: dict[str, Path] = {}
@@ -442,8 +443,8 @@ class AttemptWatcher:
             is_confirmed=summary.is_confirmed,
             is_repeated=save.is_repeated,
             saved_step=save.saved_step,
-            step_is_known=save.step_is_known,
             digests=self._collect_digests(save, slots),
+            script_step=save.script_step,
             fallback=fallback,
         )
         part = self._signer.sign_part(part, (str(item.root) for item in self.volumes))
@@ -458,6 +459,7 @@ class AttemptWatcher:
             return False
         logger.info("found checkpoint %s in %s", part.checkpoint, save.name)
         self._newest, self._stages, self._summaries = part, stages, (*self._summaries, summary)[-MAX_PARTS:]
+        self.newest = _describe_checkpoint(str(volume.root / part.name), part, part.stages)
         self._inventory.refresh(self.volumes, self.slot)
         self._inventory.prune((self._announcer.incoming.uploading, self.plan.part.checkpoint if self.plan else None))
         return True
@@ -527,10 +529,17 @@ class AttemptWatcher:
             resume=self._resume.describe(processes, has_saved=has_saved, has_succeeded=self.succeeded)
             if self._resume
             else None,
-            step_is_known=self._newest is None or self._newest.step_is_known,
+            step_is_known=self._newest is None or self._newest.script_step is not None,
             stage=len(earlier) + 1 if stages else 0,
             stage_offset=min(max(0, stages[-1].offset), 2**62) if stages else 0,
         )
+
+
+def _describe_checkpoint(path: str, part: Part, stages: Iterable[TrainingStage]) -> ScriptCheckpoint:
+    framework = next((stage.framework for stage in stages if stage.checkpoint == path), "")
+    return ScriptCheckpoint(
+        path=path, step=part.script_step, framework=framework, is_training_state=part.is_training_state
+    )
 
 
 def _merge_endings(endings: list[Ending | None]) -> Ending | None:

@@ -147,7 +147,8 @@ def _render_metadata() -> str:
         (
             ANNOTATION_RESTART,
             "annotation",
-            "Changing the value, usually a timestamp, restarts the ranks in the same pods. See `kubectl deepseek restart`.",
+            "Changing the value, usually a timestamp, restarts the ranks in the same pods after they have saved. Append"
+            " `,force` to skip the save, or `,from-step=N` to use an older checkpoint. See `kubectl deepseek restart`.",
         ),
         (
             ANNOTATION_SAVE,

@@ -21,7 +21,7 @@ from ciuic_api.wire.messages import Tier, Transport
 from .goodput import Goodput, Stages
 from .preflight import PreflightStatus
 from .problems import MESSAGE_MAX, JobWarning, Problem
-from .resume import MAX_QUARANTINED, LoadFallback, ResumeResult, ResumeStatus, Start
+from .resume import MAX_QUARANTINED, LoadFallback, RestartPreview, ResumeResult, ResumeStatus, Start
 from .saves import SaveRequest, SaveStatus
 from .waits import Stop, Wait
 
@@ -74,7 +74,7 @@ class StoreUsage(Schema):
 
 
 class PendingRollback(Schema):
-    """A rollback after training has diverged. The next attempt carries it out."""
+    """A return to an older checkpoint, after training diverged or on a user's request. The next attempt carries it out."""
 
     to_step: int
     """The newest step that may be restored."""
@@ -356,6 +356,7 @@ class CheckpointStatus(Schema):
     unsaved_steps: int | None = None
     """The number of completed steps that a crash would lose now. Absent unless the job is running and shows its step."""
     saves: SaveStatus | None = None
+    on_restart: RestartPreview | None = None
     store_limitation: Annotated[str | None, Truncated(MESSAGE_MAX)] = None
     """Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none."""
 

@@ -9,6 +9,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from .problems import REMEDY_MAX
 
 CAUSE_MAX, HISTORY_CAUSE_MAX, START_CAUSE_MAX, ERROR_MAX = 768, 300, 200, 200
+COMMAND_MAX = 1024
 MAX_QUARANTINED = 8
 
 
@@ -69,6 +70,17 @@ class ResumeStatus(ResumeResult):
     """The action that makes the next resume work. If it is set, the job also has a warning."""
     continued_time: str | None = None
     """When a script first completed a step or a save in this attempt, in RFC 3339 format."""
+
+
+class RestartPreview(Schema):
+    """What a restart of a custom script would run and load now. Absent until the script has a checkpoint."""
+
+    command: Annotated[str, Truncated(COMMAND_MAX)]
+    """The command with `checkpoint.resumeArgs`. Long words are shortened, and only the checkpoint's variables are replaced."""
+    path: Annotated[str | None, Truncated(COMMAND_MAX)] = None
+    """The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. A newer automatic save is loaded instead."""
+    adapter: Annotated[str | None, Truncated(COMMAND_MAX)] = None
+    """The framework whose adapter passes the checkpoint to it. Absent if the script must load the checkpoint itself."""
 
 
 class LoadFallback(Schema):

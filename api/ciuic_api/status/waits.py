@@ -76,6 +76,7 @@ class StopCause(enum.StrEnum):
     PREEMPTION = "Preemption"
     GROWTH = "Growth"
     SHORTAGE = "Shortage"
+    RESTART = "Restart"
     FINISH = "Finish"
 
 
@@ -92,7 +93,7 @@ class Stop(Schema):
     cause: StopCause
     """Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle pod must be deleted. Preemption:
     a scheduler has withdrawn the admission. Growth: an elastic job gets more pods. Shortage: the job lacks pods, and
-    shrinks or releases the others."""
+    shrinks or releases the others. Restart: a user has requested one."""
     since: str
     """When the stop began, in RFC 3339 format."""
     deadline: str

@@ -399,6 +399,17 @@ class ResumeEvidence(Message, frozen=True, kw_only=True, omit_defaults=True):
     state_cause: Sentence = ""
 
 
+class ScriptCheckpoint(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """A checkpoint in a script's directory, as the script would be told about it after a restart."""
+
+    path: Text
+    step: Int64 | None = None
+    framework: Name = ""
+    """The framework whose training loop has saved it, if an adapter can pass it to that loop."""
+    is_training_state: bool = False
+    """Whether the script was seen to train, or the save was declared to be a checkpoint. Otherwise it may be any result."""
+
+
 class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether a custom script saves and loads the checkpoints that the job manages."""
 
@@ -410,6 +421,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
     findings: Annotated[tuple[Finding, ...], limit(8)] = ()
     resume: ResumeEvidence | None = None
     """This is None unless the attempt has restored a checkpoint."""
+    newest: ScriptCheckpoint | None = None
+    """The last one that this attempt has saved, or else the restored one."""
     step_is_known: bool = True
     """False if the newest checkpoint's number only counts saves, because neither the script nor a name shows a step."""
     stage: Int64 = 0

@@ -69,6 +69,12 @@ class JobSummary(JobStatus):
         return self.state in TERMINAL and not self.retry_pending
 
     @property
+    def saves_on_request(self) -> bool:
+        if self.capabilities.saves_on_request:
+            return self.capabilities.has_store
+        return self.saves is not None and self.saves.on_request
+
+    @property
     def started(self) -> str | None:
         """When the job first started. Unlike `start_time`, this does not change when the job is resumed."""
         times = (self.start_time, self.goodput.since if self.goodput is not None else None)

@@ -250,16 +250,17 @@ class Cluster:
         """Set the job's `spec.runPolicy.suspend` field."""
         self._patch_job(job, {"spec": {"runPolicy": {"suspend": suspended}}})
 
-    def restart(self, job: Json) -> None:
-        self._send_request(job, ANNOTATION_RESTART)
+    def restart(self, job: Json, options: str = "") -> None:
+        """Request a restart. `options` comes from `RestartOptions.format`."""
+        self._send_request(job, ANNOTATION_RESTART, options)
 
     def request_save(self, job: Json) -> str:
         """Request a checkpoint, and return the ID that the status will show."""
         return self._send_request(job, ANNOTATION_SAVE)
 
-    def _send_request(self, job: Json, annotation: str) -> str:
+    def _send_request(self, job: Json, annotation: str, suffix: str = "") -> str:
         """Set an annotation of the job to the current time, and return that value. The operator acts on each new one."""
-        request_id = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+        request_id = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}{suffix}"
         self._patch_job(job, {"metadata": {"annotations": {annotation: request_id}}})
         return request_id
 

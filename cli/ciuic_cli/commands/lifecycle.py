@@ -3,6 +3,7 @@
 import io
 import shlex
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Annotated
@@ -11,7 +12,13 @@ import typer
 from rich.text import Text
 
 from ciuic_api.names import NODE_NAME, default_run
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
+from ciuic_api.restart_request import RestartOptions
+from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
+from ciuic_cli.client.checkpoints import CheckpointState, list_checkpoints, open_repository
+from ciuic_cli.views.status import RESUME_COLORS
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.wire.agent_config import get_code_key
 from ciuic_cli.client import kube
@@ -34,6 +41,8 @@ from .options import Context, JobName, Kubeconfig, Namespace, format_options, pr
 from .submit import explain_rejection
 
 POLL_SECONDS = 0.5
+SETTLE_SECONDS = 5.0
+"""A doubtful resume is reported after it has stayed the same for this long, because more evidence may arrive."""
 
 
 def stop_job(
@@ -63,25 +72,29 @@ def stop_job(
     print_hint(f"To remove it:  kubectl deepseek delete {name}{format_options(cluster)}")
 
 
-def _wait_until_stopped(cluster: Cluster, name: str, timeout_seconds: int) -> JobSummary:
+def _poll_job(cluster: Cluster, name: str, timeout_seconds: int, goal: str) -> Iterator[Json]:
+    """Yield the job repeatedly. Raises CliError after the timeout, which says that the job has not reached `goal`."""
     deadline, operator = time.monotonic() + timeout_seconds, OperatorMonitor(cluster)
-    print_hint(f"Stopping {name}. Ctrl+C ends the wait, and the job still stops.")
-    printed = None
     while time.monotonic() < deadline:
         operator.print_change()
-        body = cluster.get_job(name)
+        yield cluster.get_job(name)
+        time.sleep(POLL_SECONDS)
+    raise CliError(
+        f"{name} has not {goal} within {timeout_seconds} s; the request remains, and"
+        f" `kubectl deepseek status {name}{format_options(cluster)}` shows what it waits for"
+    )
+
+
+def _wait_until_stopped(cluster: Cluster, name: str, timeout_seconds: int) -> JobSummary:
+    print_hint(f"Stopping {name}. Ctrl+C ends the wait, and the job still stops.")
+    bodies, printed = _poll_job(cluster, name, timeout_seconds, "stopped"), None
+    while is_suspended(body := next(bodies)):
         job = summarize_job(body, [])
-        if not is_suspended(body):
-            raise CliError(f"{name} was resumed before it had stopped")
         if job.state == State.SUSPENDED or job.state in TERMINAL:
             return job
         if job.state == State.SUSPENDING and job.message != printed:
             print_hint(printed := job.message)
-        time.sleep(POLL_SECONDS)
-    raise CliError(
-        f"{name} has not stopped within {timeout_seconds} s; the request remains, and"
-        f" `kubectl deepseek status {name}{format_options(cluster)}` shows what it waits for"
-    )
+    raise CliError(f"{name} was resumed before it had stopped")
 
 
 def _describe_saved(job: JobSummary) -> str:
@@ -142,42 +155,146 @@ def _format_store_options(cluster: Cluster, name: str, location: RunLocation) ->
 
 def restart_job(
     name: JobName,
+    force: Annotated[bool, typer.Option("--force", help="Kill the ranks at once, without a save.")] = False,
+    from_step: Annotated[
+        int | None, typer.Option(min=0, max=10**14, help="Return to the checkpoint of this step, without a save.")
+    ] = None,
+    rehearse: Annotated[
+        bool, typer.Option("--rehearse", help="Wait for the resume and report it. The exit code is 1 if it is in doubt.")
+    ] = False,
+    timeout_seconds: Annotated[int, typer.Option("--timeout", min=1, help="Seconds that --rehearse waits.")] = 3600,
     new_run: Annotated[bool, typer.Option("--new-run", help="After RunHasOtherSettings: start from step 0.")] = False,
     same_run: Annotated[bool, typer.Option("--same-run", help="After RunHasOtherSettings: resume the run.")] = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
-    """Restart all ranks in their pods from the newest checkpoint, or retry a failed job.
+    """Save a checkpoint and restart all ranks in their pods, or retry a failed job.
 
-    This does not count toward the restart limit and also works without the watchdog.
+    Ranks that hang are not asked to save. This does not count toward the restart limit and also works without the watchdog.
     """
     cluster = kube.connect(kubeconfig, context, namespace)
-    job = cluster.get_job(name)
-    summary = summarize_job(job, [])
-    if new_run or same_run or summary.reason == Reason.RUN_HAS_OTHER_SETTINGS:
-        _choose_run(cluster, job, new_run=new_run, same_run=same_run)
+    body = cluster.get_job(name)
+    job = summarize_job(body, [])
+    if (new_run or same_run) and (force or rehearse or from_step is not None):
+        raise CliError("--new-run and --same-run cannot be combined with --force, --from-step or --rehearse")
+    if new_run or same_run or job.reason == Reason.RUN_HAS_OTHER_SETTINGS:
+        _choose_run(cluster, body, new_run=new_run, same_run=same_run)
         return
-    if summary.state == State.FAILED and not is_suspended(job):
-        cluster.restart(job)
+    is_retry = job.state == State.FAILED and not is_suspended(body)
+    if not is_retry:
+        _check_restartable(cluster, job, needs_ranks=from_step is None)
+    if rehearse:
+        _check_rehearsable(job, may_save=not force)
+    options = RestartOptions(force) if from_step is None else _choose_checkpoint(cluster, body, job, from_step)
+    cluster.restart(body, options.format())
+    if is_retry:
         out.print(f"Retrying job {name} in new pods. Its history and checkpoints are kept.")
+    else:
+        out.print(f"Restarting the ranks of {name}. {_describe_save(job, options)}".rstrip(), soft_wrap=True)
+    if options.attempt is not None:
+        out.print(f"It continues from checkpoint {from_step}.")
+        print_hint("Newer checkpoints are deleted after 24 hours, unless you pin them with `checkpoints pin`.")
+    elif from_step is not None:
+        out.print(f"It continues from its newest checkpoint up to step {from_step}, or else from its oldest one.")
+    if rehearse:
+        _report_resume(cluster, name, _wait_for_resume(cluster, job, timeout_seconds))
+    else:
         print_watch_hint(cluster, name)
-        return
-    if summary.state == State.COMPLETE:
-        raise CliError(f"{name} has finished ({summary.state}); there is nothing to restart")
-    if summary.reason in (Reason.QUEUED, Reason.PREEMPTED, Reason.REQUEUING):
-        raise CliError(f"{name} is waiting for its scheduler ({summary.reason}); its ranks start when it is admitted")
-    if summary.reason == Reason.UPDATING:
+
+
+def _check_restartable(cluster: Cluster, job: JobSummary, *, needs_ranks: bool) -> None:
+    name = job.name
+    if job.state == State.COMPLETE:
+        raise CliError(f"{name} has finished ({job.state}); there is nothing to restart")
+    if job.reason in (Reason.QUEUED, Reason.PREEMPTED, Reason.REQUEUING):
+        raise CliError(f"{name} is waiting for its scheduler ({job.reason}); its ranks start when it is admitted")
+    if job.reason == Reason.UPDATING:
         raise CliError(f"{name} is being updated, which restarts its ranks")
-    if summary.state in (State.SUSPENDING, State.SUSPENDED, State.FAILED):
+    if job.state in (State.SUSPENDING, State.SUSPENDED, State.FAILED):
         raise CliError(f"{name} is suspended; `kubectl deepseek resume {name}{format_options(cluster)}` starts it")
-    if not summary.ranks_started:
+    if not job.ranks_started and (needs_ranks or not job.attempt):
         raise CliError(
-            f"the ranks of {name} have not started yet ({summary.state}: {summary.reason}); there is nothing to restart"
+            f"the ranks of {name} have not started yet ({job.state}: {job.reason}); there is nothing to restart"
         )
-    cluster.restart(job)
-    out.print(f"Restarting the ranks of {name}.")
-    print_watch_hint(cluster, name)
+
+
+def _check_rehearsable(job: JobSummary, *, may_save: bool) -> None:
+    if job.state != State.RUNNING:
+        raise CliError(f"{job.name} is not training ({job.state}: {job.reason}); --rehearse needs a running job")
+    if job.last_checkpoint is not None or (may_save and job.saves_on_request):
+        return
+    if not job.capabilities.has_store and not job.capabilities.has_checkpoint_directory:
+        raise CliError(f"{job.name} has no resume to rehearse; set spec.checkpoint")
+    raise CliError(f"{job.name} has no checkpoint yet and would lose its progress; try again after its first save")
+
+
+def _describe_save(job: JobSummary, options: RestartOptions) -> str:
+    if options.step is not None:
+        return ""
+    if options.is_forced or any(warning.reason == Reason.NO_PROGRESS for warning in job.warnings):
+        plan = "They are killed without a save."
+    elif job.saves_on_request:
+        return "They save their last step first."
+    else:
+        plan = "They cannot be asked to save, so they only get SIGTERM."
+    return f"{plan} The job may repeat {format_count(job.unsaved_steps, 'step')}." if job.unsaved_steps else plan
+
+
+def _choose_checkpoint(cluster: Cluster, body: Json, job: JobSummary, step: int) -> RestartOptions:
+    """Find the checkpoint of a step before any rank is stopped. Without a store, only the pods know their checkpoints."""
+    location, newest = RunLocation.from_job(body), job.last_checkpoint
+    if newest is not None and newest.step == step:
+        return RestartOptions(step=step, attempt=newest.attempt)
+    if location is None:
+        if newest is None or newest.step < step:
+            known = f"its newest is {newest.step}" if newest else "it has none"
+            raise CliError(f"{job.name} has no checkpoint of step {step}; {known}")
+        return RestartOptions(step=step)
+    with open_repository(cluster, location) as repository:
+        entries = list_checkpoints(repository)
+    for state in (CheckpointState.AVAILABLE, CheckpointState.ABANDONED):
+        for entry in entries:
+            if (entry.step, entry.state) == (step, state):
+                checkpoint = CheckpointId.parse(entry.checkpoint)
+                return RestartOptions(step=step, attempt=checkpoint and checkpoint.attempt)
+    steps = {entry.step for entry in entries if entry.state in (CheckpointState.AVAILABLE, CheckpointState.ABANDONED)}
+    known = f"choose one of {', '.join(map(str, sorted(steps)[-20:]))}" if steps else "its store has none"
+    raise CliError(f"{job.name} has no usable checkpoint of step {step}; {known}")
+
+
+def _wait_for_resume(cluster: Cluster, before: JobSummary, timeout_seconds: int) -> ResumeStatus:
+    """Return the result of the first resume after `before`. Raises CliError if its attempt fails or does not begin."""
+    print_hint("Waiting for the resume. Ctrl+C ends the wait, and the job still restarts.")
+    jobs = _poll_job(cluster, before.name, timeout_seconds, "resumed")
+    printed, resume, since = before.message, before.resume, 0.0
+    while True:
+        job = summarize_job(next(jobs), [])
+        if failure := next((entry for entry in job.failure_history if entry.attempt > before.attempt), None):
+            raise CliError(f"{job.name} failed after the restart ({failure.reason}). {failure.cause}")
+        if job.resume != resume:
+            resume, since = job.resume, time.monotonic()
+        has_ended = job.is_finished or job.state == State.SUSPENDED
+        if resume is not None and resume.attempt > before.attempt and resume.outcome is not ResumeOutcome.PENDING:
+            is_final = has_ended or resume.outcome is ResumeOutcome.VERIFIED
+            if is_final or time.monotonic() - since >= SETTLE_SECONDS:
+                return resume
+        if has_ended:
+            raise CliError(f"{job.name} has not resumed ({job.state}: {job.message})")
+        if job.message != printed and job.reason != Reason.TRAINING:
+            print_hint(printed := job.message)
+
+
+def _report_resume(cluster: Cluster, name: str, resume: ResumeStatus) -> None:
+    out.print(Text.assemble((resume.outcome, RESUME_COLORS[resume.outcome]), f": {resume.cause}"), soft_wrap=True)
+    if resume.remedy is not None:
+        out.print(Text(resume.remedy), soft_wrap=True)
+    if resume.outcome in (ResumeOutcome.VERIFIED, ResumeOutcome.LOADED) and resume.remedy is None:
+        return
+    if resume.checkpoint is not None:
+        command = f"kubectl deepseek restart {name}{format_options(cluster)} --from-step {resume.checkpoint.step}"
+        print_hint(f"To return to that checkpoint after a correction:  {command}")
+    raise typer.Exit(1)
 
 
 def _copy_code(cluster: Cluster, job: Json, run: str) -> None:

@@ -37,7 +37,7 @@ EXAMPLES = {
     "doctor": ("doctor", "doctor my-job"),
     "stop": ("stop my-job", "stop my-job --timeout 0"),
     "resume": ("resume my-job",),
-    "restart": ("restart my-job",),
+    "restart": ("restart my-job", "restart my-job --rehearse", "restart my-job --from-step 900"),
     "delete": ("delete my-job",),
     "avoid-node": ("avoid-node my-job gpu-07", "avoid-node my-job gpu-07 --undo"),
     "download": ("download my-job", "download my-job ./model --checkpoint latest"),

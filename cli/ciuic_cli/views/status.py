@@ -17,7 +17,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, suggest_run_choices
 from ciuic_api.status.job import AdapterStatus, ObservedCheckpoint, State
 from ciuic_api.status.problems import Problem
-from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
+from ciuic_api.status.resume import RestartPreview, ResumeOutcome, ResumeStatus
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStatus
 from ciuic_api.wire.messages import Tier
 from ciuic_cli.client.job_summary import JobSummary, describe_excluded_nodes
@@ -228,11 +228,25 @@ def _render_details(job: JobSummary, now: datetime) -> Table:
         is_same_attempt = job.attempt == (job.last_checkpoint.attempt if job.last_checkpoint else 1)
         age = f" ({_format_age(since, now)})" if since and job.unsaved_steps and is_same_attempt else ""
         table.add_row("at risk", f"a crash now would lose {format_count(job.unsaved_steps, 'step')}{age}")
+    if job.last_checkpoint is not None and not job.is_finished and job.ranks_started:
+        table.add_row("on restart", Text(_describe_restart(job.last_checkpoint, job.on_restart)))
     if job.saves is not None and not job.is_finished and job.state != "Suspended":
         table.add_row("if stopped", _render_requested_saves(job.saves))
         if job.saves.automatic is not None:
             table.add_row("automatic", _render_automatic_saves(job.saves.automatic))
     return table
+
+
+def _describe_restart(checkpoint: ObservedCheckpoint, preview: RestartPreview | None) -> str:
+    if preview is None:
+        return f"restores checkpoint {checkpoint.step}"
+    if checkpoint.tier is Tier.AUTOMATIC or preview.path is None:
+        load = f"the framework loads the automatic save {checkpoint.step}"
+    elif preview.adapter is not None:
+        load = f"{preview.adapter} is made to load {preview.path}"
+    else:
+        load = f"the script must load {preview.path}"
+    return f"runs {preview.command}\n{load}"
 
 
 def _format_adapter(adapter: AdapterStatus) -> str:

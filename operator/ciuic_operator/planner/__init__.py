@@ -45,7 +45,7 @@ from . import stop, waits
 from .checkpoints import resume
 from .lifecycle import admission, capacity, completion, running, startup, suspension, validation
 from .placement import pods, quota, spares
-from .recovery import divergence, drain, escalation, failure_policy, fault_rules, hang
+from .recovery import divergence, drain, escalation, failure_policy, fault_rules, hang, manual_restart
 from .reporting import checkpoint_risks, progress, recovery_times, transport, warnings
 
 Rule = Callable[[World], Plan | None]
@@ -135,9 +135,9 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         fault_rules.apply_fatal_log_rules,
         fault_rules.reclassify_eviction,
         capacity.finish_growth,  # Ranks that were asked to stop have not failed.
+        manual_restart.handle_restart_request,
         failure_policy.handle_failure,
         # Planned restarts come after failures, so that they cannot hide one from the restart limits.
-        failure_policy.handle_restart_request,
         drain.move_pods,
         # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
         fault_rules.apply_log_rules,

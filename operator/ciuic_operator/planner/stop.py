@@ -17,6 +17,7 @@ Update       the pods have an older spec          delete all pods       the same
 Preemption   a scheduler withdraws the admission  delete all pods       the same, with a warning
 Growth       more pods are ready                  restart on more pods  restart on the same pods
 Shortage     the job lacks pods for too long      shrink or release     keep the pods and alert
+Restart      a user requests a restart            restart               restart from an older checkpoint
 Finish       the job has completed or failed      clean up              clean up
 
 Invariants
@@ -181,6 +182,7 @@ POLICIES = {
     StopCause.PREEMPTION: Policy(Reason.PREEMPTED, _get_job_timeouts),
     StopCause.GROWTH: Policy(Reason.GROWING, _get_job_timeouts, can_keep_pods=True),
     StopCause.SHORTAGE: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts, can_keep_pods=True),
+    StopCause.RESTART: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts),
     StopCause.FINISH: Policy(Reason.COMPLETED, _get_finish_timeouts),
 }
 IDLE_CAUSES = (StopCause.REPLACEMENT, StopCause.SHORTAGE)
@@ -202,7 +204,8 @@ def assess_checkpoint(world: World, cause: StopCause, leaving: Collection[Pod] =
         return Assessment(stop, StopResult.SAVED, "The latest checkpoint can be restored without these pods.")
     if cause is StopCause.DRAIN and is_handoff_complete(world):
         return Assessment(stop, StopResult.SAVED, "Other pods have the final checkpoint.")
-    if cause is StopCause.DRAIN and (problem := _find_problem_with_ranks(world, pods, timeouts)) is not None:
+    is_restart = cause in (StopCause.DRAIN, StopCause.RESTART)
+    if is_restart and (problem := _find_problem_with_ranks(world, pods, timeouts)) is not None:
         return Assessment(stop, StopResult.IMPOSSIBLE, problem, Obstacle.RANKS_CANNOT_SAVE)
     if _is_reconnecting(world, pods):
         return Assessment(stop, StopResult.PENDING, "Waiting for all agents to reconnect.")
@@ -304,7 +307,7 @@ def _get_agent(world: World, pod: Pod) -> Agent | None:
 def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) -> str | None:
     """Return why ranks that stop together are not going to save a checkpoint, if that is already known.
 
-    Only a drain asks, because the restart that follows it still protects the older snapshots. The exit codes of ranks that
+    Only a drain and a manual restart ask, because the next attempt still protects the older snapshots. The exit codes of ranks that
     stop independently mean nothing, so these always get their time.
     """
     if not world.job.capabilities.has_managed_loop:
@@ -381,7 +384,8 @@ def may_have_ranks(world: World, pod: Pod) -> bool:
 def _assess_uploads(world: World, stop: Stop, pods: list[Pod]) -> Assessment:
     """Wait until the store has the newest snapshot, and everything else that could still become a checkpoint."""
     job = world.job
-    if not job.has_store and not job.capabilities.has_checkpoint_directory:
+    has_checkpoints = job.has_store or job.capabilities.has_checkpoint_directory
+    if not has_checkpoints or stop.cause is StopCause.RESTART:  # After a restart, the same pods continue to upload.
         return Assessment(stop, StopResult.SAVED, "No ranks are running.")
     agents = [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
     has_all_shards = job.status.ranks_started and len(agents) == job.nodes

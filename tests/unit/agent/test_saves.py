@@ -230,7 +230,7 @@ def test_frequent_saves_of_an_unobserved_program_become_checkpoints(layout: str)
     script.wait(2)
     assert {"config.yaml", *(name.format(n=30) for name in LAYOUTS[layout])} <= set(script.list_newest())
     has_number = "{n" in LAYOUTS[layout][0]
-    assert script.checkpoints[-1].step_is_known == has_number
+    assert (script.checkpoints[-1].script_step is not None) == has_number
     assert script.checkpoints[-1].summary.step == (30 if has_number else len(script.checkpoints))
 
 

@@ -153,6 +153,8 @@ def select_checkpoint(
     if newest is not None:
         skipped = max_step is None and committed is not None and committed.step > newest.step
         note = "A newer checkpoint was committed but cannot be used." if skipped else ""
+        if max_step is not None and newest.step > max_step:
+            note = f"No checkpoint of step {max_step} or earlier remains, so this is the oldest one."
         return start_from(newest, _describe_source(newest, reports, nodes, local_tier), refused, note)
     if (abandoned := _find_abandoned_checkpoint(manifests, status, attempts)) is not None:
         return start_from(

@@ -23,6 +23,7 @@ from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.placement.pods import get_termination_deadline
 from ciuic_operator.planner.recovery.divergence import find_rollback_request, record_rollback
 from ciuic_operator.planner.recovery.load_fallback import reconsider_checkpoints
+from ciuic_operator.planner.recovery.manual_restart import accept_restart_request
 from ciuic_operator.planner.stop import POLICIES, StopResult, assess_checkpoint, wait_for_checkpoint
 
 from .validation import find_spec_problem
@@ -226,9 +227,8 @@ def _adopt_spec(world: World, plan: Plan) -> Plan:
     if plan.status.state is not State.PENDING:
         return plan
     status = update_status(
-        plan.status,
+        accept_restart_request(world.job, plan.status),
         revision=world.job.revision,
-        handled_restart_request=world.job.restart_request,
         launch_mode=None,
         preflight=None,
         capacity_wait=None,

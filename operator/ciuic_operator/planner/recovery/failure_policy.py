@@ -127,13 +127,9 @@ def _is_root_cause_pending(world: World, detected: list[Fault]) -> bool:
     )
 
 
-def handle_restart_request(world: World) -> Plan | None:
-    """Restart the ranks when the user requests it, even if the watchdog is disabled."""
-    if not world.job.is_restart_requested:
-        return None
-    message = f"A manual restart was requested ({world.job.restart_request})."
-    fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, cause=message, fingerprint="requested")
-    return _begin_restart(world, _record_failure(world, world.job.status, fault), fault)
+def restart_at_once(world: World, status: JobStatus, fault: Fault) -> Plan:
+    """Record a fault that no limit counts, and begin the next attempt without a backoff."""
+    return _begin_restart(world, _record_failure(world, update_status(status, backoff=None), fault), fault)
 
 
 def fail_without_retry(world: World, fault: Fault, note: str = "") -> Plan:
@@ -148,10 +144,9 @@ def fall_back_from_checkpoint(world: World) -> Plan | None:
 
 
 def _fall_back(world: World, fallback: Fallback) -> Plan:
-    status, fault = update_status(fallback.status, backoff=None), fallback.fault
-    plan = _begin_restart(world, _record_failure(world, status, fault), fault)
+    plan = restart_at_once(world, fallback.status, fallback.fault)
     # Whatever this attempt has saved does not continue the run.
-    return replace(plan, status=update_status(plan.status, parent=status.parent))
+    return replace(plan, status=update_status(plan.status, parent=fallback.status.parent))
 
 
 def fail_unresumed_job(world: World) -> Plan | None:
@@ -162,17 +157,10 @@ def fail_unresumed_job(world: World) -> Plan | None:
         return None
     fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=resume.cause or "", fingerprint="resume")
     if is_warm(status) and world.job.watchdog:
-        plan = _repeat_cold(world, status, fault)
-        # Whatever this attempt has saved does not continue the run.
-        return replace(plan, status=update_status(plan.status, parent=status.parent))
+        return _fall_back(world, Fallback(status, blame_warm_restart(fault)))
     if find_disagreement(list_evidence(world)) is None:
         return None
     return fail_without_retry(world, replace(fault, remedy=resume.remedy))
-
-
-def _repeat_cold(world: World, status: JobStatus, fault: Fault) -> Plan:
-    fault = blame_warm_restart(fault)
-    return _begin_restart(world, _record_failure(world, update_status(status, backoff=None), fault), fault)
 
 
 def _select_root_cause(world: World, detected: list[Fault]) -> Fault:
@@ -216,7 +204,7 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     """
     job = world.job
     if may_be_caused_by_warm_restart(world, fault):
-        return _repeat_cold(world, status, fault)
+        return restart_at_once(world, status, blame_warm_restart(fault))
     if (fallback := check_repeated_failure(world, status, fault)) is not None:
         return _fall_back(world, fallback)
     if (backoff_plan := continue_backoff(world, fault)) is not None:

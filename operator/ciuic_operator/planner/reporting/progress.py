@@ -40,6 +40,7 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import RECONNECT_SECONDS, World, find_ray_leader, get_counting_origin
+from ciuic_operator.planner.reporting.restart_preview import preview_restart
 from ciuic_operator.planner.checkpoints.requests import update_saves
 from ciuic_operator.planner.checkpoints.resume import assess_resume
 from ciuic_operator.planner.checkpoints.selection import (
@@ -52,6 +53,7 @@ from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHe
 from ciuic_operator.planner.placement.flagged_nodes import refresh_exclusions
 from ciuic_operator.planner.placement.node_exclusion import update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
+from ciuic_operator.planner.recovery.manual_restart import accept_restart_request
 
 MAX_METRIC_VALUE = 1e15
 
@@ -64,8 +66,7 @@ def aggregate_reports(world: World) -> JobStatus:
     ready = f"{connected}/{world.job.nodes}"
     status = set_observed_generation(update_status(status, ready=ready), world.job.generation)
     if not status.ranks_started and status.state is not State.FAILED:
-        # The coming start satisfies the request.
-        status = update_status(status, handled_restart_request=world.job.restart_request)
+        status = accept_restart_request(world.job, status)
     current_reports = world.attempt_reports
     if world.completed_step is not None:
         floor = 0 if _reveals_first_step(world) else status.highest_step
@@ -77,6 +78,7 @@ def aggregate_reports(world: World) -> JobStatus:
     terminating = {slot: agent.report for slot, agent in find_terminating_agents(world).items()}
     status = _update_checkpoints(world, status, {**world.handoff_reports, **terminating, **reports})
     status = update_saves(world.with_status(status))
+    status = update_status(status, on_restart=preview_restart(world.job, status, reports.get(0)))
     status = _update_phase_durations(world, status, current_reports)
     status = _update_diagnostics_uris(status, reports)
     status = _update_adapters(status, current_reports)
