@@ -489,11 +489,15 @@ class Reason(enum.StrEnum):
     LOAD_FAILED = Entry(
         "LoadFailed",
         Severity.WARNING,
-        Text("The framework could not load the restored checkpoint.", "框架无法加载已恢复的检查点。"),
-        effect=Text("The job tries it once more, and then the older ones.", "任务会再试一次，然后尝试更早的检查点。"),
+        Text(
+            "The restored checkpoint could not be loaded, or the run crashed twice before its first step.",
+            "无法加载已恢复的检查点，或训练在完成第一步之前两次崩溃。",
+        ),
+        effect=Text("After one retry, the job tries the older checkpoints.", "重试一次后，任务会尝试更早的检查点。"),
         remedy=Text(
-            "Make the script save all that its framework loads, or set checkpoint.automaticResume to false.",
-            "请让脚本保存框架需要加载的全部内容，或将 checkpoint.automaticResume 设为 false。",
+            "Check that the script saves all that is loaded. After a correction, `kubectl deepseek restart --from-step`"
+            " returns to the checkpoint.",
+            "请检查脚本是否保存了需要加载的全部内容。修正后，可用 `kubectl deepseek restart --from-step` 回到该检查点。",
         ),
     )
     ROLLED_BACK = Entry(
@@ -943,15 +947,15 @@ class Reason(enum.StrEnum):
     RESUME_ABANDONED = Entry(
         "ResumeAbandoned",
         Severity.WARNING,
-        Text("The framework could not load any of the script's checkpoints.", "框架无法加载脚本的任何检查点。"),
+        Text("The script could not start from any of its checkpoints.", "脚本无法从任何检查点启动。"),
         effect=Text(
             "The checkpoints are kept. This start and all later ones are left to the script.",
             "检查点会保留。本次及以后的启动均由脚本自行决定是否续训。",
         ),
         remedy=Text(
-            "Make the script save all that its framework loads. Release the checkpoints with `kubectl deepseek checkpoints"
+            "Make each save contain all that is loaded. Release the checkpoints with `kubectl deepseek checkpoints"
             " unpin`.",
-            "请让脚本保存框架需要加载的全部内容。可用 `kubectl deepseek checkpoints unpin` 释放这些检查点。",
+            "请让每次保存都包含需要加载的全部内容。可用 `kubectl deepseek checkpoints unpin` 释放这些检查点。",
         ),
         command=_ALL_LOGS,
         alert=Alerting.ONCE,

@@ -29,4 +29,3 @@ class RestartOptions(NamedTuple):
         if self.step is None:
             return _FORCE if self.is_forced else ""
         return f",from-step={self.step}" + (f".a{self.attempt}" if self.attempt else "")
-

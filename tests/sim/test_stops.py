@@ -8,6 +8,7 @@ from ciuic_api.status.job import State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.waits import StopCause
 from tests.sim.cluster import Cluster, Workload, make_spec
+from tests.sim.faults import request_restart
 from tests.sim.kueue import QueuedCluster, preempt_job
 from tests.sim.test_scenarios import NEVER, delete_pod, has_reached_step, slot, wait_until
 
@@ -28,6 +29,7 @@ INTERRUPTIONS: dict[str, tuple[StopCause, Callable[[Cluster], object]]] = {
     "suspension": (StopCause.SUSPENSION, suspend),
     "update": (StopCause.UPDATE, lambda cluster: cluster.edit(image="new")),
     "preemption": (StopCause.PREEMPTION, preempt_job),
+    "restart": (StopCause.RESTART, request_restart),
 }
 
 

@@ -17,7 +17,7 @@ MAX_PINS = {PinKind.UNVERIFIED: 2, PinKind.ABANDONED: 16, PinKind.FINITE: 4}
 """A run keeps this many pins of each kind: that of its first checkpoint, and those of the latest ones."""
 REASONS = {
     PinKind.UNVERIFIED: "its resume was not verified",
-    PinKind.ABANDONED: "the script could not load it",
+    PinKind.ABANDONED: "the run could not start from it",
     PinKind.FINITE: "training diverged after it",
 }
 

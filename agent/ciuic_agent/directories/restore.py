@@ -29,7 +29,7 @@ from ciuic_agent.directories.changes import MAIN_FILE_FRACTION
 from ciuic_agent.directories.contents import FileReader, Kind
 from ciuic_agent.directories.names import is_pointer, is_private, is_read_by_range, is_within
 from ciuic_agent.directories.series import Name, SeriesCatalog, get_template
-from ciuic_agent.directories.volume import StagedPart, Volume, copy_file
+from ciuic_agent.directories.volume import RestoreRecord, StagedPart, Volume, copy_file
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
@@ -287,6 +287,7 @@ class DirectoryPreparer:
             return
         plan, listing, open_saves = self.plan, volume.list_files(), volume.read_unfinished()
         files = plan.files if plan else {}
+        added = self._update_added_files(volume, listing)
         others = {path: listing[path] for path in volume.find_own_files(listing) - files.keys()}
         # A save that overwrites the checkpoint is undone by restoring that.
         new_saves = {item for item in open_saves if not any(is_within(path, item) for path in files)}
@@ -313,6 +314,19 @@ class DirectoryPreparer:
         else:
             self._write_files(volume, self._list_outdated(volume, listing, torn, is_rewound=is_rewound))
         volume.record_unfinished(frozenset())
+        volume.record_restore(RestoreRecord(plan.part.checkpoint if plan else None, added))
+
+    def _update_added_files(self, volume: Volume, listing: Mapping[str, FileVersion]) -> frozenset[str]:
+        """Return the files that are here only because of restores. Take them away if the job has given up its checkpoints."""
+        if volume.list_parts():
+            return frozenset()
+        added, needed = volume.read_restore().added, self._list_needed(volume)
+        if self.plan is None and self.directive.keep.pins.abandoned:
+            volume.move_aside(self.directive.attempt, added)
+            folders = {str(parent) for path in added for parent in Path(path).parents}
+            volume.remove_empty_directories(folders.__contains__, added)
+            return frozenset()
+        return added.union(needed) if added or listing.keys().isdisjoint(needed) else frozenset()
 
     def _find_unfinished(self, others: Mapping[str, FileVersion], open_saves: Set[str]) -> set[str]:
         """Return the files of reported saves that never finished, and those that lack their end."""
@@ -441,7 +455,8 @@ class _NewerSaves:
 
 def _must_rewind(plan: RestorePlan, volume: Volume, listing: Mapping[str, FileVersion], newer: _NewerSaves) -> bool:
     """Return whether later saves must make way for a checkpoint although none of them was seen unfinished."""
-    if any(checkpoint > plan.part.checkpoint for checkpoint in volume.list_parts()):
+    chosen, known = plan.part.checkpoint, filter(None, (*volume.list_parts(), volume.read_restore().checkpoint))
+    if any(checkpoint > chosen or checkpoint.attempt > chosen.attempt for checkpoint in known):
         return True  # The operator has passed over a newer checkpoint.
     if not plan.part.is_training_state:
         return False  # The files may be results, whose sizes and numbers vary.

@@ -104,6 +104,7 @@ class DirectorySource(CheckpointSource):
         """Advancing this iterator copies one file of the restored checkpoint."""
         self._injects_resume = True
         self._resume_path = ""
+        self._is_directory_new = False
         self._error = ""
 
     def start(self, on_work: Callable[[], None]) -> None:
@@ -242,6 +243,7 @@ class DirectorySource(CheckpointSource):
             preparer.prepare(self._volumes)
             is_withdrawn = any(volume.has_record(directive.attempt, restore.WITHDRAWN) for volume in self._volumes)
             self._resume_path = plan.name if plan is not None and not is_withdrawn else ""
+            self._is_directory_new = any(volume.read_restore().added for volume in self._volumes)
         with self._access_volume():
             self._inventory.refresh(self._volumes, directive.slot)
             self._serve_ranges(plan, downloader, automatic)
@@ -348,7 +350,7 @@ class DirectorySource(CheckpointSource):
         watcher = self._watcher
         if watcher is None:
             return CheckpointUse(problem=self._error)
-        return replace(watcher.use, newest=watcher.newest, problem=self._error)
+        return replace(watcher.use, newest=watcher.newest, is_directory_new=self._is_directory_new, problem=self._error)
 
     # --- Uploads ---
 

@@ -8,6 +8,7 @@ the script's processes have *claimed* are ever listed, and nothing else can be u
 job.json                      the job's run; its modification time is a heartbeat
 initial.json                  the paths that existed before this job; for a discovered directory, its root if any did
 claims.json                   the claimed paths
+restored.json                 the latest restore
 unfinished.json               the saves that have begun and have not finished
 attempts/<n>/slot-<k>         pod k uses this volume; the file holds what its processes are doing
 attempts/<n>/preparer         the pod that restores the checkpoint; `prepared` then allows ranks to start
@@ -63,6 +64,12 @@ class StagedPart(msgspec.Struct, frozen=True):
     part: Part
     staged: dict[str, FileVersion]
     """The versions of the links and copies. A copy can have another modification time than the original."""
+
+
+class RestoreRecord(msgspec.Struct, frozen=True):
+    checkpoint: CheckpointId | None = None
+    added: frozenset[str] = frozenset()
+    """The files that restores have put into a directory that had no checkpoint. It is empty once the script has saved there."""
 
 
 class MovedRecord(msgspec.Struct, frozen=True):
@@ -174,6 +181,12 @@ class Volume:
 
     def read_unfinished(self) -> set[str]:
         return _read_json(self.state / "unfinished.json", set[str]) or set()
+
+    def record_restore(self, record: RestoreRecord) -> None:
+        _write_json(self.state / "restored.json", record)
+
+    def read_restore(self) -> RestoreRecord:
+        return _read_json(self.state / "restored.json", RestoreRecord) or RestoreRecord()
 
     # --- Ownership ---
 

@@ -191,7 +191,8 @@ class Checkpoint(Schema):
         tuple[Annotated[str, Field(max_length=4096)], ...] | None, Field(min_length=1, max_length=64)
     ] = None
     """Arguments that are appended to the command only when a checkpoint was restored, such as
-    `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. A script given to `sh -c` receives them as `"$@"`."""
+    `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. A script given
+    to `sh -c` receives them as `"$@"`."""
     automatic_resume: bool = True
     """Whether a supported framework is made to load the restored checkpoint. If false, checkpoints are still uploaded and
     restored, but only the script or `resumeArgs` load them. There are then no automatic saves, which the script could not find.

@@ -98,5 +98,9 @@ class LoadFallback(Schema):
     """Whether the series has had more than one error."""
     abandoned: Annotated[tuple[CheckpointId, ...], Truncated(MAX_QUARANTINED)] = ()
     """The checkpoints that were given up and pinned, newest first."""
+    is_crash: bool = False
+    """Whether that attempt only crashed before its first step. Otherwise an injected load was seen to fail."""
+    are_disks_new: bool = False
+    """Whether all pods had only restored files in their directories, so that a plain Job would have started without any."""
     is_final: bool = False
     """Whether all checkpoints have failed, so that the job no longer resumes for the script."""

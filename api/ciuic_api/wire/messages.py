@@ -423,6 +423,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
     """This is None unless the attempt has restored a checkpoint."""
     newest: ScriptCheckpoint | None = None
     """The last one that this attempt has saved, or else the restored one."""
+    is_directory_new: bool = False
+    """Whether the directory began without a checkpoint and has only restored ones, as on the disk of a new pod."""
     step_is_known: bool = True
     """False if the newest checkpoint's number only counts saves, because neither the script nor a name shows a step."""
     stage: Int64 = 0

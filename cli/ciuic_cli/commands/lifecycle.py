@@ -15,13 +15,12 @@ from ciuic_api.names import NODE_NAME, default_run
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
-from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
-from ciuic_cli.client.checkpoints import CheckpointState, list_checkpoints, open_repository
-from ciuic_cli.views.status import RESUME_COLORS
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.status.job import TERMINAL, State
+from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.agent_config import get_code_key
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_cli.client import kube
+from ciuic_cli.client.checkpoints import CheckpointState, list_checkpoints, open_repository
 from ciuic_cli.client.job_summary import (
     JobSummary,
     describe_excluded_nodes,
@@ -36,6 +35,7 @@ from ciuic_cli.client.location import RunLocation
 from ciuic_cli.client.store import open_run_store
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
+from ciuic_cli.views.status import RESUME_COLORS
 
 from .options import Context, JobName, Kubeconfig, Namespace, format_options, print_watch_hint
 from .submit import explain_rejection
@@ -160,7 +160,8 @@ def restart_job(
         int | None, typer.Option(min=0, max=10**14, help="Return to the checkpoint of this step, without a save.")
     ] = None,
     rehearse: Annotated[
-        bool, typer.Option("--rehearse", help="Wait for the resume and report it. The exit code is 1 if it is in doubt.")
+        bool,
+        typer.Option("--rehearse", help="Wait for the resume and report it. The exit code is 1 if it is in doubt."),
     ] = False,
     timeout_seconds: Annotated[int, typer.Option("--timeout", min=1, help="Seconds that --rehearse waits.")] = 3600,
     new_run: Annotated[bool, typer.Option("--new-run", help="After RunHasOtherSettings: start from step 0.")] = False,

@@ -19,7 +19,6 @@ from ciuic_api.wire.messages import (
     LogPattern,
     Owner,
     Peer,
-    PinOrders,
     Restore,
     RetentionPolicy,
 )
@@ -192,7 +191,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
     else:
         grace_period_seconds = rank_grace_seconds(world)
     request = get_pending_request(status)
-    pins = order_pins(status) if job.capabilities.has_checkpoint_directory else PinOrders()
+    pins = order_pins(status, is_resume_judged=job.capabilities.has_checkpoint_directory)
     pins = replace(pins, finite_step=find_step_to_pin(world))
     return Directive(
         attempt=status.attempt,

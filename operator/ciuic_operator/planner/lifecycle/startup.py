@@ -25,9 +25,9 @@ from ciuic_operator.model.plan_builders import (
 from ciuic_operator.model.status import append_lineage_link, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import begin_resume
-from ciuic_operator.planner.checkpoints.selection import StartDecision, merge_attempts, select_checkpoint
+from ciuic_operator.planner.checkpoints.selection import StartDecision, merge_attempts
 from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight
-from ciuic_operator.planner.recovery.load_fallback import conclude_fallback
+from ciuic_operator.planner.recovery.load_fallback import select_with_fallback
 from ciuic_operator.planner.recovery.warm_restart import choose_start
 
 from .directives import get_takeover_uid, lacks_takeover_annotation
@@ -299,8 +299,7 @@ def _start_checked_ranks(world: World) -> Plan:
         return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, message)
     if run is not None and run.store is StoreState.OK:
         status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)
-    selection = select_checkpoint(status, dict(reports), job.nodes, job.has_store, job.local_tier)
-    status, selection = conclude_fallback(status, selection)
+    status, selection = select_with_fallback(world, status)
     if selection.verdict == StartDecision.FAIL:
         return fail_job(world, status, selection.reason, Notice(selection.message))
     if selection.verdict == StartDecision.WAIT:

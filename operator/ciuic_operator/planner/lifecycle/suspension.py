@@ -121,6 +121,7 @@ def apply_update(world: World) -> Plan | None:
         return plan
     if find_spec_problem(world.job) is not None:
         return None  # The job is refused until the edit is corrected or undone.
+    world = world.with_status(reconsider_checkpoints(world.job.status))
     return _adopt_spec(world, resume_job(world, f"Applied the change to {names}."))
 
 

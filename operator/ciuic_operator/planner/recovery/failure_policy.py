@@ -46,7 +46,7 @@ from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_ev
 from .automatic_save_fallback import Fallback, check_repeated_failure, check_restored_automatic_save
 from .backoff import begin_backoff, choose_backoff_seconds, continue_backoff, is_excused_by_outage
 from .escalation import escalate, lacks_other_node
-from .load_fallback import check_load_failure
+from .load_fallback import check_crash, check_load_failure
 from .saved_progress import has_stepped, list_failures_without_progress, measure_progress
 from .warm_restart import blame_warm_restart, is_warm, may_be_caused_by_warm_restart
 
@@ -202,7 +202,10 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
 
     The job fails instead if the watchdog is disabled, the job is in a crash loop or it has exceeded its restart limit.
     """
-    job = world.job
+    job, checked = world.job, check_crash(world, status, fault)
+    if isinstance(checked, Fallback):
+        return _fall_back(world, checked)
+    status = checked
     if may_be_caused_by_warm_restart(world, fault):
         return restart_at_once(world, status, blame_warm_restart(fault))
     if (fallback := check_repeated_failure(world, status, fault)) is not None:

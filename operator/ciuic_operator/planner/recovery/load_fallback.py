@@ -1,27 +1,35 @@
-"""Decides what follows when a restored checkpoint cannot be loaded: a retry, an older checkpoint, or a start without one.
+"""Decides what follows when a run cannot start from its checkpoint: a retry, an older checkpoint, or a start without one.
+
+There are two kinds of evidence. A *load failure* was seen in a load that an adapter has injected. A *crash* before the first
+step only makes the checkpoint a suspect, because any other bug at the start looks the same.
 
 1. After the first failure, the same checkpoint is tried once more, in new processes.
 2. After the second, it is quarantined and pinned, and the next older one is tried. An older checkpoint that fails with the same
    error gets no retry.
 3. If none is left and all have failed with the same error, the script starts as it would have by itself. No later attempt
-   resumes for it, so this happens once per job. With different errors, nothing shows that resuming cannot work, and the job fails.
+   resumes for it, so this happens once per job. After crashes, that also requires that a plain Job would have found no files.
+4. Otherwise load failures fail the job. After crashes, it returns to the newest checkpoint, and the usual limits apply.
 
-`find_load_failure` collects the evidence, and the rest does not depend on its kind. No restart limit counts these restarts. They
-are bounded because each uses up a retry or a checkpoint, and only a newer checkpoint begins another series.
+No restart limit counts the restarts that give up a checkpoint. They are bounded because each uses one up, and only a newer
+checkpoint begins another series.
 """
 
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import JobStatus
-from ciuic_api.status.resume import CAUSE_MAX, ERROR_MAX, MAX_QUARANTINED, LoadFallback, ResumeOutcome
-from ciuic_api.wire.messages import PinOrders
+from ciuic_api.signatures import PROGRAM_ERROR
+from ciuic_api.spec.resume_args import build_resume_args
+from ciuic_api.status.job import FINGERPRINT_MAX, JobStatus
+from ciuic_api.status.resume import CAUSE_MAX, MAX_QUARANTINED, LoadFallback, ResumeOutcome
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import CheckpointUse, PinOrders
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan_builders import Notice
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision
+from ciuic_operator.planner.checkpoints.resume import list_evidence
+from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision, select_checkpoint
 
 from .automatic_save_fallback import Fallback
 
@@ -36,45 +44,134 @@ def find_load_failure(world: World) -> Fault | None:
             f"DeepSeekJob made the script load checkpoint {evidence.checkpoint.step}, which failed:"
             f" {evidence.load_failure.error}"
         )
-        return Fault(reason=Reason.LOAD_FAILED, slot=None, cause=cause, fingerprint=evidence.load_failure.fingerprint)
+        remedy = "Make the script save all that its framework loads, or set checkpoint.automaticResume to false."
+        fingerprint = evidence.load_failure.fingerprint
+        return Fault(reason=Reason.LOAD_FAILED, slot=None, cause=cause, remedy=remedy, fingerprint=fingerprint)
     return None
 
 
 def check_load_failure(world: World) -> Fallback | None:
     """Decide between a retry and an older checkpoint. An automatic save has its own fallback, which comes before this one."""
     status, fault = world.job.status, find_load_failure(world)
+    series = _extend_series(world, fault, is_crash=False) if fault is not None else None
+    if fault is None or series is None:
+        return None
+    status = update_status(status, load_fallback=series)
+    if series.checkpoint in series.abandoned:
+        return _abandon(status, fault, series, "It is kept, but not used again.")
+    return Fallback(status, replace(fault, cause=join_sentences(fault.cause, "It is tried once more.")))
+
+
+def check_crash(world: World, status: JobStatus, fault: Fault) -> Fallback | JobStatus:
+    """Give up the checkpoint if a crash before the first step has repeated. Otherwise return the status that remembers it."""
+    if fault.is_environmental or fault.exit_action is not None or _has_continued(world):
+        return status
+    series, restored = status.load_fallback, status.restored
+    has_started_again = series is not None and series.is_final and restored is None and status.last_checkpoint is None
+    if series is not None and has_started_again and series.is_crash and series.fingerprint == _identify(fault):
+        cause = join_sentences(fault.cause, "The script also fails without a checkpoint, so it gets the newest again.")
+        return Fallback(_return_to_newest(status, series), replace(fault, reason=Reason.LOAD_FAILED, cause=cause))
+    if restored is None or not _may_be_caused_by_checkpoint(world, fault, restored):
+        return status
+    series = _extend_series(world, fault, is_crash=True)
+    if series is None:
+        return status
+    status = update_status(status, load_fallback=series)
+    if restored not in series.abandoned:
+        return status
+    note = f"The run has failed repeatedly before its first step. Checkpoint {restored.step} is kept, and any older one is tried."
+    return _abandon(status, replace(fault, reason=Reason.LOAD_FAILED, node=None), series, note)
+
+
+def _has_continued(world: World) -> bool:
+    status = world.job.status
+    if world.job.capabilities.resumes_exactly:
+        return (world.completed_step or 0) > (status.restored.step if status.restored else 0)
+    has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt == status.attempt
+    return has_saved or world.has_script_stepped or any(pod.has_continued for pod in list_evidence(world))
+
+
+def _may_be_caused_by_checkpoint(world: World, fault: Fault, restored: CheckpointId) -> bool:
+    job, series = world.job, world.job.status.load_fallback
+    if fault.signature not in (None, PROGRAM_ERROR):
+        return False  # The cause is known, such as a missing package.
+    if not job.has_store:
+        return False  # The job could not return to the newer checkpoint if the guess is wrong.
+    if any(
+        (entry.attempt, entry.fingerprint) == (restored.attempt, _identify(fault))
+        for entry in job.status.failure_history
+    ):
+        return False  # The attempt that wrote the checkpoint has ended with this error without loading it.
+    if series is not None and series.abandoned:
+        is_rewritten = restored.attempt >= series.attempt and restored.step <= series.abandoned[0].step
+        if restored in series.abandoned or is_rewritten:
+            return False  # An older checkpoint has not helped the job to get past this step.
+    if job.capabilities.resumes_exactly or build_resume_args(job.spec):
+        return True
+    # The files of a program that was not seen to train may be results, which must not be rolled back.
+    return any(use.newest is not None and use.newest.is_training_state for use in _list_uses(world))
+
+
+def _list_uses(world: World) -> list[CheckpointUse]:
+    return [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
+
+
+def _identify(fault: Fault) -> str:
+    return fault.fingerprint[:FINGERPRINT_MAX]
+
+
+def _extend_series(world: World, fault: Fault, *, is_crash: bool) -> LoadFallback | None:
+    """Add a failure to the series, which abandons the restored checkpoint if it has had its retry."""
+    status = world.job.status
     checkpoint, series = status.restored, status.load_fallback
-    if fault is None or checkpoint is None or status.resume is None or status.resume.is_automatic:
+    if checkpoint is None or status.resume is None or status.resume.is_automatic:
         return None
     if not world.job.watchdog or has_abandoned_resumes(status):
         return None
-    if series is not None and checkpoint.attempt >= series.attempt:
-        series = None  # The job has trained and saved since.
+    if series is not None and (checkpoint.attempt >= series.attempt or checkpoint in series.abandoned):
+        series = None  # The job has trained and saved since, or has returned to this checkpoint.
     abandoned = series.abandoned if series is not None else ()
     if len(abandoned) >= MAX_QUARANTINED:
         return None
-    fingerprint = fault.fingerprint[:ERROR_MAX]
-    is_same_error = series is not None and series.fingerprint == fingerprint
-    was_retried = series is not None and series.checkpoint == checkpoint
-    if was_retried or is_same_error:
-        abandoned, fault = (*abandoned, checkpoint), replace(fault, checkpoint=checkpoint)
-    series = LoadFallback(
+    is_same_error = series is not None and series.fingerprint == _identify(fault)
+    if is_crash:  # Other failures in between may have had the checkpoint loaded.
+        last = status.last_failure
+        is_given_up = is_same_error and last is not None and last.fingerprint == _identify(fault)
+    else:
+        is_given_up = is_same_error or (series is not None and series.checkpoint == checkpoint)
+    has_differed = series is not None and (series.have_errors_differed or not is_same_error)
+    uses = _list_uses(world)
+    return LoadFallback(
         attempt=status.attempt,
         checkpoint=checkpoint,
         cause=fault.cause[:CAUSE_MAX],
-        fingerprint=fingerprint,
-        have_errors_differed=series is not None and (series.have_errors_differed or not is_same_error),
-        abandoned=abandoned,
-    )
-    note = "It is kept, but not used again." if fault.checkpoint else "It is tried once more."
-    return Fallback(
-        update_status(status, load_fallback=series), replace(fault, cause=join_sentences(fault.cause, note))
+        fingerprint=_identify(fault),
+        have_errors_differed=has_differed and (bool(abandoned) or not is_crash),
+        abandoned=(*abandoned, checkpoint) if is_given_up else abandoned,
+        is_crash=is_crash,
+        are_disks_new=len(uses) == world.job.nodes and all(use.is_directory_new for use in uses),
     )
 
 
-def conclude_fallback(status: JobStatus, selection: CheckpointSelection) -> tuple[JobStatus, CheckpointSelection]:
-    """Replace the selection of a checkpoint if load failures have left none."""
-    series = status.load_fallback
+def _abandon(status: JobStatus, fault: Fault, series: LoadFallback, note: str) -> Fallback:
+    return Fallback(status, replace(fault, checkpoint=series.checkpoint, cause=join_sentences(fault.cause, note)))
+
+
+def _return_to_newest(status: JobStatus, series: LoadFallback) -> JobStatus:
+    """Use the abandoned checkpoints again. The series stays, so that they are not given up a second time."""
+    kept = (entry for entry in status.quarantined if CheckpointId(entry.step, entry.attempt) not in series.abandoned)
+    series = series.model_copy(update={"is_final": False})
+    return update_status(status, load_fallback=series, quarantined=tuple(kept), parent=series.abandoned[0].attempt)
+
+
+def select_with_fallback(world: World, status: JobStatus) -> tuple[JobStatus, CheckpointSelection]:
+    """Select the checkpoint to restore, and decide what follows if the fallback has left none."""
+    job, series = world.job, status.load_fallback
+
+    def select(status: JobStatus) -> CheckpointSelection:
+        return select_checkpoint(status, dict(world.reports), job.nodes, job.has_store, job.local_tier)
+
+    selection = select(status)
     if series is None or not series.abandoned or selection.verdict is StartDecision.WAIT:
         return status, selection
     if series.is_final:
@@ -85,6 +182,10 @@ def conclude_fallback(status: JobStatus, selection: CheckpointSelection) -> tupl
     has_candidate = selection.checkpoint is not None and len(series.abandoned) < MAX_QUARANTINED
     if has_candidate or not follows_load_failure:
         return status, selection
+    if series.is_crash and (series.have_errors_differed or not series.are_disks_new):
+        status = _return_to_newest(status, series)
+        selection = select(status)
+        return status, replace(selection, message=join_sentences(selection.message, "No older checkpoint has helped."))
     if series.have_errors_differed:
         message = join_sentences("No checkpoint can be loaded, and the errors differ.", series.cause)
         return status, CheckpointSelection(verdict=StartDecision.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
@@ -100,7 +201,7 @@ def _start_without_checkpoint(series: LoadFallback) -> CheckpointSelection:
 def _describe(series: LoadFallback) -> str:
     steps = ", ".join(str(checkpoint.step) for checkpoint in series.abandoned)
     return join_sentences(
-        f"Each checkpoint ({steps}) failed to load with the same error, so the script starts as it would by itself.",
+        f"Each checkpoint ({steps}) failed with the same error, so the script starts as it would by itself.",
         series.cause,
     )
 
@@ -115,7 +216,7 @@ def check_abandoned_resumes(world: World, status: JobStatus) -> Notice | None:
 
 
 def reconsider_checkpoints(status: JobStatus) -> JobStatus:
-    """Return to the abandoned checkpoints when a failed job is retried, unless it has saved since. The cause may be fixed."""
+    """Return to the abandoned checkpoints when a job is retried or updated, unless it has saved since. The cause may be fixed."""
     series, newest = status.load_fallback, status.last_committed or status.last_checkpoint
     if series is None or not series.abandoned or (newest is not None and newest.attempt > series.attempt):
         return status
@@ -123,11 +224,11 @@ def reconsider_checkpoints(status: JobStatus) -> JobStatus:
     return update_status(status, load_fallback=None, quarantined=(), parent=parent, ranks_started=False)
 
 
-def order_pins(status: JobStatus) -> PinOrders:
-    """Name the checkpoints of a script that retention must keep, because training may not have continued from them."""
+def order_pins(status: JobStatus, *, is_resume_judged: bool) -> PinOrders:
+    """Name the checkpoints that retention must keep, because training may not have continued from them."""
     resume, series = status.resume, status.load_fallback
     abandoned = series.abandoned if series is not None else ()
-    if resume is None:
+    if resume is None or not is_resume_judged:
         return PinOrders(abandoned=abandoned)
     restored = resume.base if resume.is_automatic else resume.checkpoint
     return PinOrders(

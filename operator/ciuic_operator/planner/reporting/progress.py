@@ -40,7 +40,6 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import RECONNECT_SECONDS, World, find_ray_leader, get_counting_origin
-from ciuic_operator.planner.reporting.restart_preview import preview_restart
 from ciuic_operator.planner.checkpoints.requests import update_saves
 from ciuic_operator.planner.checkpoints.resume import assess_resume
 from ciuic_operator.planner.checkpoints.selection import (
@@ -54,6 +53,7 @@ from ciuic_operator.planner.placement.flagged_nodes import refresh_exclusions
 from ciuic_operator.planner.placement.node_exclusion import update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
 from ciuic_operator.planner.recovery.manual_restart import accept_restart_request
+from ciuic_operator.planner.reporting.restart_preview import preview_restart
 
 MAX_METRIC_VALUE = 1e15
 

@@ -1,6 +1,7 @@
-"""Follows a script whose framework cannot load the checkpoints that it is given."""
+"""Follows a script that cannot start from the checkpoints that it is given."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -9,7 +10,17 @@ from ciuic.protocol.records import StateVerdict
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import CheckpointUse, Directive, ForkPoint, LoadFailure, Report, ResumeEvidence, StoreState
+from ciuic_api.wire.messages import (
+    AgentFailure,
+    CheckpointUse,
+    Directive,
+    ForkPoint,
+    LoadFailure,
+    Report,
+    ResumeEvidence,
+    ScriptCheckpoint,
+    StoreState,
+)
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
@@ -37,12 +48,14 @@ class Script:
     settings: dict[str, Any] = field(default_factory=dict)
     status: JobStatus = field(default_factory=restarting)
     alerts: list[str] = field(default_factory=list)
+    seconds: int = 0
 
     def reconcile(self, *reports: Report) -> Plan:
         place = {"path": "s3://ckpt/a"} if self.has_store else {"directory": "/out"}
         fields: dict[str, Any] = {"command": ["python", "x.py"], "checkpoint": place | self.settings}
         before = self.status
-        plan = planner.plan(world(job(before, **fields), PODS, dict(enumerate(reports))))
+        observed = world(job(before, **fields), PODS, dict(enumerate(reports)))
+        plan = planner.plan(replace(observed, now=NOW + timedelta(seconds=self.seconds)))
         self.status = plan.status
         self.alerts += [alert.kind for alert in detect_alerts(job(self.status, **fields), before, NOW)]
         return plan
@@ -66,6 +79,24 @@ class Script:
         )
         assert plan.reason is Reason.LOAD_FAILED and self.status.failures_without_progress <= budget
         return restore.checkpoint.step
+
+    def crash(self, error: str = "KeyError", *, step: int = 0, is_new: bool = False, trains: bool = True) -> int | None:
+        """Start an attempt that crashes after `step` steps. Return the step of its checkpoint."""
+        directive = self.start()
+        assert directive.run
+        failure = AgentFailure(reason="RankFailed", message=error, cause=error, fingerprint=error, exit_code=1)
+        use = CheckpointUse(newest=ScriptCheckpoint(path="/out/a", is_training_state=trains), is_directory_new=is_new)
+        attempt = self.status.attempt
+        reports = [exited_report(slot, 1, attempt, step, failure=failure, checkpoint_use=use) for slot in (0, 1)]
+        while self.reconcile(*reports).status.backoff is not None:
+            self.seconds += 30
+        return directive.restore.checkpoint.step if directive.restore else None
+
+    def crash_until_failed(self, error: str = "KeyError", **fields: Any) -> list[int | None]:
+        steps: list[int | None] = []
+        while self.status.state is not State.FAILED and len(steps) < 12:
+            steps.append(self.crash(error, **fields))
+        return steps
 
 
 @pytest.mark.parametrize("has_store", [True, False])
@@ -146,3 +177,66 @@ def test_restored_checkpoint_is_kept_until_its_resume_is_verified(state: StateVe
     )
     pins = next(iter(plan.directives.values())).keep.pins
     assert (pins.verified, pins.unverified) == ((SAVED[0], None) if state is StateVerdict.MATCH else (None, SAVED[0]))
+
+
+def test_second_crash_before_a_step_pins_the_checkpoint_and_restores_an_older_one() -> None:
+    script = Script()
+    assert [script.crash(), script.crash()] == [30, 30] and script.status.reason == Reason.LOAD_FAILED
+    directive = script.start()
+    assert directive.restore and directive.restore.checkpoint == checkpoint(20)
+    assert directive.keep.pins.abandoned == (checkpoint(30),) and not script.status.repairs
+
+
+@pytest.mark.parametrize(
+    ("has_store", "errors", "fields"),
+    [
+        (True, ["KeyError", "TypeError"], {}),
+        (True, ["KeyError"] * 2, {"step": 31}),
+        (True, ["KeyError"] * 2, {"trains": False}),
+        (True, ["ConnectionResetError: reset by peer"] * 2, {}),
+        (True, ["RuntimeError: CUDA out of memory"] * 2, {}),
+        (False, ["KeyError"] * 2, {}),
+    ],
+    ids=["different errors", "after a step", "results", "network", "memory", "no store"],
+)
+def test_other_crashes_keep_the_checkpoint(has_store: bool, errors: list[str], fields: dict[str, Any]) -> None:
+    script = Script(has_store)
+    for error in errors:
+        script.crash(error, **fields)
+    assert script.status.reason != Reason.LOAD_FAILED and not script.status.quarantined
+
+
+def test_error_of_the_attempt_that_wrote_the_checkpoint_is_not_blamed_on_it() -> None:
+    script = Script(saved=())
+    script.crash(step=35)
+    script.saved = (CheckpointId(30, script.status.attempt - 1), CheckpointId(20, script.status.attempt - 1))
+    assert set(script.crash_until_failed()) == {30}
+
+
+def test_error_with_every_checkpoint_returns_to_the_newest_and_fails_the_job() -> None:
+    script = Script()
+    steps = script.crash_until_failed()
+    assert steps[:4] == [30, 30, 20, 10] and set(steps[4:]) == {30}
+    assert (script.status.reason, script.status.quarantined) == (Reason.CRASH_LOOP, ())
+
+
+def test_script_that_crashes_only_on_restored_files_starts_as_in_a_plain_job() -> None:
+    script = Script()
+    assert [script.crash(is_new=True) for _ in range(4)] == [30, 30, 20, 10]
+    directive = script.start()
+    assert (directive.run, directive.restore, directive.keep.pins.abandoned) == (True, None, SAVED)
+    assert Reason.RESUME_ABANDONED in script.alerts
+
+
+def test_same_crash_without_a_checkpoint_returns_to_the_newest() -> None:
+    script = Script()
+    steps = script.crash_until_failed(is_new=True)
+    assert steps[:5] == [30, 30, 20, 10, None] and set(steps[5:]) == {30} and script.status.state is State.FAILED
+
+
+def test_checkpoint_that_is_written_again_gets_no_second_fallback() -> None:
+    script = Script()
+    script.crash(), script.crash()
+    script.crash("Killed", step=35)
+    script.saved = (CheckpointId(30, script.status.attempt - 1), *SAVED)
+    assert set(script.crash_until_failed()) == {30}

@@ -1,0 +1,163 @@
+"""Returns a script to older checkpoints, with a real operator, agent and store, and the plugin."""
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.processes.kubelet import Pods
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.processes.s3_server import S3Server
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.suite("components")
+
+SCRIPT = """
+import os, pathlib, sys, time
+from ciuic import progress, saves
+
+output, control = pathlib.Path(os.environ["CIUIC_CHECKPOINT_DIR"]), pathlib.Path(sys.argv[1])
+found = sorted(int(path.name[5:]) for path in output.glob("step-*"))
+step = int((output / f"step-{found[-1]}/state").read_text()) if found else 0
+if found and (control / "needs all").exists():
+    (output / "step-30/state").read_text()
+print(f"attempt {os.environ['CIUIC_ATTEMPT']} starts at {step} with {sys.argv[2:]}", flush=True)
+if found:
+    progress.restored(step)
+
+def save(*_):
+    (output / f"step-{step}").mkdir(parents=True, exist_ok=True)
+    (output / f"step-{step}/state").write_text("damaged" if (control / f"damage {step}").exists() else str(step))
+    (output / f"step-{step}/.complete").touch()
+    return output / f"step-{step}"
+
+while True:
+    time.sleep(0.02)
+    if step < int((control / "until").read_text() or 0):
+        step += 1
+        progress.step(step)
+        if step % 30 == 0:
+            save()
+    if step % 30:
+        saves.save_if_requested(step, save)
+"""
+
+
+@dataclass
+class Script:
+    job: LiveJob
+    pods: Pods
+    s3: S3Server
+    control: Path
+
+    async def train_until(self, step: int) -> None:
+        def has_arrived() -> bool:
+            status = self.job.status()
+            committed = status.get("checkpoints", {}).get("lastCommitted", {})
+            return (status.get("progress", {}).get("step"), committed.get("step")) == (step, step - step % 30)
+
+        (self.control / "until").write_text(str(step))
+        await eventually(f"step {step}", has_arrived, pause=0.1)
+
+    async def wait_for_start(self, text: str) -> None:
+        await eventually(text, lambda: text in self.pods.log(), pause=0.1)
+
+    async def run_plugin(self, command: str, *options: str) -> tuple[int | None, str]:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "ciuic_cli", command, self.job.name, "-n", self.job.namespace, *options),
+            env=os.environ | self.s3.environment() | {"KUBECONFIG": str(self.job.api.kubeconfig), "COLUMNS": "200"},
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
+        output = (await process.communicate())[0].decode()
+        print(output)
+        return process.returncode, output
+
+    def list_failures(self) -> list[Any]:
+        return [entry["reason"] for entry in self.job.status()["failureHistory"]]
+
+
+@pytest.fixture
+async def script(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> AsyncIterator[Script]:
+    s3 = S3Server(tmp_path / "s3")
+    s3.start()
+    pods = Pods(job, tmp_path, s3.environment(), None)
+    pods.has_own_directories = True
+    await operator.start()
+    kubelet = asyncio.create_task(pods.run())
+    (tmp_path / "until").write_text("0")
+    (tmp_path / "train.py").write_text(SCRIPT)
+    keys = (f"--from-literal={name}={value}" for name, value in s3.environment().items())
+    job.kubectl("create", "secret", "generic", "keys", *keys)
+    checkpoint = {
+        "path": f"s3://{s3.bucket}/runs",
+        "s3": {"endpoint": s3.endpoint, "region": "us-east-1"},
+        "secretName": "keys",
+        "directory": "/output",
+        "resumeArgs": ["--step=$(CIUIC_RESUME_STEP)"],
+    }
+    job.apply(nodes=1, command=[sys.executable, str(tmp_path / "train.py"), str(tmp_path)], checkpoint=checkpoint)
+    yield Script(job, pods, s3, tmp_path)
+    kubelet.cancel()
+    print(job.status(), pods.log())
+    pods.stop()
+    s3.stop()
+
+
+@pytest.mark.parametrize("loses_pod", [False, True])
+async def test_bad_newest_checkpoint_is_pinned_and_the_one_before_it_is_used(script: Script, loses_pod: bool) -> None:
+    (script.control / "damage 90").touch()
+    for step in (30, 60, 95):
+        await script.train_until(step)
+    (script.control / "until").write_text("70")
+    if loses_pod:
+        script.pods.lose("tiny-0-0")
+    else:
+        os.kill(script.pods.agents["tiny-0-0"].ranks()[0], signal.SIGKILL)
+    await script.wait_for_start("attempt 4 starts at 60 with ['--step=60']")
+    await script.train_until(70)
+    assert script.list_failures()[-1] == "LoadFailed"
+    pins = f"runs/{script.job.namespace}/{script.job.name}/pins"
+    await eventually("the pin", lambda: any(name.startswith("90.a1") for name in script.s3.objects(pins)))
+    assert "Checkpoint 90 is kept" in (await script.run_plugin("status"))[1]
+
+
+async def test_script_that_needs_files_which_a_new_pod_lacks_starts_as_in_a_plain_job(script: Script) -> None:
+    script.job.kubectl("patch", "dsj", "tiny", "--type=merge", "-p", '{"spec": {"checkpoint": {"keep": {"last": 2}}}}')
+    for step in (30, 60, 90, 120):
+        await script.train_until(step)
+    manifests = f"runs/{script.job.namespace}/{script.job.name}/manifests"
+    await eventually("retention", lambda: len(script.s3.objects(manifests)) == 2)
+    (script.control / "needs all").touch()
+    (script.control / "until").write_text("0")
+    script.pods.lose("tiny-0-0")
+    await script.wait_for_start("attempt 5 starts at 0 with []")
+    assert "ResumeAbandoned" in (await script.run_plugin("status"))[1]
+
+
+async def test_rehearsal_loses_no_step_and_a_user_can_move_between_checkpoints(script: Script) -> None:
+    for step in (30, 65):
+        await script.train_until(step)
+    await eventually("requests", lambda: script.job.status()["checkpoints"].get("saves", {}).get("onRequest"))
+    shown = (await script.run_plugin("status"))[1]
+    assert "--step=60" in shown and "the script must load" in shown
+    rehearsal = asyncio.create_task(script.run_plugin("restart", "--rehearse"))
+    await script.wait_for_start("attempt 2 starts at 65 with ['--step=65']")
+    (script.control / "until").write_text("70")
+    code, output = await rehearsal
+    assert code == 0 and "from step 65" in output
+
+    (script.control / "until").write_text("0")
+    await eventually("the upload", lambda: script.job.status()["checkpoints"]["lastCommitted"]["step"] == 65)
+    code, output = await script.run_plugin("restart", "--from-step=50")
+    assert code == 1 and "choose one of 30, 60, 65" in output
+    for attempt, step in ((3, 30), (4, 65)):
+        assert (await script.run_plugin("restart", f"--from-step={step}"))[0] == 0
+        await script.wait_for_start(f"attempt {attempt} starts at {step} with ['--step={step}']")
