@@ -341,11 +341,10 @@ def suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget
 
 def find_model_size_error(training: "Training", world_size: int) -> str | None:
     """Return an error message if an MoE model is too large to train without expert parallelism, otherwise None."""
-    model, gathers_all_experts = (
-        training.model.dimensions(),
-        training.expert_parallel == 1 and training.model.config is None,
-    )
-    if not gathers_all_experts or model.parameters <= MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM:
+    if training.expert_parallel != 1 or training.model.config is not None:
+        return None
+    model = training.model.dimensions()
+    if model.parameters <= MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM:
         return None
     return (
         f"training.model has {model.parameters / 1e9:.0f} billion parameters: above"

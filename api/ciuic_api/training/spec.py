@@ -671,7 +671,7 @@ class Training(Schema):
             return parameters
         # Adapters have less than 3 * rank / hidden size of a model's parameters, and the hidden size of published models
         # is about the cube root of their parameters, or more.
-        return round(3 * self.lora.rank * float(parameters ** (2 / 3)))
+        return round(3 * self.lora.rank * float(max(0, parameters) ** (2 / 3)))
 
     def get_rank_weights(self) -> tuple[int, ...] | None:
         """Return the fixed weight of each rank, or None if the ranks are equal or their weights are measured."""

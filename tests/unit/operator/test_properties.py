@@ -89,6 +89,11 @@ def process_new_job(job_body: Json) -> None:
         json.dumps(build_rank_pod(replace(job, avoid_nodes=("node7",)), names.SPARE, 0, PLATFORM), allow_nan=False)
 
 
+def test_pretrained_model_with_a_partial_config_is_handled() -> None:
+    training = {"model": {"pretrained": "owner/name", "config": {"rope_theta": 1e6}}}
+    process_new_job(body({}, checkpoint={"path": PATH}, training=training))
+
+
 @SETTINGS
 @given(fields=some_fields(SPEC_FIELDS), annotations=ANNOTATIONS, scenario=SCENARIOS)
 def test_any_spec_is_handled(fields: Json, annotations: Json, scenario: str) -> None:
