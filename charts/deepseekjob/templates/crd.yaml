@@ -1732,7 +1732,8 @@ spec:
                   resumeArgs:
                     type: array
                     description: Arguments that are appended to the command only when a checkpoint was restored, such as `["--resume",
-                      "$(CIUIC_RESUME_FROM)"]`. A script given to `sh -c` receives them as `"$@"`.
+                      "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. A script given to `sh -c` receives them
+                      as `"$@"`.
                     minItems: 1
                     maxItems: 64
                     items:
@@ -3352,6 +3353,27 @@ spec:
                                 type: string
                                 description: The change that would allow them.
                                 maxLength: 512
+                  onRestart:
+                    type: object
+                    description: What a restart of a custom script would run and load now. Absent until the script has a checkpoint.
+                    required:
+                    - command
+                    properties:
+                      command:
+                        type: string
+                        description: The command with `checkpoint.resumeArgs`. Long words are shortened, and only the checkpoint's
+                          variables are replaced.
+                        maxLength: 1024
+                      path:
+                        type: string
+                        description: The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. A newer
+                          automatic save is loaded instead.
+                        maxLength: 1024
+                      adapter:
+                        type: string
+                        description: The framework whose adapter passes the checkpoint to it. Absent if the script must load
+                          the checkpoint itself.
+                        maxLength: 1024
                   storeLimitation:
                     type: string
                     description: Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none.
@@ -3399,7 +3421,8 @@ spec:
                         type: string
                         description: 'Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle
                           pod must be deleted. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job
-                          gets more pods. Shortage: the job lacks pods, and shrinks or releases the others.'
+                          gets more pods. Shortage: the job lacks pods, and shrinks or releases the others. Restart: a user
+                          has requested one.'
                         enum:
                         - Drain
                         - Replacement
@@ -3408,6 +3431,7 @@ spec:
                         - Preemption
                         - Growth
                         - Shortage
+                        - Restart
                         - Finish
                       since:
                         type: string
@@ -3931,6 +3955,14 @@ spec:
                             attempt:
                               type: integer
                               description: The attempt that wrote the checkpoint.
+                      isCrash:
+                        type: boolean
+                        description: Whether that attempt only crashed before its first step. Otherwise an injected load was
+                          seen to fail.
+                      areDisksNew:
+                        type: boolean
+                        description: Whether all pods had only restored files in their directories, so that a plain Job would
+                          have started without any.
                       isFinal:
                         type: boolean
                         description: Whether all checkpoints have failed, so that the job no longer resumes for the script.
@@ -3993,7 +4025,8 @@ spec:
                             also from an earlier job.
                   rollback:
                     type: object
-                    description: A rollback after training has diverged. The next attempt carries it out.
+                    description: A return to an older checkpoint, after training diverged or on a user's request. The next
+                      attempt carries it out.
                     required:
                     - toStep
                     properties:

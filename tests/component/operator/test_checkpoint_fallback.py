@@ -32,7 +32,7 @@ print(f"attempt {os.environ['CIUIC_ATTEMPT']} starts at {step} with {sys.argv[2:
 if found:
     progress.restored(step)
 
-def save(*_):
+def save():
     (output / f"step-{step}").mkdir(parents=True, exist_ok=True)
     (output / f"step-{step}/state").write_text("damaged" if (control / f"damage {step}").exists() else str(step))
     (output / f"step-{step}/.complete").touch()
@@ -43,9 +43,8 @@ while True:
     if step < int((control / "until").read_text() or 0):
         step += 1
         progress.step(step)
-        if step % 30 == 0:
+        if step % 30 == 0 and not (control / "saves only on request").exists():
             save()
-    if step % 30:
         saves.save_if_requested(step, save)
 """
 
@@ -72,7 +71,9 @@ class Script:
     async def run_plugin(self, command: str, *options: str) -> tuple[int | None, str]:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "ciuic_cli", command, self.job.name, "-n", self.job.namespace, *options),
-            env=os.environ | self.s3.environment() | {"KUBECONFIG": str(self.job.api.kubeconfig), "COLUMNS": "200"},
+            env=os.environ
+            | self.s3.environment()
+            | {"KUBECONFIG": str(self.job.api.kubeconfig), "COLUMNS": "200", "PYTHONWARNINGS": "ignore"},
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
@@ -126,7 +127,7 @@ async def test_bad_newest_checkpoint_is_pinned_and_the_one_before_it_is_used(scr
     assert script.list_failures()[-1] == "LoadFailed"
     pins = f"runs/{script.job.namespace}/{script.job.name}/pins"
     await eventually("the pin", lambda: any(name.startswith("90.a1") for name in script.s3.objects(pins)))
-    assert "Checkpoint 90 is kept" in (await script.run_plugin("status"))[1]
+    assert "Checkpoint 90 is kept" in script.job.status()["failureHistory"][-1]["cause"]
 
 
 async def test_script_that_needs_files_which_a_new_pod_lacks_starts_as_in_a_plain_job(script: Script) -> None:
@@ -142,22 +143,26 @@ async def test_script_that_needs_files_which_a_new_pod_lacks_starts_as_in_a_plai
     assert "ResumeAbandoned" in (await script.run_plugin("status"))[1]
 
 
-async def test_rehearsal_loses_no_step_and_a_user_can_move_between_checkpoints(script: Script) -> None:
+async def test_rehearsal_saves_first_and_a_user_can_move_between_checkpoints(script: Script) -> None:
     for step in (30, 65):
         await script.train_until(step)
     await eventually("requests", lambda: script.job.status()["checkpoints"].get("saves", {}).get("onRequest"))
+    await eventually(
+        "the preview", lambda: "step-60" in script.job.status()["checkpoints"]["onRestart"].get("path", "")
+    )
     shown = (await script.run_plugin("status"))[1]
     assert "--step=60" in shown and "the script must load" in shown
-    rehearsal = asyncio.create_task(script.run_plugin("restart", "--rehearse"))
-    await script.wait_for_start("attempt 2 starts at 65 with ['--step=65']")
-    (script.control / "until").write_text("70")
-    code, output = await rehearsal
-    assert code == 0 and "from step 65" in output
+    (script.control / "saves only on request").touch()
+    (script.control / "until").write_text(str(10**6))
+    code, output = await script.run_plugin("restart", "--rehearse")
+    saved = script.job.status()["checkpoints"]["restored"]["step"]
+    assert code == 0 and saved > 65 and f"step {saved}" in output
+    await script.wait_for_start(f"attempt 2 starts at {saved} with ['--step={saved}']")
 
     (script.control / "until").write_text("0")
-    await eventually("the upload", lambda: script.job.status()["checkpoints"]["lastCommitted"]["step"] == 65)
+    await eventually("the upload", lambda: script.job.status()["checkpoints"]["lastCommitted"]["step"] == saved)
     code, output = await script.run_plugin("restart", "--from-step=50")
-    assert code == 1 and "choose one of 30, 60, 65" in output
-    for attempt, step in ((3, 30), (4, 65)):
+    assert code == 1 and f"choose one of 30, 60, {saved}" in output
+    for attempt, step in ((3, 30), (4, saved)):
         assert (await script.run_plugin("restart", f"--from-step={step}"))[0] == 0
         await script.wait_for_start(f"attempt {attempt} starts at {step} with ['--step={step}']")

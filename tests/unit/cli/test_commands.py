@@ -236,11 +236,35 @@ def test_finished_job_cannot_be_suspended(monkeypatch: pytest.MonkeyPatch) -> No
 def test_restart_sets_the_annotation(monkeypatch: pytest.MonkeyPatch) -> None:
     api = FakeApi(responses("running") | {f"PATCH {TINY}": (200, {})})
     result = run(monkeypatch, api, "restart", "tiny")
-    assert result.exit_code == 0 and result.stdout == "Restarting the ranks of tiny.\n"
+    assert result.exit_code == 0 and result.stdout == "Restarting the ranks of tiny. They save their last step first.\n"
     _, _, parts = api.requests[-1]
     assert "spec" not in parts["body"]
     assert parts["body"]["metadata"]["uid"] == load_recording("running")["job"]["metadata"]["uid"]
     assert list(parts["body"]["metadata"]["annotations"]) == ["ciuic.io/restarted-at"]
+
+
+@pytest.mark.parametrize(
+    ("after", "exit_code", "text"),
+    [
+        ({"resume": {"attempt": 9, "outcome": "Verified", "cause": "It matches."}}, 0, "Verified: It matches."),
+        ({"resume": {"attempt": 9, "outcome": "Failed", "cause": "At step 0.", "remedy": "Load it."}}, 1, "Load it."),
+        ({"resume": {"attempt": 1, "outcome": "Verified"}}, 1, "has not resumed within 1 s"),
+        ({"failureHistory": [{"attempt": 9, "reason": "RankFailed", "cause": "KeyError.", "at": ""}]}, 1, "KeyError"),
+    ],
+)
+def test_rehearsal_reports_only_the_next_resume(
+    monkeypatch: pytest.MonkeyPatch, after: dict[str, Any], exit_code: int, text: str
+) -> None:
+    monkeypatch.setattr("ciuic_cli.commands.lifecycle.SETTLE_SECONDS", 0)
+    result = run(
+        monkeypatch,
+        FakeApi(responses("running", **after) | {f"PATCH {TINY}": (200, {})}),
+        "restart",
+        "tiny",
+        "--rehearse",
+        "--timeout=1",
+    )
+    assert result.exit_code == exit_code and text in f"{result.stdout}{result.exception}"
 
 
 def test_restart_retries_a_failed_job(monkeypatch: pytest.MonkeyPatch) -> None:

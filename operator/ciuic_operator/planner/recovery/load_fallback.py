@@ -79,7 +79,7 @@ def check_crash(world: World, status: JobStatus, fault: Fault) -> Fallback | Job
     status = update_status(status, load_fallback=series)
     if restored not in series.abandoned:
         return status
-    note = f"The run has failed repeatedly before its first step. Checkpoint {restored.step} is kept, and any older one is tried."
+    note = f"This error has repeated before the first step. Checkpoint {restored.step} is kept, and the job looks for an older one."
     return _abandon(status, replace(fault, reason=Reason.LOAD_FAILED, node=None), series, note)
 
 

@@ -303,8 +303,8 @@ CASES: tuple[Case, ...] = (
     ),
     # Manual restarts
     Case(
-        "a manual restart",
-        request_restart(HEALTHY, "2026-11-30T12:00:00Z"),
+        "a forced manual restart",
+        request_restart(HEALTHY, "2026-11-30T12:00:00Z,force"),
         Reason.RESTART_REQUESTED,
         all_of(
             attempt(2, False, State.RESTARTING),
@@ -321,8 +321,8 @@ CASES: tuple[Case, ...] = (
         request_restart(
             world(job(status(), watchdog=False), PODS, {0: training_report(0), 1: training_report(1)}), "again"
         ),
-        Reason.RESTART_REQUESTED,
-        attempt(2, False, State.RESTARTING),
+        Reason.SAVING_CHECKPOINT,
+        attempt(1, True, State.RUNNING),
     ),
     Case(
         "a restart request is handled only once",
