@@ -3,8 +3,8 @@
 import pytest
 
 from ciuic_api.reasons import Reason
+from ciuic_operator.planner.checkpoints.saved_progress import Progress
 from ciuic_operator.planner.recovery import failure_policy
-from ciuic_operator.planner.recovery.saved_progress import Progress
 from tests.sim.cluster import Cluster, Workload
 from tests.sim.pod import Bug, Symptom
 from tests.sim.scenarios import Scenario, find_violation

@@ -15,13 +15,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ciuic.protocol.records import Finding, StateVerdict
+from ciuic.protocol.variables import DIRECTORY_ENV as DIRECTORY_ENV
+from ciuic.protocol.variables import RESUME_ENV as RESUME_ENV
+from ciuic.protocol.variables import RESUME_STEP_ENV as RESUME_STEP_ENV
+from ciuic.protocol.variables import build_resume_variables as build_resume_variables
 
-DIRECTORY_ENV = "CIUIC_CHECKPOINT_DIR"
-"""Holds `checkpoint.directory`, or an empty string if the directory is discovered."""
-RESUME_ENV = "CIUIC_RESUME_FROM"
-"""Holds the path of the restored checkpoint or an empty string. It is unset unless the job uses a directory."""
-RESUME_STEP_ENV = "CIUIC_RESUME_STEP"
-"""Holds the step of that checkpoint as the script counts it, or an empty string if there is none or it is unknown."""
 STATE_PREFIX = ".ciuic"
 MAX_STAGES = 64
 MAX_DIGESTS, MAX_DIGEST_CHARACTERS = 32, 400_000
@@ -147,10 +145,6 @@ class Briefing:
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
     digests: tuple[Digest, ...] = ()
-
-
-def build_resume_variables(path: str, step: int | None) -> dict[str, str]:
-    return {RESUME_ENV: path, RESUME_STEP_ENV: str(step) if path and step is not None else ""}
 
 
 def mask_timestamps(path: str) -> str:

@@ -70,7 +70,7 @@ class JobSummary(JobStatus):
 
     @property
     def saves_on_request(self) -> bool:
-        if self.capabilities.saves_on_request:
+        if self.capabilities.has_managed_loop:
             return self.capabilities.has_store
         return self.saves is not None and self.saves.on_request
 

@@ -258,7 +258,7 @@ def _choose_checkpoint(cluster: Cluster, body: Json, job: JobSummary, step: int)
         for entry in entries:
             if (entry.step, entry.state) == (step, state):
                 checkpoint = CheckpointId.parse(entry.checkpoint)
-                return RestartOptions(step=step, attempt=checkpoint and checkpoint.attempt)
+                return RestartOptions(step=step, attempt=checkpoint.attempt if checkpoint else None)
     steps = {entry.step for entry in entries if entry.state in (CheckpointState.AVAILABLE, CheckpointState.ABANDONED)}
     known = f"choose one of {', '.join(map(str, sorted(steps)[-20:]))}" if steps else "its store has none"
     raise CliError(f"{job.name} has no usable checkpoint of step {step}; {known}")

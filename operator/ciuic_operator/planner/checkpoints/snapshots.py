@@ -20,8 +20,8 @@ from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.status import find_warning, is_overdue, seconds_since
 from ciuic_operator.model.world import Agent, Job, Pod, World
-from ciuic_operator.planner.recovery.saved_progress import find_stuck_failures
 
+from .saved_progress import find_stuck_failures
 from .selection import find_complete_snapshots, find_usable_snapshots, get_quarantined, merge_attempts
 
 SLOW_UPLOAD_SECONDS = 20.0

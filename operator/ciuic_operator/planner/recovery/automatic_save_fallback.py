@@ -21,9 +21,9 @@ from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import World
+from ciuic_operator.planner.checkpoints.saved_progress import measure_progress
 from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, get_quarantined
 
-from .saved_progress import measure_progress
 from .warm_restart import is_warm
 
 

@@ -21,8 +21,7 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import make_wait_plan
 from ciuic_operator.model.status import has_ever_worked, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World
-
-from .saved_progress import list_failures_without_progress
+from ciuic_operator.planner.checkpoints.saved_progress import list_failures_without_progress
 
 INITIAL_BACKOFF_SECONDS = 10
 OUTAGE_BACKOFF_SECONDS = 60

@@ -31,10 +31,9 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import make_wait_plan
 from ciuic_operator.model.status import has_ever_worked, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import Pod, World
+from ciuic_operator.planner.checkpoints.saved_progress import find_stuck_failures
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 from ciuic_operator.planner.placement.pods import replace_idle_pods
-
-from .saved_progress import find_stuck_failures
 
 REPAIR_SECONDS = 3600
 """A repair is forgotten after this time. It can then be tried again."""

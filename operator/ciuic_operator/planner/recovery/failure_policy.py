@@ -42,12 +42,16 @@ from ciuic_operator.model.plan_builders import build_problem, fail_job, keep_sta
 from ciuic_operator.model.status import seconds_since, timestamp, update_last_failure, update_status
 from ciuic_operator.model.world import RECONNECT_SECONDS, World
 from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_evidence
+from ciuic_operator.planner.checkpoints.saved_progress import (
+    has_stepped,
+    list_failures_without_progress,
+    measure_progress,
+)
 
 from .automatic_save_fallback import Fallback, check_repeated_failure, check_restored_automatic_save
 from .backoff import begin_backoff, choose_backoff_seconds, continue_backoff, is_excused_by_outage
 from .escalation import escalate, lacks_other_node
 from .load_fallback import check_crash, check_load_failure
-from .saved_progress import has_stepped, list_failures_without_progress, measure_progress
 from .warm_restart import blame_warm_restart, is_warm, may_be_caused_by_warm_restart
 
 DEADLOCK_REPEATS = 3

@@ -35,9 +35,9 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import World
+from ciuic_operator.planner.checkpoints.saved_progress import has_stepped
 
 from .failure_policy import restart_or_fail
-from .saved_progress import has_stepped
 
 DIAGNOSTICS_TIMEOUT_SECONDS = 10.0
 """The operator waits this long for stack traces before it decides without the missing ones."""

@@ -85,7 +85,7 @@ def check_crash(world: World, status: JobStatus, fault: Fault) -> Fallback | Job
 
 def _has_continued(world: World) -> bool:
     status = world.job.status
-    if world.job.capabilities.resumes_exactly:
+    if world.job.capabilities.has_managed_loop:
         return (world.completed_step or 0) > (status.restored.step if status.restored else 0)
     has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt == status.attempt
     return has_saved or world.has_script_stepped or any(pod.has_continued for pod in list_evidence(world))
@@ -106,7 +106,7 @@ def _may_be_caused_by_checkpoint(world: World, fault: Fault, restored: Checkpoin
         is_rewritten = restored.attempt >= series.attempt and restored.step <= series.abandoned[0].step
         if restored in series.abandoned or is_rewritten:
             return False  # An older checkpoint has not helped the job to get past this step.
-    if job.capabilities.resumes_exactly or build_resume_args(job.spec):
+    if job.capabilities.has_managed_loop or build_resume_args(job.spec):
         return True
     # The files of a program that was not seen to train may be results, which must not be rolled back.
     return any(use.newest is not None and use.newest.is_training_state for use in _list_uses(world))

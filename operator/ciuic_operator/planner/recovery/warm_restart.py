@@ -19,8 +19,7 @@ from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.status import follows_failure, update_last_failure, update_status
 from ciuic_operator.model.world import World
-
-from .saved_progress import find_stuck_failures
+from ciuic_operator.planner.checkpoints.saved_progress import find_stuck_failures
 
 MAX_FAILED_WARM_RESTARTS = 2
 """Restarts are cold while the failure history has this many failed warm ones."""

@@ -2,7 +2,7 @@
 
 import shlex
 
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, build_resume_variables
+from ciuic.protocol.variables import DIRECTORY_ENV, build_resume_variables
 from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.resume import COMMAND_MAX, RestartPreview

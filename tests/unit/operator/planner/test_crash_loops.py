@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import MAX_FAILURE_HISTORY
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
@@ -16,7 +17,7 @@ from ciuic_operator import planner
 from ciuic_operator.model.status import find_warning, timestamp, update_status
 from ciuic_operator.model.world import Node, World
 from tests.support import builders
-from tests.support.builders import KINDS, NOW, PODS, AgentFailure, JobStatus, Phase, State, committed, pod
+from tests.support.builders import KINDS, NOW, PODS, AgentFailure, JobStatus, State, committed, pod
 from tests.unit.operator.planner_cases.fixtures import make_history
 
 TRAINER, SCRIPT, BARE_SCRIPT = {"training": {"steps": 100_000}}, *list(KINDS.values())[1:]
@@ -41,7 +42,7 @@ class Run:
 
     def observe(self, end: str, step: int) -> World:
         attempt, pods = self.status.attempt, PODS
-        rank = {"phase": Phase.STEP, "step": step} | self.rank
+        rank: dict[str, Any] = {"phase": Phase.STEP, "step": step} | self.rank
         fields: list[dict[str, Any]] = [{"ranks": (RankState(rank=slot, **rank),)} for slot in (0, 1)]
         if end.startswith("The node"):
             pods = (pod(0), pod(1, attempt, phase="Failed", status_reason="Evicted", status_message=end))

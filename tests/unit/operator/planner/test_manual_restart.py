@@ -56,7 +56,7 @@ def test_ranks_are_stopped_first_and_may_exit_in_any_way(exit_code: int, later_r
     plan = reconcile(plan.status, later_request, exited_report(0, exit_code), training_report(1))
     assert plan.status.attempt == 1
     plan = reconcile(plan.status, later_request, exited_report(0, exit_code), exited_report(1, exit_code))
-    assert (plan.reason, plan.status.attempt, plan.status.budget) == (Reason.RESTART_REQUESTED, 2, None)
+    assert (plan.reason, plan.status.attempt, plan.status.restarts.software) == (Reason.RESTART_REQUESTED, 2, 0)
 
 
 @pytest.mark.parametrize("option", ["force", "from-step=10"])
