@@ -23,7 +23,7 @@ from ciuic_operator.planner.checkpoints import selection
 from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision
 from ciuic_operator.planner.lifecycle import startup, suspension
 from ciuic_operator.planner.lifecycle.directives import build_directives
-from ciuic_operator.planner.recovery import failure_policy, fault_rules, hang
+from ciuic_operator.planner.recovery import failure_policy, fault_rules, hang, load_fallback
 from tests.sim.scenarios import find_violation, generate_scenario
 
 SEEDS = 60
@@ -38,7 +38,7 @@ def patch_selection(
 ) -> None:
     original = selection.select_checkpoint
     patch.setattr(
-        startup, "select_checkpoint", lambda status, reports, nodes, *_: broken(original, status, reports, nodes)
+        load_fallback, "select_checkpoint", lambda status, reports, nodes, *_: broken(original, status, reports, nodes)
     )
 
 

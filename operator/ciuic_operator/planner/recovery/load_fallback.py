@@ -93,6 +93,8 @@ def _has_continued(world: World) -> bool:
 
 def _may_be_caused_by_checkpoint(world: World, fault: Fault, restored: CheckpointId) -> bool:
     job, series = world.job, world.job.status.load_fallback
+    if not fault.is_exception:
+        return False  # A broken container or node also ends a rank with an exit code.
     if fault.signature not in (None, PROGRAM_ERROR):
         return False  # The cause is known, such as a missing package.
     if not job.has_store:

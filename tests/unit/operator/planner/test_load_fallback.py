@@ -94,7 +94,7 @@ class Script:
 
     def crash_until_failed(self, error: str = "KeyError", **fields: Any) -> list[int | None]:
         steps: list[int | None] = []
-        while self.status.state is not State.FAILED and len(steps) < 12:
+        while self.status.state is not State.FAILED and len(steps) < 20:
             steps.append(self.crash(error, **fields))
         return steps
 
@@ -217,7 +217,7 @@ def test_error_with_every_checkpoint_returns_to_the_newest_and_fails_the_job() -
     script = Script()
     steps = script.crash_until_failed()
     assert steps[:4] == [30, 30, 20, 10] and set(steps[4:]) == {30}
-    assert (script.status.reason, script.status.quarantined) == (Reason.CRASH_LOOP, ())
+    assert (script.status.reason, script.status.quarantined) == (Reason.RESTART_LIMIT_EXCEEDED, ())
 
 
 def test_script_that_crashes_only_on_restored_files_starts_as_in_a_plain_job() -> None:
