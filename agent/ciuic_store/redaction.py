@@ -33,6 +33,7 @@ REPORT_TEXT_FIELDS = frozenset(
         "error",
         "value",
         "cause",
+        "state_cause",
         "detail",
         "fingerprint",
         "line",

@@ -111,7 +111,7 @@ def test_every_string_in_a_report_is_redacted_or_a_known_identifier() -> None:
             "namespace",
         ),
         *("answered_id", "run_id", "host", "interface", "key", "signature"),
-        *("adapter", "addresses", "peer", "path", "digest"),
+        *("adapter", "addresses", "peer", "path", "digest", "framework"),
         *("operation", "pattern", "uri", "process_state", "reason", "rendezvous", "uid"),
     }
     fields = set(find_string_fields("", msgspec.inspect.type_info(Report)))
