@@ -162,7 +162,7 @@ def test_disabled_adapter_is_not_imported_and_only_workers_report_a_misspelled_n
     attempt.run("import minitrain", LOCAL_RANK="0", CIUIC_DISABLED_ADAPTERS=names)
     unknown = processes.read_adapters(tmp_path)[-1]
     assert (unknown.name, unknown.state) == ("lightening", AdapterState.UNKNOWN)
-    assert "lightning, megatron, minitrain" in unknown.message
+    assert "megatron.bridge, minitrain" in unknown.message
 
 
 # --- Broken adapters ---
