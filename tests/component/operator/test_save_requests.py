@@ -91,7 +91,7 @@ async def test_unmodified_trainer_saves_automatically_and_on_request(
 
     await eventually("an automatic save", has_automatic_save, pause=0.2)
     os.kill(pods.agents["tiny-0-0"].ranks()[0], signal.SIGKILL)
-    await wait_for_resume(job, 2)
+    await wait_for_resume(job, 2, "Verified")
     (failure,) = job.status()["failureHistory"]
     assert failure["tier"] == "automatic" and failure["restored"]["step"] > 0
 
