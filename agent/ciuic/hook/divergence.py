@@ -51,7 +51,7 @@ _DTYPES = ("torch.float16", "torch.bfloat16", "torch.float32", "torch.float64")
 
 @dataclass
 class _Watch:
-    """What is known about one optimizer. Tensors are known by ID, since a reference would keep their memory in use."""
+    """The observations of one optimizer. It stores tensor IDs, because a reference would keep their memory in use."""
 
     origin: list[tuple[CodeType, int]] = field(default_factory=list)
     """The code and the instruction offset of each frame that has led to its creation."""

@@ -241,7 +241,7 @@ def _name_tensors(tensors: Sequence[Any]) -> str:
 
 @dataclass
 class _Run:
-    """What is known about the training with one optimizer."""
+    """The initial weights, first learning rates and restored digest of one optimizer."""
 
     initial_samples: list[str]
     initial_rates: list[list[float]]

@@ -96,7 +96,7 @@ class Rollback:
 
 @dataclass(frozen=True)
 class Divergence:
-    """What a script's processes have seen of NaN and infinite values. Steps are numbered like those of the ranks."""
+    """The NaN and infinite values that a script's processes have seen. Steps are numbered like those of the ranks."""
 
     cause: str = ""
     """A sentence without the final period. It is empty while training is healthy."""
@@ -141,7 +141,7 @@ class Finding:
 
 
 class AdapterState(str, enum.Enum):
-    """Of the states that different processes report for an adapter, the first in this order counts."""
+    """The state of an adapter. If processes report different states, the first in this order applies."""
 
     FAILED = "Failed"
     UNTESTED = "Untested"

@@ -192,7 +192,7 @@ class Uploader:
     def get_state(self, blocked_volume: str | None = None) -> UploadState:
         """Return the last committed checkpoint, the upload backlog and any current upload error.
 
-        An access to `blocked_volume` never raises an error, so an upload that stands still meanwhile counts as failing.
+        An access to `blocked_volume` never raises an error, so an upload that stalls meanwhile counts as failing.
         Call this periodically, because progress is only noticed here.
         """
         with self._lock:

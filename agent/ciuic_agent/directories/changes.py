@@ -40,7 +40,7 @@ Listing = Mapping[str, FileVersion]
 
 
 class Writers(NamedTuple):
-    """What the processes on a volume were doing right after its files were listed."""
+    """The activity of the processes on a volume right after its files were listed."""
 
     open_files: Set[str] = frozenset()
     is_probed: bool = True

@@ -19,7 +19,7 @@ from ciuic_operator.runtime.kube.informer import Store
 from ciuic_operator.runtime.kube.objects import ASCEND_NAMESPACE, AscendRecord, NodeRecord
 
 MAX_AVOIDED_NODES = 64
-"""A new pod is told to avoid at most this many flagged nodes, because each adds a term to its node affinity."""
+"""A new pod avoids at most this many flagged nodes, because each adds a term to its node affinity."""
 
 
 class _Survey(NamedTuple):
