@@ -46,6 +46,7 @@ SUSTAINED = {
 """The steps for which each value must be bad, and the finding. A healthy fp16 run can begin with 40 overflows in a row."""
 _RATE_FINDERS = ("lr_find", "_lr_find", "range_test")
 """These functions raise the learning rate until the model diverges, and then restore it."""
+_NAME_LOADS = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_FAST", "LOAD_DEREF", "LOAD_ATTR", "LOAD_METHOD")
 _DTYPES = ("torch.float16", "torch.bfloat16", "torch.float32", "torch.float64")
 
 
@@ -240,6 +241,7 @@ def _has_other_work(watch: _Watch) -> bool:
     return bool(
         injection.is_called_by_search()
         or _is_created_in_running_loop(watch)
+        or _is_called_again()
         or watch.follows_training
         or checkpoints.to_job_step(0)
         or (has_siblings and not has_group)
@@ -256,6 +258,21 @@ def _is_created_in_running_loop(watch: _Watch) -> bool:
         for instruction in dis.get_instructions(code) if code in running else ():
             body = range(instruction.offset, instruction.argval) if instruction.opname == "FOR_ITER" else ()
             if created_at in body and running[code] in body:
+                return True
+    return False
+
+
+def _is_called_again() -> bool:
+    """Return whether the script names a running function again further down, as in `train(first); train(second)`."""
+    for callee, _ in traceback.walk_stack(None):
+        caller = callee.f_back
+        if caller is None or caller.f_globals.get("__name__") != "__main__":
+            continue
+        if "step" in callee.f_code.co_name:  # `scheduler.step()` after `optimizer.step()` is no other stage.
+            continue
+        for instruction in dis.get_instructions(caller.f_code):
+            is_later_name = instruction.offset > caller.f_lasti and instruction.opname in _NAME_LOADS
+            if is_later_name and instruction.argval == callee.f_code.co_name:
                 return True
     return False
 

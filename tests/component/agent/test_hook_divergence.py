@@ -44,8 +44,15 @@ def train(bad_steps=(), steps=8, scaler=None, unused=(), weight=1.0):
             optimizer.step()
     return optimizer
 
-train([5])
+def only_stage():
+    train([5])
+only_stage()
 observe("nan")
+def two_stages():
+    train([5])
+    train()
+two_stages()
+observe("first stage")
 train(unused=[torch.nn.Parameter(torch.full([2], math.nan)), torch.nn.Parameter(torch.full([2], -math.inf))])
 observe("odd parameters")
 train(weight=math.nan)
@@ -59,17 +66,19 @@ observe("overflows")
 train(range(5, 61), steps=60, scaler=torch.amp.GradScaler("cpu"))
 observe("endless overflows")
 
-for rate in (1, 2):
-    train([5])
+def sweep():
+    for rate in (1, 2):
+        train([5])
+sweep()
 observe("sweep")
 train()
-train([5])
+(lambda: train([5]))()
 observe("second stage")
 search = {"__name__": "optuna.study", "train": train}
 exec("train([5])", search)
 observe("search")
 processes.publish(here, is_tolerated=True)
-train([5])
+(lambda: train([5]))()
 observe("tolerated")
 def lr_find():
     train([5])
@@ -111,7 +120,7 @@ def test_healthy_training_is_not_reported(seen: Any, case: str) -> None:
     assert not seen[case]["cause"]
 
 
-@pytest.mark.parametrize("case", ["last step", "sweep", "second stage", "search", "tolerated"])
+@pytest.mark.parametrize("case", ["last step", "sweep", "first stage", "second stage", "search", "tolerated"])
 def test_nan_weights_are_not_fatal_if_the_script_has_other_work_or_has_ended(seen: Any, case: str) -> None:
     assert seen[case]["has_nan_weights"] and not seen[case]["is_fatal"]
 
