@@ -5,7 +5,7 @@ The job has not asked for automatic saves, so they must never be the reason why 
 - The script has provably not loaded one. It would not load the others either.
 - One is damaged.
 - Two attempts in a row have failed before they continued from the same one. A single failure during the start may have another
-  cause, and is no reason to give up saved progress.
+  cause, and is no reason to give up saved progress. Neither is an error of the environment, until it would fail the job.
 
 `failure_policy` carries out the restart, which no limit counts.
 """
@@ -56,13 +56,16 @@ def check_repeated_failure(world: World, status: JobStatus, fault: Fault) -> Fal
     checkpoint = _get_restored_automatic_save(status)
     if checkpoint is None or not fault.counts_toward_limit or len(status.failure_history) < 2:
         return None
+    has_restarts_left = status.failures_without_progress < world.job.watchdog_config.restarts.max
+    if fault.is_environmental and has_restarts_left:
+        return None
     earlier, last = status.failure_history[-2:]
     has_continued = max(last.step, world.current_step) > checkpoint.step or measure_progress(world, status).is_made
     was_disrupted = not last.counts_toward_limit and last.reason != Reason.WARM_RESTART_FAILED
     if earlier.restored != checkpoint or has_continued or was_disrupted:
         return None
     cause = join_sentences(
-        f"The script failed twice before it continued from the automatic save {checkpoint.step}.", fault.cause
+        f"The script failed repeatedly before it continued from the automatic save {checkpoint.step}.", fault.cause
     )
     return _reject_automatic_saves(status, {checkpoint, *find_automatic_saves(world.reports)}, cause)
 

@@ -49,9 +49,9 @@ class Script:
         stored = run_state(attempt, **{"manifests": (OWN,), **run})
         return self.reconcile(quiesced_report(0, attempt, run=stored, **first), quiesced_report(1, attempt, **second))
 
-    def crash(self, step: int) -> Plan:
+    def crash(self, step: int, code: int = 1) -> Plan:
         attempt = self.status.attempt
-        reports = [exited_report(slot, 1, attempt, step, **HAS_AUTOMATIC) for slot in (0, 1)]
+        reports = [exited_report(slot, code, attempt, step, **HAS_AUTOMATIC) for slot in (0, 1)]
         while (plan := self.reconcile(*reports)).status.backoff is not None:
             self.seconds += 30
         return plan
@@ -87,6 +87,14 @@ def test_second_failure_before_a_step_gives_up_the_automatic_save_and_a_real_cra
     assert script.start().status.restored == OWN
     while script.crash(15).status.state is not State.FAILED:
         assert script.start().status.failures_without_progress <= 6
+
+
+def test_errors_of_the_environment_cost_the_automatic_save_only_at_the_restart_limit() -> None:
+    script = Script(status())
+    for _ in range(6):
+        assert script.crash(15, -9).reason is not Reason.AUTOMATIC_SAVE_UNUSABLE
+        assert script.start().status.restored == AUTOMATIC
+    assert script.crash(15, -9).reason is Reason.AUTOMATIC_SAVE_UNUSABLE
 
 
 def test_automatic_save_is_given_up_only_after_a_warm_restart_was_repeated_cold() -> None:
