@@ -71,7 +71,13 @@ class OptimizerDigest:
 
 
 def find_wrong_tensors(saved: OptimizerDigest, current: OptimizerDigest) -> tuple[list[int], str]:
-    """Return the indexes of the tensors that provably have not been restored, and what is wrong with them."""
+    """Return the indexes of the tensors that provably have diverged or have not been restored, and what is wrong with them."""
+    diverged = []
+    for index, (text, initial_text) in enumerate(zip(current.samples, saved.initial_samples)):
+        if _has_nan(text) and not _has_nan(initial_text):
+            diverged.append(index)
+    if diverged:
+        return diverged, "NaN values"
     known = set(saved.samples)  # A script that collects its parameters in a set gets another order after each start.
     stale, unrelated, changed = [], [], []
     distance = training_distance = 0.0
@@ -100,6 +106,10 @@ def find_wrong_tensors(saved: OptimizerDigest, current: OptimizerDigest) -> tupl
         return unrelated, "values that are unrelated to the saved ones"
     # Among tensors that a lossy format or an average has changed, some may equal their initial values by chance.
     return stale if saved.is_exact or not changed else [], "the initial values instead of the saved ones"
+
+
+def _has_nan(text: str) -> bool:
+    return any(map(math.isnan, _unpack(text)))
 
 
 def _differs(value: float, saved: float) -> bool:

@@ -117,6 +117,14 @@ def test_weights_of_another_run_are_a_mismatch(other: dict[str, Any]) -> None:
     assert comparison.verdict is StateVerdict.MISMATCH and "0.weight" in comparison.cause
 
 
+def test_checkpoint_of_a_diverged_run_is_not_verified() -> None:
+    first = Loop().train(5)
+    torch.nn.init.constant_(first.model[0].weight, math.nan)
+    state, digest = first.train(1).save()
+    comparison = Loop(digest).load(state).judge()
+    assert comparison.has_wrong_weights and "NaN values: 0.weight" in comparison.cause
+
+
 def test_lost_optimizer_is_a_mismatch() -> None:
     state, digest = Loop().train(20).save()
     comparison = Loop(digest).load(state, optimizer=None).judge()
