@@ -47,7 +47,8 @@ def prepare_verl(overrides: tuple[str, ...], _directory: Path) -> Program:
     return Program(
         spec={"command": [*command, *overrides], "launchMode": "Ray"},
         venv=environments.install("verl"),
-        variables=SMALL_CLUSTER,
+        # The controller and the storage of a TransferQueue each reserve a CPU, possibly on the same node.
+        variables=SMALL_CLUSTER | {"RAY_START_OPTIONS": "--num-cpus=2 --object-store-memory=80000000"},
     )
 
 
