@@ -182,6 +182,7 @@ class SaveDetector:
         """The last step that the script had reported before the current changes began."""
         self._has_step_reset = False
         self._last_save: CompleteSave | None = None
+        self._last_name = ""
         self._last_report: Save | None = None
         self._announced: tuple[int, float] = (-1, 0.0)
         """The step of the newest announcement, and the time at which it arrived."""
@@ -191,6 +192,7 @@ class SaveDetector:
     def continue_from(self, part: Part) -> None:
         """Make the restored checkpoint the previous save."""
         self.newest_step = self._step_at_scan = part.checkpoint.step
+        self._last_name = f"{part.root}/{part.name}"
         self._reported_step = part.saved_step if part.stages and part.saved_step is not None else -1
         self._interval_seconds, self._has_training_state = part.interval_seconds, part.is_training_state
 
@@ -257,7 +259,7 @@ class SaveDetector:
             max(self._reported_step, save.saved_step or -1) if save.summary.scope else self._reported_step
         )
         self._saved_at, self._interval_seconds = scan.now, save.interval_seconds
-        self._has_training_state = save.is_training_state
+        self._last_name, self._has_training_state = save.name, save.is_training_state
         self._tracker.accept(save.files, save.saved, save.consumed)
 
     def dismiss(self, changes: Listing, scan: Scan) -> None:
@@ -573,6 +575,8 @@ class SaveDetector:
         if report is not None and report.scope is not Scope.FILES:
             return report.path
         if main and not any(tracker.is_numbered(path) or tracker.find_named_entry(path) for path in main):
+            if self._last_name == max(main, key=lambda path: main[path].size_bytes):
+                return self._last_name  # It was a whole save before, so the other files are optional.
             extents = [report.path] if report is not None else []
             extents += [
                 path.rpartition("/")[0] for path in saved if self._is_marker(path) and "/" in tracker.relativize(path)

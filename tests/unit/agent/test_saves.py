@@ -320,6 +320,17 @@ def test_samples_between_saves_make_no_checkpoints() -> None:
     assert script.list_newest() == ["model_110.pt", "samples_100.npy"]
 
 
+def test_file_that_only_some_saves_write_does_not_change_the_path_to_load() -> None:
+    script = Script()
+    for step in (30, 60, 90):
+        script.train(step)
+        script.write("last.pt", size=300)
+        if step > 30:
+            script.write("ema.pt")
+    script.train(120)
+    assert [save.name for save in script.checkpoints] == [f"{ROOT}/last.pt"] * 3
+
+
 def test_other_files_take_over_when_the_main_ones_are_overdue() -> None:
     script = Script()
     script.train(30)
