@@ -3,6 +3,7 @@
 import itertools
 import os
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import torch
@@ -22,6 +23,7 @@ for step in itertools.count(1):
     optimizer.step()
     if (attempt, step) == (1, 4):
         file.parent.mkdir(parents=True, exist_ok=True)
-        torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
+        with file.open("wb") if rank == 1 else nullcontext(file) as target:
+            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, target)
     torch.distributed.barrier()
     time.sleep(0.2)

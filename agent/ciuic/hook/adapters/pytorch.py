@@ -5,9 +5,11 @@ The script owns the loop, so its steps are counted and it loads its checkpoint i
 
 from __future__ import annotations
 
+import io
 import math
 import os
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -123,13 +125,22 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     content, path = get_argument(args, kwargs, 0, "obj"), get_argument(args, kwargs, 1, "f")
     if is_compiling():
         return original(*args, **kwargs)
-    # An open file is complete only when the script closes it, which the agent observes.
+    if _is_new_file_of_script(path):
+        path = path.name
     if not isinstance(path, (str, os.PathLike)):
         checkpoints.inspect_file(content)
         return original(*args, **kwargs)
     with checkpoints.saving(path, Scope.FILES, names_directory=False, content=content):
         checkpoints.inspect_file(content)
         return original(*args, **kwargs)
+
+
+def _is_new_file_of_script(file: object) -> bool:
+    """Return whether a plain loop has opened a file for this save. Libraries write their shards in other threads or processes."""
+    is_own_loop = (
+        heartbeats.step and not checkpoints.has_stage and threading.current_thread() is threading.main_thread()
+    )
+    return bool(is_own_loop) and isinstance(file, io.BufferedWriter) and file.seekable() and file.tell() == 0
 
 
 def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
