@@ -106,7 +106,7 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
         cause = join_sentences(f"The state differs from that of checkpoint {checkpoint.step}.", worst.state_cause)
         outcome = ResumeOutcome.MISMATCH if verdict is StateVerdict.MISMATCH else ResumeOutcome.UNVERIFIED
         return Judgment(outcome, cause, "Unless this is intended, make the script save and load its whole state.", step)
-    if not all(pod.is_confirmed for pod in evidence):
+    if verdict is not StateVerdict.MATCH and not all(pod.is_confirmed for pod in evidence):
         cause = (
             f"The script has read checkpoint {checkpoint.step}, but its save was not seen to finish. With"
             " checkpoint.completionMarker, it can be verified."
@@ -118,7 +118,8 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
         else f"Every pod has read checkpoint {checkpoint.step}."
     )
     if verdict is StateVerdict.MATCH:
-        return Judgment(ResumeOutcome.VERIFIED, f"{cause} The training state equals the saved one.", step=step)
+        cause += " The trainable weights, the optimizer's state and the learning rate equal the saved ones."
+        return Judgment(ResumeOutcome.VERIFIED, cause, step=step)
     obstacle = worst.state_cause or "The training state could not be compared."
     return Judgment(ResumeOutcome.LOADED, join_sentences(cause, obstacle), step=step)
 
