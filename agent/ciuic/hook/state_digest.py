@@ -143,9 +143,8 @@ def compare(saved: OptimizerDigest, current: OptimizerDigest, *, has_stage: bool
         ("learning rate", _are_close(current.rates, saved.rates) and current.position >= saved.position - 1),
     ):
         if not is_equal:
-            return Comparison(
-                StateVerdict.UNKNOWN, f"A correct script could cause the difference in the {subject}."
-            ), []
+            cause = f"The {subject} did not match exactly. A correct script can cause that, so it is no error."
+            return Comparison(StateVerdict.UNKNOWN, cause), []
     return Comparison(StateVerdict.MATCH), []
 
 

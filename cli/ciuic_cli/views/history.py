@@ -50,7 +50,7 @@ def format_totals(job: JobSummary) -> str:
 
 
 def format_restarts(counts: RestartCounts) -> str:
-    return f"{counts.total} ({counts.software + counts.hardware} after failures, {counts.disruption} after disruptions)"
+    return f"{counts.total} ({counts.software + counts.hardware} counted, {counts.disruption} exempt)"
 
 
 def format_ettr(overall: str | None, last_hour: str | None) -> str:

@@ -26,8 +26,8 @@ from .failure_policy import ROLLBACKS_ALLOWED, fail_without_retry, restart_or_fa
 PROGRESS_STEPS = 1000
 """A job that has used up its rollbacks gets another only if it has advanced this many steps since the first of them."""
 SCRIPT_REMEDY = (
-    "Lower the learning rate or correct the data, and apply the job again without deleting it. It then continues from the"
-    " last finite checkpoint. To let the script run on, set watchdog.onDivergence to Warn."
+    "Lower the learning rate or correct the data, and submit or restart the job without deleting it. It then continues"
+    " from the last finite checkpoint. To let the script run on, set watchdog.onDivergence to Warn."
 )
 
 
