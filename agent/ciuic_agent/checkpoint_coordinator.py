@@ -227,6 +227,8 @@ class CheckpointCoordinator:
         launcher.checkpoint_environ = dict(self._source.handle_ranks_starting(attempt_dir))
         if self._pod.config.capabilities.has_checkpoint_directory:
             self.requests.begin_attempt(attempt_dir)
+            if self._pod.directive is not None:
+                self.requests.apply_directive(self._pod.directive)
 
     def handle_rank_failed(self) -> None:
         if self._ranks_started_at is not None:

@@ -62,7 +62,11 @@ MAX_MEETING_GAP_SECONDS = 60.0
 """The schedule counts steps, so it is corrected this often for a change of their duration."""
 FIRST_MEETING_STEPS = 2
 ASSUMED_BYTES_PER_SECOND = 500e6
-"""This speed gives the cost of the first automatic save. Later ones use the measured cost."""
+"""This speed gives the cost of a job's first automatic save. Later ones use the measured cost."""
+NEGLIGIBLE_FRACTION = 0.001
+"""Saves may take this share of the time even if the job hardly ever fails."""
+WARMUP_SAVES = 2
+"""The first saves of a process allocate the files that later ones reuse, so their cost says little."""
 MAX_FAILURES = 3
 MAX_ERROR_CHARACTERS = 300
 
@@ -126,12 +130,25 @@ class Decision(NamedTuple):
     user_hook: str = ""
 
 
+def choose_interval_seconds(cost_seconds: float, failure_interval_seconds: float, overhead_fraction: float) -> float:
+    """Return the training time between two saves that each pause it for `cost_seconds`.
+
+    The optimum minimizes the sum of the pauses and the repeated work (Young, 1974; Daly, 2006). Saves never take more than
+    `overhead_fraction` of the time.
+    """
+    optimal_seconds = math.sqrt(2 * cost_seconds * failure_interval_seconds)
+    wanted_seconds = min(optimal_seconds, cost_seconds / NEGLIGIBLE_FRACTION)
+    return max(wanted_seconds, cost_seconds / overhead_fraction, MIN_INTERVAL_SECONDS)
+
+
 class Schedule:
     """The times of automatic saves. Each rank keeps its own clock, and the one that decides a meeting uses it for all."""
 
     def __init__(self, step: int, now: float, overhead_fraction: float, cost_seconds: float) -> None:
         self.next_meeting = step + FIRST_MEETING_STEPS
         self.cost_seconds = cost_seconds
+        self.failure_interval_seconds = 0.0
+        self.save_count = 0
         self.saved_at = self.began_at = now
         """The monotonic time at which the last save of any kind ended."""
         self._overhead_fraction = overhead_fraction
@@ -142,7 +159,9 @@ class Schedule:
     def interval_seconds(self) -> float:
         if records.MIN_INTERVAL_ENV in os.environ:
             return float(os.environ[records.MIN_INTERVAL_ENV])
-        return max(MIN_INTERVAL_SECONDS, self.cost_seconds / self._overhead_fraction)
+        if self.save_count <= WARMUP_SAVES:  # Find the real cost as soon as the limit allows.
+            return choose_interval_seconds(self.cost_seconds, 0.0, self._overhead_fraction)
+        return choose_interval_seconds(self.cost_seconds, self.failure_interval_seconds, self._overhead_fraction)
 
     def is_due(self, now: float) -> bool:
         return now - self.saved_at >= self.interval_seconds
@@ -291,6 +310,7 @@ class _Loop:
 
         if schedule is not None:
             schedule.measure(step, now)
+            schedule.failure_interval_seconds = orders.failure_interval_seconds
         votes = {
             "stop": "yes" if wants_stop else "",
             "request": request_id,
@@ -318,7 +338,8 @@ class _Loop:
         size_bytes = int(self._saver.estimate_bytes())
         self._publish(estimated_bytes=size_bytes)
         if self._orders.overhead_fraction > 0:
-            self._schedule = Schedule(step, now, self._orders.overhead_fraction, size_bytes / ASSUMED_BYTES_PER_SECOND)
+            cost_seconds = self._orders.cost_seconds or size_bytes / ASSUMED_BYTES_PER_SECOND
+            self._schedule = Schedule(step, now, self._orders.overhead_fraction, cost_seconds)
             self._publish(interval_seconds=self._schedule.interval_seconds)
 
     def _has_room(self) -> bool:
@@ -438,6 +459,8 @@ class _Loop:
     def _conclude(self, step: int, meeting: Meeting, votes: dict[str, str], began_at: float | None) -> str:
         """Wait until all ranks have saved, and return an error of any of them. `began_at` is given for an automatic save."""
         schedule = self._schedule
+        if schedule is not None and began_at is not None:
+            schedule.save_count += 1
 
         def summarize(tally: Tally) -> tuple[str, float, int]:
             if schedule is None:

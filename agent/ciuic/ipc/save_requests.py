@@ -30,6 +30,10 @@ class Orders:
     """Whether SIGTERM has been sent. The script then continues, so that its own handler takes effect."""
     overhead_fraction: float = 0.0
     """The share of the training time that automatic saves may take. It is equal in all pods, and 0 turns them off."""
+    failure_interval_seconds: float = 0.0
+    """The expected time between two failures of the job."""
+    cost_seconds: float = 0.0
+    """The pause of the job's last automatic save in any attempt, or 0 if there was none."""
     runs_user_hooks: bool = False
     """Whether an automatic save may call save hooks from the user's own code."""
     automatic_directory: str | None = None

@@ -47,7 +47,11 @@ class SaveRequester:
 
     def apply_directive(self, directive: Directive) -> None:
         self._orders = replace(
-            self._orders, request_id=directive.save_request, prefers_automatic=directive.prefers_automatic
+            self._orders,
+            request_id=directive.save_request,
+            prefers_automatic=directive.prefers_automatic,
+            failure_interval_seconds=directive.failure_interval_seconds,
+            cost_seconds=directive.save_cost_seconds,
         )
 
     def request_stop(self) -> None:

@@ -79,7 +79,7 @@ class AutomaticSaves(Schema):
     """`Auto` makes them only if they call no save hook from your own code, such as `on_save_checkpoint` or an override of
     `_save_checkpoint`. `Always` calls those hooks too. With `Never`, a drain or a suspension still saves the last step."""
     overhead_percent: Annotated[int, bounded("checkpoint.automaticSaves.overheadPercent", 1, 50, "2 is common")] = 2
-    """The share of the training time that automatic saves may take. Their interval follows from the measured time of one."""
+    """The largest share of the training time that automatic saves may take. They take less if the job rarely fails."""
 
 
 class RetentionPolicy(Schema):

@@ -875,6 +875,10 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     `grace_seconds`. This is 0 unless the job could make one now, so a terminating pod also knows it without the operator."""
     prefers_automatic: bool = False
     """Whether that save should be an automatic one, because a peer can take it sooner than the store."""
+    failure_interval_seconds: int = 0
+    """The expected time between two failures, from which the ranks choose the interval of their automatic saves."""
+    save_cost_seconds: float = 0.0
+    """The pause of the job's last automatic save in any attempt, or 0 if there was none."""
     save_request: str = ""
     """Identifies a user's request for a save, until it has been answered."""
     wait_for_peers: bool = False

@@ -236,25 +236,39 @@ def test_a_hook_in_one_rank_stops_automatic_saves_in_all_unless_it_is_allowed(
         assert is_allowed or (obstacle and "<locals>.save" in obstacle.cause and "mode to Always" in obstacle.remedy)
 
 
-@pytest.mark.parametrize(("step_seconds", "save_seconds"), [(0.1, 0.01), (0.5, 3.0), (40.0, 2.0), (2.0, 60.0)])
-def test_automatic_saves_use_their_budget_and_no_more(
-    step_seconds: float, save_seconds: float, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+@pytest.mark.parametrize(
+    ("step_seconds", "save_seconds", "failure_seconds", "wanted_seconds"),
+    [(0.1, 0.001, 1e6, 5), (5.0, 2.0, 90_000, 600), (40.0, 2.0, 1e9, 2000), (20.0, 60.0, 3600, 3000)],
+    ids=["shortest interval", "optimum", "negligible cost", "overhead limit"],
+)
+def test_interval_follows_the_pause_and_the_failure_rate(
+    step_seconds: float,
+    save_seconds: float,
+    failure_seconds: float,
+    wanted_seconds: float,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
 ) -> None:
     clock, rank = SimpleNamespace(now=0.0), Rank(lambda _: Orders())
-    monkeypatch.setattr(protocol, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(
-        protocol, "_read_orders", lambda: Orders(overhead_fraction=0.02, automatic_directory=str(tmp_path))
+    orders = Orders(
+        overhead_fraction=0.02,
+        failure_interval_seconds=failure_seconds,
+        cost_seconds=save_seconds,
+        automatic_directory=str(tmp_path),
     )
+    monkeypatch.setattr(protocol, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(protocol, "_read_orders", lambda: orders)
 
     def save_automatically(directory: Path) -> Path:
         clock.now += save_seconds
         return directory
 
-    loop = protocol._Loop(protocol.Saver("test", lambda: None, save_automatically), Meetings(None, 1, ""), rank.publish)
-    while len(rank.saves) < 11:
+    saver = protocol.Saver("test", lambda: None, save_automatically, lambda: 10**11)
+    loop = protocol._Loop(saver, Meetings(None, 1, ""), rank.publish)
+    while len(rank.saves) < 13:
         clock.now, rank.step = clock.now + step_seconds, rank.step + 1
         if (decision := loop.decide(rank.step, is_resumable=True)) is not None:
             loop.execute(decision, rank.step)
-    interval_seconds = (rank.saves[-1][1] - rank.saves[0][1]) * step_seconds / 10
-    wanted_seconds = max(protocol.MIN_INTERVAL_SECONDS, save_seconds / 0.02)
+    interval_seconds = (rank.saves[-1][1] - rank.saves[2][1]) * step_seconds / 10
+    assert (rank.saves[0][1] - 3) * step_seconds <= max(5, save_seconds / 0.02), "the earlier cost is used"
     assert wanted_seconds <= interval_seconds <= wanted_seconds + 2 * step_seconds

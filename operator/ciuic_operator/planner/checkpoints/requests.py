@@ -5,8 +5,11 @@ tells the agents whether a stop should wait for a save, passes on a user's reque
 A job that takes snapshots needs no answer: a user's request uploads its next snapshot.
 """
 
+import math
+
 from ciuic_api.plurals import format_count
-from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import INACTIVE_STATES, RECENT_FAILURES, TERMINAL, JobStatus, State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveOutcome, SaveRequest, SaveStatus
 from ciuic_api.status.waits import StopCause
@@ -20,6 +23,11 @@ from .snapshots import find_terminating_agents, find_uploadable_snapshot, uses_s
 REQUEST_TIMEOUT_SECONDS = 3600
 UPLOADS_PER_DRAIN = 2
 """The final checkpoint may have to wait for a regular upload that has just begun."""
+GPU_SECONDS_PER_FAILURE = 50_000 * 3600
+"""Llama 3 had 419 unexpected interruptions on 16,384 GPUs in 54 days (arXiv:2407.21783, section 3.3.4)."""
+MIN_OBSERVED_SECONDS = 3600
+"""Failures in the first minutes of a job say little about its next days."""
+SUDDEN_DISRUPTIONS = (Reason.NODE_LOST, Reason.POD_LOST, Reason.NETWORK_PARTITION)
 
 OWN_LOOP = SaveLimitation(
     cause="The script's training loop is not that of a supported framework.",
@@ -88,6 +96,38 @@ def _list_reports(world: World) -> list[Report]:
     return [report for report in reports.values() if report.attempt == world.job.status.attempt]
 
 
+# The interval of automatic saves
+
+
+def estimate_failure_interval_seconds(world: World) -> int:
+    """Return the expected time between two failures that leave no time to save.
+
+    It is the published time for this number of GPUs, unless the job has recently failed more often.
+    """
+    status = world.job.status
+    interval_seconds = GPU_SECONDS_PER_FAILURE / world.job.world_size
+    recent = status.failure_history[-RECENT_FAILURES:]
+    count = 0
+    for entry in recent:
+        if entry.counts_toward_limit or entry.lost_steps or entry.reason in SUDDEN_DISRUPTIONS:
+            count += 1
+    if count:
+        since = recent[0].at
+        if len(recent) < RECENT_FAILURES:  # No failure has left the history yet.
+            since = min(since, status.start_time or since)
+        observed_seconds = max(MIN_OBSERVED_SECONDS, seconds_since(since, world.now))
+        interval_seconds = min(interval_seconds, observed_seconds / count)
+    # A power of 2 is precise enough, and does not change the directives in every pass.
+    return 1 << round(math.log2(interval_seconds))
+
+
+def get_save_cost_milliseconds(status: JobStatus) -> int | None:
+    """Return the pause of the last automatic save, which may be from an earlier attempt."""
+    if status.saves is None or status.saves.automatic is None:
+        return None
+    return status.saves.automatic.cost_milliseconds
+
+
 # The status
 
 
@@ -129,11 +169,14 @@ def _describe_automatic_saves(world: World, answers: list[SaveReport]) -> Automa
         return AutomaticSaveStatus(limitation=NO_AUTOMATIC_SAVES)
     if not first.interval_seconds:
         return before.automatic if before is not None else None
-    is_measured = first.training_seconds > 0
+    interval_seconds = max(1, round(first.interval_seconds))
+    if not first.training_seconds:
+        cost_milliseconds = get_save_cost_milliseconds(world.job.status)
+        return AutomaticSaveStatus(interval_seconds=interval_seconds, cost_milliseconds=cost_milliseconds)
     return AutomaticSaveStatus(
-        interval_seconds=max(1, round(first.interval_seconds)),
-        cost_milliseconds=round(1000 * first.cost_seconds) if is_measured else None,
-        overhead_percent=f"{min(100, 100 * first.total_seconds / first.training_seconds):.1f}" if is_measured else None,
+        interval_seconds=interval_seconds,
+        cost_milliseconds=round(1000 * first.cost_seconds),
+        overhead_percent=f"{min(100, 100 * first.total_seconds / first.training_seconds):.1f}",
     )
 
 

@@ -26,7 +26,12 @@ from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import World, get_counting_origin
-from ciuic_operator.planner.checkpoints.requests import get_pending_request, prefers_automatic_save
+from ciuic_operator.planner.checkpoints.requests import (
+    estimate_failure_interval_seconds,
+    get_pending_request,
+    get_save_cost_milliseconds,
+    prefers_automatic_save,
+)
 from ciuic_operator.planner.checkpoints.selection import list_holders, merge_attempts, select_tier
 from ciuic_operator.planner.checkpoints.snapshots import (
     assign_handoffs,
@@ -215,6 +220,8 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         grace_seconds=grace_period_seconds,
         save_seconds=requested_save_seconds(world),
         prefers_automatic=prefers_automatic_save(world),
+        failure_interval_seconds=estimate_failure_interval_seconds(world) if job.makes_automatic_saves else 0,
+        save_cost_seconds=(get_save_cost_milliseconds(status) or 0) / 1000,
         save_request=request.id if request is not None and request.step is None else "",
         wait_for_peers=_waits_for_peers(world, status),
         keep=RetentionPolicy(last=checkpoint.keep.last, every_steps=checkpoint.keep.every_steps, pins=pins)

@@ -11,6 +11,7 @@ from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.messages import ForkPoint, Listener, Report, RestoreFailure, Tier
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
+from ciuic_operator.planner.checkpoints.requests import estimate_failure_interval_seconds
 from ciuic_operator.planner.checkpoints.snapshots import is_handoff_complete
 from tests.support.builders import (
     PODS,
@@ -118,3 +119,17 @@ def test_automatic_save_is_given_up_only_after_a_warm_restart_was_repeated_cold(
 def test_drain_ends_once_a_peer_has_the_final_automatic_save(leaving: dict[str, Any], is_complete: bool) -> None:
     reports = {pod(0): exited_report(0, 0, **HAS_REPLICA), pod(1, deleting=True): exited_report(1, 0, **leaving)}
     assert is_handoff_complete(script_world(status(), reports, **SCRIPT)) is is_complete
+
+
+def test_failures_shorten_the_expected_time_to_the_next_one() -> None:
+    def estimate_hours(days: int) -> float:
+        observed = world(job(script.status, command=["python", "x.py"], **SCRIPT), PODS, {})
+        return estimate_failure_interval_seconds(replace(observed, now=observed.now + timedelta(days=days))) / 3600
+
+    script = Script(status())
+    assert estimate_hours(2) == pytest.approx(25_000, rel=0.42)
+    for count in (1, 2):
+        script.crash(15 + count)
+        assert script.start().directives[PODS[0].uid].failure_interval_seconds > 0
+        assert estimate_hours(2) == pytest.approx(48 / count, rel=0.42)
+    assert estimate_hours(20) == pytest.approx(240, rel=0.42)

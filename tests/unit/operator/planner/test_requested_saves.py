@@ -109,3 +109,10 @@ def test_the_status_names_the_setting_that_prevents_automatic_saves() -> None:
     saves = run.status.saves
     assert saves is not None and saves.automatic is not None and saves.automatic.limitation is not None
     assert saves.automatic.limitation.cause == "--verify-integrity is set."
+
+
+def test_the_cost_of_a_save_is_remembered_until_the_next_one() -> None:
+    run = Run()
+    run.reconcile(saves=accept(has_automatic_saves=True, interval_seconds=99, cost_seconds=1.5, training_seconds=100))
+    for restarted in (accept(has_automatic_saves=True), accept(has_automatic_saves=True, interval_seconds=75)):
+        assert run.reconcile(saves=restarted).save_cost_seconds == 1.5
