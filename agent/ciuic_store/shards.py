@@ -6,8 +6,10 @@ read, and one block per source shard is cached.
 
 import logging
 import zlib
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ciuic_store.backends.transfers import MemoryReader, RangeReader
@@ -16,8 +18,12 @@ from ciuic_store.snapshots.checksum import combine_crc32s
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
 from ciuic_store.snapshots.resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard
 from ciuic_store.snapshots.shard_format import ShardFormatError, ShardHeader, parse_header
+from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
+
+WRITER_THREADS = 4
+BLOCKS_PER_TASK = 64
 
 
 class ShardStream(NamedTuple):
@@ -27,6 +33,16 @@ class ShardStream(NamedTuple):
 
     Raises DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError or TransferCanceledError.
     """
+
+
+class Span(NamedTuple):
+    """Bytes of a shard that belong at `target_offset` in an existing local file."""
+
+    rank: int
+    offset: int
+    size_bytes: int
+    target: Path
+    target_offset: int = 0
 
 
 class _Block(NamedTuple):
@@ -64,6 +80,31 @@ class ShardReader:
         for block, data in self._read([_Block(rank, number) for number in numbers]):
             offset = block.number * block_bytes
             yield data[max(start - offset, 0) : end - offset]
+
+    def copy_spans(self, spans: Iterable[Span]) -> None:
+        """Write spans to their files. Each block is fetched and verified once, however many spans it has."""
+        by_block: dict[_Block, list[Span]] = {}
+        for span in spans:
+            if span.size_bytes <= 0:
+                continue
+            record, end = self.manifest.shards[span.rank], span.offset + span.size_bytes
+            if span.offset < 0 or end > record.size_bytes:
+                raise DamagedCheckpointError(f"rank-{span.rank:05d} in {self.place} is shorter than its files")
+            for number in range(span.offset // record.block_size_bytes, -(-end // record.block_size_bytes)):
+                by_block.setdefault(_Block(span.rank, number), []).append(span)
+        blocks = sorted(by_block)
+
+        def copy_blocks(first: int) -> None:
+            for block, data in self._read(blocks[first : first + BLOCKS_PER_TASK]):
+                block_start = self.manifest.shards[block.source].block_range(block.number).start
+                for span in by_block[block]:
+                    start = max(span.offset, block_start)
+                    with watch_volume(span.target), span.target.open("r+b") as file:
+                        file.seek(span.target_offset + start - span.offset)
+                        file.write(data[start - block_start : span.offset + span.size_bytes - block_start])
+
+        with watch_volume(None), ThreadPoolExecutor(WRITER_THREADS, "writer") as threads:
+            list(threads.map(copy_blocks, range(0, len(blocks), BLOCKS_PER_TASK)))
 
     def read_resharded(self, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ShardStream:
         """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in `kinds`."""

@@ -16,7 +16,7 @@ import os
 import shutil
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -37,9 +37,9 @@ from ciuic_api.wire.messages import Directive
 from ciuic_store.archive import FileVersion, Index, Part, Reference, SeriesEvidence, read_index, read_version
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import TransferCanceledError
-from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
+from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.shards import ShardReader
+from ciuic_store.shards import ShardReader, Span
 from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
@@ -118,8 +118,14 @@ class Downloader:
             self._indexes[checkpoint] = run_concurrently(partial(read_index, reader), range(reader.manifest.world_size))
         return self._indexes[checkpoint]
 
-    def read(self, place: Reference, start: int, end: int) -> Iterator[memoryview]:
-        return self.open(place.checkpoint).read_range(place.slot, place.offset + start, place.offset + end)
+    def download(self, wanted: Iterable[tuple[Reference, range, Path]]) -> None:
+        """Write byte ranges of stored files to the same offsets of existing local files."""
+        spans: dict[CheckpointId, list[Span]] = {}
+        for place, part, target in wanted:
+            span = Span(place.slot, place.offset + part.start, len(part), target, part.start)
+            spans.setdefault(place.checkpoint, []).append(span)
+        for checkpoint, own in spans.items():
+            self.open(checkpoint).copy_spans(own)
 
 
 @dataclass(frozen=True)
@@ -229,12 +235,10 @@ def plan_automatic_save(
 
 def unpack_files(plan: RestorePlan, downloader: Downloader) -> None:
     """Write the files that this pod needs to an empty directory."""
-
-    def write(path: str) -> None:
-        Path(path).parent.mkdir(parents=True, exist_ok=True)
-        _write_file(plan.files[path], Path(path), downloader)
-
-    run_concurrently(write, [path for path, file in plan.files.items() if file.is_needed])
+    needed = {Path(path): file for path, file in plan.files.items() if file.is_needed}
+    for path in needed:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    _create_files(needed, downloader, may_link=False)
 
 
 def require_commit(repository: CheckpointRepository | None, checkpoint: CheckpointId, *, is_staged: bool) -> None:
@@ -367,15 +371,9 @@ class DirectoryPreparer:
         files = self.plan.files if self.plan else {}
         size_bytes = sum(files[path].version.size_bytes for path in paths)
         may_link = bool(paths) and not volume.has_room(size_bytes, size_bytes)
-        written: dict[str, Path] = {}
-
-        def write(path: str) -> None:
-            written[path] = volume.create_temporary_path(self.directive.attempt)
-            with watch_volume(volume.root):
-                _write_file(files[path], written[path], self.downloader, may_link=may_link)
-
+        written = {path: volume.create_temporary_path(self.directive.attempt) for path in paths}
         try:
-            run_concurrently(write, paths)
+            _create_files({written[path]: files[path] for path in paths}, self.downloader, may_link=may_link)
             replaced = [path for path, temporary in written.items() if not _was_appended_to(path, temporary)]
             # The links come first, because a path that leads through one is not a file of this directory.
             volume.move_aside(self.directive.attempt, _find_links_above(replaced, volume.root))
@@ -517,19 +515,31 @@ def _find_links_above(paths: Iterable[str], root: Path) -> set[str]:
     return links
 
 
-def _write_file(file: RestoredFile, target: Path, downloader: Downloader | None, *, may_link: bool = False) -> None:
-    if file.version.link:
-        target.symlink_to(file.version.link)
-        return
-    if file.copy is not None:
-        copy_file(file.copy, target, may_link=may_link)
-    elif file.stored is not None and downloader is not None:
-        with target.open("wb") as stream:
-            stream.writelines(downloader.read(file.stored, 0, file.version.size_bytes))
-    else:
-        raise DamagedCheckpointError("one of its files has changed during the restore")
-    with suppress(OSError):  # Without the time, the file is only written again by the next restore.
-        os.utime(target, ns=(file.version.modified_ns, file.version.modified_ns))
+def _create_files(files: Mapping[Path, RestoredFile], downloader: Downloader | None, *, may_link: bool) -> None:
+    """Create each file from its local copy, or else from its archive."""
+    copies, downloads = {}, []
+    for target, file in files.items():
+        if file.version.link:
+            target.symlink_to(file.version.link)
+        elif file.copy is not None:
+            copies[target] = file.copy
+        elif file.stored is not None and downloader is not None:
+            target.write_bytes(b"")
+            downloads.append((file.stored, range(file.version.size_bytes), target))
+        else:
+            raise DamagedCheckpointError("one of its files has changed during the restore")
+
+    def copy(target: Path) -> None:
+        with watch_volume(target):
+            copy_file(copies[target], target, may_link=may_link)
+
+    run_concurrently(copy, copies)
+    if downloader is not None:
+        downloader.download(downloads)
+    for target, file in files.items():
+        if not file.version.link:
+            with suppress(OSError):  # Without the time, the file is only written again by the next restore.
+                os.utime(target, ns=(file.version.modified_ns, file.version.modified_ns))
 
 
 class RangeServer:
@@ -555,33 +565,24 @@ class RangeServer:
             if not (wanted := record.request.ranges):
                 continue
             try:
-                paths = run_concurrently(lambda item: self._fetch(*item), wanted.items())
-                processes.answer(attempt_dir, record, files=dict(zip(wanted, paths, strict=True)))
+                processes.answer(attempt_dir, record, files=self._fetch(wanted))
             except (ValueError, KeyError, OSError, DamagedCheckpointError, ObjectNotFoundError) as error:
                 processes.answer(attempt_dir, record, error=str(error) or repr(error))
 
-    def _fetch(self, path: str, spans: Sequence[tuple[int, int]]) -> str:
-        file, fetched = self._plan.files[path], self._fetched.setdefault(path, set())
-        assert file.stored is not None
-        target = self._directory / path.lstrip("/")
-        target.parent.mkdir(parents=True, exist_ok=True)
-        target.touch()
-        with target.open("r+b") as stream:
-            stream.truncate(file.version.size_bytes)
-            for start, end in _merge_spans(set(spans) - fetched, file.version.size_bytes):
-                stream.seek(start)
-                stream.writelines(self._downloader.read(file.stored, start, end))
-        fetched.update(spans)
-        return str(target)
-
-
-def _merge_spans(spans: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
-    """Turn offsets and lengths into ranges. Close ones are joined, because the store is read in whole blocks."""
-    ranges: list[tuple[int, int]] = []
-    for offset, length in sorted(spans):
-        start, end = max(0, offset), min(offset + length, size_bytes)
-        if ranges and start <= ranges[-1][1] + BLOCK_BYTES:
-            ranges[-1] = ranges[-1][0], max(end, ranges[-1][1])
-        elif start < end:
-            ranges.append((start, end))
-    return ranges
+    def _fetch(self, wanted: Mapping[str, Sequence[tuple[int, int]]]) -> dict[str, str]:
+        """Download offsets and lengths by path, and return the local file of each path."""
+        targets, downloads = {}, []
+        for path, spans in wanted.items():
+            file, target = self._plan.files[path], self._directory / path.lstrip("/")
+            assert file.stored is not None
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.touch()
+            os.truncate(target, file.version.size_bytes)
+            for offset, length in set(spans) - self._fetched.setdefault(path, set()):
+                part = range(max(0, offset), min(offset + length, file.version.size_bytes))
+                downloads.append((file.stored, part, target))
+            targets[path] = str(target)
+        self._downloader.download(downloads)
+        for path, spans in wanted.items():
+            self._fetched[path].update(spans)
+        return targets
