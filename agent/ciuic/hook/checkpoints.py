@@ -586,13 +586,18 @@ class CheckpointEvents:
     def _automatic_directory(self) -> str | None:
         return self._briefing.automatic_directory if self._briefing else None
 
+    @property
+    def remote_files(self) -> set[str]:
+        """The resolved paths of the restored files that are downloaded only on request."""
+        return set(self._briefing.remote_files if self._briefing else ())
+
     def fetch_ranges(self, ranges: Mapping[str, Sequence[tuple[int, int]]]) -> dict[str, str]:
         """Fetch byte ranges, given as offset and length by absolute path, of files that are only in the store.
 
         Returns the path of a local file with these ranges at the same offsets, for each file that was not downloaded.
         Raises ConnectionError if the agent cannot fetch them.
         """
-        remote = set(self._briefing.remote_files if self._briefing else ())
+        remote = self.remote_files
         wanted = {path: list(spans) for path, spans in ranges.items() if str(Path(path).resolve()) in remote}
         if not wanted:
             return {}

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 
-from ciuic.hook.adapters import ADAPTERS
+from ciuic.hook.adapters import ADAPTERS, pytorch
 
 
 def find_match(relative_path: str, patterns: Iterable[str]) -> str | None:
@@ -37,6 +37,14 @@ def is_read_by_range(path: str, disabled_adapters: tuple[str, ...] = ()) -> bool
     """Return whether an adapter requests the parts of a file that a rank needs."""
     enabled = (adapter for adapter in ADAPTERS if adapter.name not in disabled_adapters)
     return any(adapter.ranged_files and re.search(adapter.ranged_files, path) for adapter in enabled)
+
+
+def is_read_on_demand(path: str, disabled_adapters: tuple[str, ...]) -> bool:
+    """Return whether the framework that has written a file loads it in a way that the hook can wait in."""
+    if pytorch.ADAPTER.name in disabled_adapters:
+        return False
+    enabled = (adapter for adapter in ADAPTERS if adapter.name not in disabled_adapters)
+    return any(adapter.on_demand_files and re.search(adapter.on_demand_files, path) for adapter in enabled)
 
 
 def is_unfinished(paths: list[str]) -> bool:

@@ -27,7 +27,7 @@ from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.checkpoints.source import RestoreDelayedError
 from ciuic_agent.directories.changes import MAIN_FILE_FRACTION
 from ciuic_agent.directories.contents import FileReader, Kind
-from ciuic_agent.directories.names import is_pointer, is_private, is_read_by_range, is_within
+from ciuic_agent.directories.names import is_pointer, is_private, is_read_by_range, is_read_on_demand, is_within
 from ciuic_agent.directories.series import Name, SeriesCatalog, get_template
 from ciuic_agent.directories.volume import RestoreRecord, StagedPart, Volume, copy_file
 from ciuic_agent.threads import run_concurrently
@@ -37,7 +37,7 @@ from ciuic_api.wire.messages import Directive
 from ciuic_store.archive import FileVersion, Index, Part, Reference, SeriesEvidence, read_index, read_version
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import TransferCanceledError
-from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ShardReader, Span
 from ciuic_store.volume_watch import watch_volume
@@ -59,6 +59,8 @@ class RestoredFile:
     copy: Path | None = None
     stored: Reference | None = None
     is_needed: bool = True
+    is_remote: bool = False
+    """Whether a file that is not needed in advance is downloaded when a rank asks for it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,7 +86,15 @@ class RestorePlan:
 
     def list_remote(self) -> list[str]:
         """Return the files of which ranks fetch only the parts that they need."""
-        return [path for path, file in self.files.items() if not file.is_needed and is_read_by_range(path)]
+        return [path for path, file in self.files.items() if file.is_remote]
+
+    def skip_foreign_state(self) -> "RestorePlan":
+        """Return the plan for a checkpoint that is not going to be loaded. It lacks the large files that other pods have saved."""
+        files = dict(self.files)
+        for path, file in files.items():
+            if not file.is_own and not file.is_carried and file.version.size_bytes > BLOCK_BYTES:
+                files[path] = replace(file, is_needed=False)
+        return replace(self, files=files)
 
     def list_other_roots(self) -> list[str]:
         """Return the directories of files that are neither below the root nor in the directory of a stage."""
@@ -188,14 +198,16 @@ def plan_download(
                 logger.warning("%s is not restored, because a fork has only the files of the save itself", path)
                 continue
             is_bound = is_private(name) and not first.has_moving_workers
-            is_skipped = is_bound or (config.startup_hook and is_read_by_range(name, config.disabled_adapters))
+            is_foreign = has_same_topology and not is_own
+            is_remote = is_foreign and not version.link and _can_fetch_later(config, first, name)
             file = RestoredFile(
                 version=version,
                 is_own=is_own,
                 is_carried=name in index.part.carried,
                 copy=find_copy(path, version),
                 stored=place,
-                is_needed=is_own or not (has_same_topology and is_skipped),
+                is_needed=not (is_remote or (is_foreign and is_bound)),
+                is_remote=is_remote,
             )
             preferred = files.setdefault(path, file)
             if first.has_moving_workers and preferred.is_carried and not file.is_carried:
@@ -214,6 +226,16 @@ def plan_download(
     return RestorePlan(
         part=first, parts=parts, root=root, name=str(Path(root, first.name)), stages=tuple(stages), files=files
     )
+
+
+def _can_fetch_later(config: AgentConfig, part: Part, name: str) -> bool:
+    if not config.startup_hook:
+        return False
+    # A name alone proves nothing: a fork without an adapter may look for the same files in another way.
+    is_reported = any(stage.checkpoint == str(Path(part.root, part.name)) for stage in part.stages)
+    if is_reported and not part.has_moving_workers and is_read_on_demand(name, config.disabled_adapters):
+        return True
+    return is_read_by_range(name, config.disabled_adapters)
 
 
 def _choose_root(config: AgentConfig, saved_root: str, first: Part) -> str:

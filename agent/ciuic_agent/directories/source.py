@@ -228,6 +228,9 @@ class DirectorySource(CheckpointSource):
         downloader = Downloader(self._repository, is_needed) if self._repository is not None else None
         with watch_volume(self._describe_root()):
             plan = self.confine(self._plan_restore(checkpoint, downloader), directive) if checkpoint else None
+            is_superseded = automatic is not None and len(automatic.plan.stages) == 1 and not config.resume_args
+            if plan is not None and is_superseded:
+                plan = plan.skip_foreign_state()
             roots = [config.checkpoint_directory]
             if plan is not None:
                 roots += [*(stage.directory for stage in plan.stages), *plan.list_other_roots(), plan.root]

@@ -109,4 +109,9 @@ def _attach(module: Any) -> None:
     heartbeats.report_as_phase(accelerator, "load_state", Phase.RESTORE)
 
 
-ADAPTER = BuiltInAdapter("accelerate", {"accelerate.accelerator": _attach}, {"accelerate": ("1.11", "1.16")})
+ADAPTER = BuiltInAdapter(
+    "accelerate",
+    {"accelerate.accelerator": _attach},
+    {"accelerate": ("1.11", "1.16")},
+    private_files=r"(^|/)(random_states_\d+\.pkl|(pytorch_model_fsdp(_\d+)?|optimizer_\d+)_rank\d+\.bin)$",
+)

@@ -31,6 +31,8 @@ class BuiltInAdapter(Adapter):
     """A regular expression for paths that only the rank that wrote them reads, unless the topology changes."""
     ranged_files: str | None = None
     """A regular expression for paths of which the adapter fetches what a rank needs with `checkpoints.fetch_ranges`."""
+    on_demand_files: str | None = None
+    """A regular expression for paths that only some ranks read, with `torch.load`. See `remote_files`."""
     pointer_files: str | None = None
     """A regular expression for paths that only name the newest checkpoint. Reading one is not loading a checkpoint."""
     is_unfinished: Callable[[Collection[str]], bool] = _is_never_unfinished

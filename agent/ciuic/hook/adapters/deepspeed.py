@@ -18,7 +18,7 @@ from ciuic.ipc.progress import Phase
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import get_argument, guarded, is_compiling, replace_argument, wrap
-from . import pytorch, saving
+from . import pytorch, remote_files, saving
 from .adapter import BuiltInAdapter
 
 NAME = "DeepSpeed"
@@ -132,7 +132,8 @@ def _commit_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any,
 
 
 def _load_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
-    result = original(engine, *args, **kwargs)
+    with remote_files.listing_remote_files():
+        result = original(engine, *args, **kwargs)
     _report_load(engine, result, args, kwargs)
     return result
 
@@ -188,6 +189,7 @@ ADAPTER = BuiltInAdapter(
     {"deepspeed.runtime.engine": _attach, "deepspeed.runtime.pipe.engine": _attach_pipeline},
     {"deepspeed": ("0.19",)},
     private_files=r"zero_pp_rank_\d+_mp_rank_\d+_optim_states\.pt$",
+    on_demand_files=r"(expert|expp_rank|zero_pp_rank)_\d+_mp_rank_\d+_(model|optim)_states\.pt$",
     pointer_files=rf"(^|/){POINTER_FILE}(_universal)?$",
     is_unfinished=_is_unfinished,
 )

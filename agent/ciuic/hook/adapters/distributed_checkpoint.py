@@ -27,7 +27,6 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc.checkpoint_directory import Scope
-from ciuic.ipc.files import MAX_NUMBER
 from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
@@ -36,13 +35,11 @@ from ..patching import before_call, get_argument, guarded, log, wrap
 from ..pipeline_metrics import pipeline_metrics
 from ..save_hooks import list_state_hooks
 from ..save_requests import Saver, save_requests
-from . import pytorch, saving
+from . import pytorch, remote_files, saving
 from .adapter import BuiltInAdapter
 
 NAME = "torch.distributed.checkpoint"
 TORCHTITAN = "torchtitan"
-WHOLE_FILE = (0, MAX_NUMBER - 1)
-"""A byte range that covers any file, and that a request can hold."""
 _NO_SAVES = (
     "torchtitan saves no checkpoints, because checkpointing is disabled or load_only is set. A restart loses all steps.",
     "Enable checkpointing in the torchtitan configuration, without load_only.",
@@ -161,9 +158,8 @@ def _fetch_plan(directory: Path, locations: Any, plan: Any) -> dict[Any, Any]:
 def _open_stream(original: Callable[..., Any], file_system: Any, path: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Download a whole file for a reader whose plan was not observed."""
     mode = get_argument(args, kwargs, 0, "mode", "")
-    if "r" in mode and str(path).endswith(".distcp") and not Path(path).exists():
-        wanted = str(Path(path).absolute())
-        path = Path(checkpoints.fetch_ranges({wanted: [WHOLE_FILE]}).get(wanted, path))
+    if "r" in mode:
+        path = remote_files.fetch_file(path)
     return original(file_system, path, *args, **kwargs)
 
 
@@ -412,4 +408,5 @@ TORCHTITAN_ADAPTER = BuiltInAdapter(
         "torchtitan.trainer": _attach_trainer,
     },
     {"torchtitan": ("0.4",)},
+    private_files=r"(^|/)step-\d+/random-state-\d+\.pt$",
 )

@@ -563,5 +563,6 @@ ADAPTER = BuiltInAdapter(
         "peft.peft_model": functools.partial(_attach_exporter, "PeftModel"),
     },
     {"transformers": ("4.57", "5.6", "5.19", "5.24")},
+    private_files=r"(^|/)checkpoint-\d+/rng_state_\d+\.pth$",
     is_unfinished=_is_unfinished,
 )

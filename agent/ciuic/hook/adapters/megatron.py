@@ -695,6 +695,8 @@ ADAPTER = BuiltInAdapter(
     "megatron",
     {_CHECKPOINTING: _attach_checkpointing, _TRAINING: _attach_training},
     {"megatron-core": ("0.21",)},
+    # Every rank looks for the first rank's file, to learn the format.
+    on_demand_files=r"(^|/)iter_\d+/(?!mp_rank[0_]+/model)mp_rank[\d_]+/(model_optim_rng|distrib_optim)\.pt$",
     pointer_files=POINTER_FILES,
     is_unfinished=is_unfinished,
 )

@@ -21,8 +21,9 @@ from .. import state_digest
 from ..checkpoints import checkpoints
 from ..divergence import divergence
 from ..heartbeats import heartbeats
-from ..patching import before_call, get_argument, guarded, is_compiling, wrap
+from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from ..step_timing import step_timer
+from . import remote_files
 from .adapter import BuiltInAdapter
 
 TESTED_VERSIONS = {"torch": ("2.15",)}
@@ -144,8 +145,10 @@ def _is_new_file_of_script(file: object) -> bool:
 
 
 def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    result = original(*args, **kwargs)
     source = get_argument(args, kwargs, 0, "f")
+    if source is not None and not is_compiling():
+        args, kwargs = replace_argument(args, kwargs, 0, "f", remote_files.fetch_file(source))
+    result = original(*args, **kwargs)
     path = source if isinstance(source, (str, os.PathLike)) else getattr(source, "name", None)
     if isinstance(path, (str, os.PathLike)) and not is_compiling():
         checkpoints.report_load(path)
