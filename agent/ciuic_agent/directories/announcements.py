@@ -28,6 +28,8 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
     """The newest saves of the attempt, oldest first."""
     uploading: CheckpointId | None = None
     """The latest upload of slot 0. Other pods give it priority, so that slow uploads all skip the same checkpoints."""
+    deleted: tuple[CheckpointId, ...] = ()
+    """The saves that the script has deleted from the disk of slot 0."""
     is_final: bool = False
     """Whether the ranks have exited and no further save follows."""
 

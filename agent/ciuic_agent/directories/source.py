@@ -39,8 +39,8 @@ from ciuic_agent.checkpoints.source import (
     Upload,
     UploadContext,
 )
-from ciuic_agent.directories import restore
-from ciuic_agent.directories.announcements import Announcer
+from ciuic_agent.directories import deletions, restore
+from ciuic_agent.directories.announcements import MAX_REQUESTS_PER_SECOND, Announcer
 from ciuic_agent.directories.confinement import PathSigner, confine_plan
 from ciuic_agent.directories.names import is_within
 from ciuic_agent.directories.parts import PartInventory, select_share
@@ -70,6 +70,7 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = (0.25, 5.0)
 """The range of the pause between scans. A directory that is slow to list is scanned less often."""
 REQUEST_POLL_SECONDS = 0.05
+DELETION_POLL_SECONDS = 2.0
 COPY_SECONDS = 5.0
 """The ranks wait this long for a copy of a restored checkpoint that the store lacks. The rest is copied as they start."""
 MIN_REFERENCE_BYTES = 16 * 1024**2
@@ -111,6 +112,8 @@ class DirectorySource(CheckpointSource):
         self._announcer.start()
         Worker("directory", partial(self._poll_forever, on_work)).start()
         Worker("restored files", self._serve_restored_files_forever).start()
+        if self._repository is not None and self._config.nodes > 1:
+            Worker("deletions", self._mirror_deletions_forever).start()
 
     @contextmanager
     def _access_volume(self) -> Iterator[None]:
@@ -161,6 +164,28 @@ class DirectorySource(CheckpointSource):
             except TransferCanceledError:
                 self._attempt_dir = None
             time.sleep(REQUEST_POLL_SECONDS if server is not None else 1.0)
+
+    def _mirror_deletions_forever(self) -> None:
+        while True:
+            # Each pod lists the store while it waits for a commit, so a large job asks less often.
+            time.sleep(max(DELETION_POLL_SECONDS, self._config.nodes / MAX_REQUESTS_PER_SECOND))
+            if (watcher := self._watcher) is not None:
+                with suppress(OSError, StoreError):  # The watcher and the uploader report these.
+                    self._mirror_deletions(watcher)
+
+    def _mirror_deletions(self, watcher: AttemptWatcher) -> None:
+        assert self._repository is not None
+        volumes = [volume for volume in watcher.volumes if volume.list_slots(watcher.number) == (watcher.slot,)]
+        if watcher.slot == 0:
+            watcher.deleted = tuple(checkpoint for volume in volumes for checkpoint in deletions.list_deleted(volume))
+            return
+        deleted = set(self._announcer.incoming.deleted)
+        for volume in volumes:
+            if not deleted.isdisjoint(deletions.list_saves(volume)):
+                committed = [item for item in self._repository.list_checkpoints() if item.attempt == watcher.number]
+                with self._access_volume():
+                    if watcher is self._watcher and self._announcer.incoming.attempt == watcher.number:
+                        deletions.mirror_deletions(volume, deleted, committed)
 
     # --- Attempts ---
 

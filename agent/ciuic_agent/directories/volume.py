@@ -16,6 +16,7 @@ attempts/<n>/leader           the state of the pod that stages parts
 parts/<checkpoint>.json       a part that is complete
 parts/<checkpoint>/           hard links to its files, or copies of those that the script may overwrite
 uploads/<checkpoint>/<k>      pod k has uploaded its share
+saves/<checkpoint>            the files of a reported save; see `deletions.py`
 finished/<identity>           the startup hook's record of a stage that has finished
 repeated/<identity>           its record of a stage that was followed by one with the same directory and settings
 moved/<n>/                    what was moved aside before attempt n

@@ -13,7 +13,7 @@ connects them to the volume and to the other pods. Each call of `poll`:
 Invariants:
 
 - A part is recorded only if its files had the same versions before and after they were staged.
-- The script's own files are never changed while it runs.
+- The script's own files are never changed while it runs. Only `deletions.py` removes any.
 
 Polling is used instead of inotify, which does not report the writes of other nodes on a network file system.
 """
@@ -28,8 +28,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, TrainingStage
+from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.directories import deletions
 from ciuic_agent.directories.announcements import Announcement, Announcer
 from ciuic_agent.directories.changes import ChangeTracker, Listing
 from ciuic_agent.directories.confinement import PathSigner
@@ -122,6 +123,8 @@ class AttemptWatcher:
         self._resume: ResumeObserver | None = None
         self._pod_record, self._leader_record = PodRecord(), LeaderRecord()
         self._published_digests: tuple[tuple[int, Digest], ...] = ()
+        self.deleted: tuple[CheckpointId, ...] = ()
+        """The saves that slot 0 announces as deleted. Another thread sets this."""
         self._probes = 0
         self._volume_exited_at: float | None = None
         self._started_ns = time.time_ns()
@@ -181,6 +184,10 @@ class AttemptWatcher:
         own = {path: file.version for path, file in plan.files.items() if file.is_own}
         self._tracker.add_restored(own, own.keys() & set(plan.list_saved()))
         self._detector.continue_from(plan.part)
+        is_reported = any(stage.checkpoint == plan.name for stage in plan.stages)
+        if is_reported and len(plan.part.slots) == 1 < self._config.nodes and os.path.lexists(plan.name):
+            restored = {path: file.version for path, file in plan.files.items() if file.is_needed}
+            deletions.record_save(self.volumes[-1], plan.part.checkpoint, plan.name, restored)
 
     # --- Methods for the event loop ---
 
@@ -458,6 +465,8 @@ class AttemptWatcher:
         if volume.stage(part, linkable, find_copy, growing) is None:
             return False
         logger.info("found checkpoint %s in %s", part.checkpoint, save.name)
+        if summary.scope in (Scope.RANK, Scope.JOB) and len(slots) == 1 < self._config.nodes:
+            deletions.record_save(volume, part.checkpoint, save.name, dict(save.files))
         self._newest, self._stages, self._summaries = part, stages, (*self._summaries, summary)[-MAX_PARTS:]
         self.newest = _describe_checkpoint(str(volume.root / part.name), part, part.stages)
         self._inventory.refresh(self.volumes, self.slot)
@@ -483,6 +492,7 @@ class AttemptWatcher:
                 discovered_root=root,
                 root_signature=self._signer.sign(root) if root else "",
                 saves=self._summaries,
+                deleted=self.deleted,
                 uploading=self._inventory.uploading,
                 is_final=is_final or self.is_final,
             )

@@ -384,6 +384,20 @@ async def test_pod_fetches_only_the_parts_of_other_shards_that_it_needs(job: Job
     await job.execute(f"{fetch}; assert open(path).read() == '\\0' * 6 + '0'", 1)
 
 
+async def test_deletion_in_the_first_pod_is_mirrored_after_a_newer_commit(job: Job) -> None:
+    await job.launch(FRAMEWORK, shared=False)
+    for step in (10, 20, 30, 40):
+        await job.execute(f"save({step})")
+        await job.wait_for_commit(f"{step}.a1")
+    await job.execute("write('checkpoint-20/notes.txt')", 1)
+    await job.execute("for step in (40, 20): shutil.rmtree(root / f'checkpoint-{step}')", 0)
+    await eventually("the deletion", lambda: list(read_tree(job.roots[1] / "checkpoint-20")) == ["notes.txt"])
+    assert all((job.roots[1] / f"checkpoint-{step}/rank_1.bin").exists() for step in (10, 30, 40))
+
+    await job.execute("save(50)")
+    await eventually("the deletion", lambda: not (job.roots[1] / "checkpoint-40").exists())
+
+
 async def test_best_checkpoint_is_stored_once_and_retained(job: Job) -> None:
     job.create_pod(0, FRAMEWORK, shared=False, nodes=1)
     await job.stop_ranks()
