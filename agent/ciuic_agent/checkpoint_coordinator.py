@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -19,7 +20,7 @@ from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.outputs import OutputUploader
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
-from ciuic_agent.checkpoints.snapshots import PeerReader, SnapshotSource, TierLayout
+from ciuic_agent.checkpoints.snapshots import PeerReader, SnapshotSource, TierLayout, Tiers
 from ciuic_agent.checkpoints.source import CheckpointSource, Ending, UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.directories.requests import SaveRequester
@@ -97,7 +98,7 @@ class CheckpointCoordinator:
             snapshots = SnapshotSource(
                 pod.get_tiers,
                 self.store,
-                get_replica_tiers=lambda: self.replicator.replica_tiers,
+                get_replica_tiers=lambda: cast("Tiers", self.replicator.replica_tiers),
                 locate_peer=self._locate_peer,
             )
             return snapshots, pod.launcher
@@ -105,7 +106,7 @@ class CheckpointCoordinator:
         storage = AutomaticSaveStorage(pod.config, pod.launcher.memory_dir, pod.launcher.disk_dir)
         loop = asyncio.get_running_loop()
 
-        def handle_packed() -> None:
+        def handle_saved() -> None:
             loop.call_soon_threadsafe(self.handle_checkpoint_written)
 
         files = AutomaticSaveSource(
@@ -114,7 +115,7 @@ class CheckpointCoordinator:
             storage,
             self.requests,
             get_slot=lambda: pod.directive.slot if pod.directive else SPARE,
-            on_packed=handle_packed,
+            on_saved=handle_saved,
         )
         return files, storage
 

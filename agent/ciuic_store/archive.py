@@ -57,6 +57,14 @@ def read_version(path: Path | str) -> FileVersion | None:
     return FileVersion(status.st_size, status.st_mtime_ns) if stat.S_ISREG(status.st_mode) else None
 
 
+def list_versions(directory: Path) -> dict[str, FileVersion]:
+    """List the regular files and symbolic links below a directory by their relative names."""
+    paths = (Path(parent, name) for parent, folders, files in os.walk(directory) for name in (*folders, *files))
+    names = sorted(str(path.relative_to(directory)) for path in paths)
+    # An index is stored in this order, so a copy that is made from it gives the same archive.
+    return {name: version for name in names if (version := read_version(directory / name))}
+
+
 class SeriesEvidence(enum.IntEnum):
     """What is known about files whose names differ in a growing number. Each level includes the ones before it."""
 

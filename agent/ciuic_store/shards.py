@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from ciuic_store.backends.transfers import MemoryReader, RangeReader
+from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
 from ciuic_store.snapshots.checksum import combine_crc32s
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
@@ -211,7 +211,7 @@ class ChecksumReader(RangeReader):
     def __init__(self, source: RangeReader) -> None:
         super().__init__(source.size_bytes, source.is_needed)
         self._source = source
-        self._expected = source.crc32 if isinstance(source, MemoryReader) else None
+        self._expected = source.crc32
         starts = range(0, self.size_bytes, BLOCK_BYTES)
         self._blocks = [range(start, min(start + BLOCK_BYTES, self.size_bytes)) for start in starts]
         self._checksums: dict[int, int] = {}

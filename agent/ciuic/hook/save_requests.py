@@ -40,7 +40,7 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import ATTEMPT
 from ciuic.ipc.save_requests import Answer, AutomaticSave, Orders, SaverState, StopSave
-from ciuic.protocol.records import Finding
+from ciuic.protocol.records import CheckpointId, Finding
 
 from .checkpoints import checkpoints
 from .heartbeats import heartbeats
@@ -439,6 +439,7 @@ class _Loop:
         path, votes = directory, {}
         try:
             directory.mkdir(parents=True, exist_ok=True)
+            _delete_older_saves(directory.parents[1])
             checkpoints.read_state()
             with checkpoints.hiding_saves():
                 path = self._saver.save_automatically(directory)
@@ -496,6 +497,17 @@ class _Loop:
         deadline = time.monotonic() + HOLD_TIMEOUT_SECONDS
         while not (_read_orders() or Orders(is_released=True)).is_released and time.monotonic() < deadline:
             time.sleep(0.02)
+
+
+def _delete_older_saves(root: Path) -> None:
+    """Make room for a new save beside the newest one. Every rank does this, so that none has to wait for another."""
+    saves = list(root.glob(f"{records.OWN_PREFIX}*/*"))
+    complete = (CheckpointId.parse(path.name) for path in saves if (path / records.RECORD_FILE).exists())
+    newest = max(filter(None, complete), default=None)
+    for path in saves:
+        if path.name != str(newest):
+            (path / records.RECORD_FILE).unlink(missing_ok=True)
+            shutil.rmtree(path, ignore_errors=True)
 
 
 def _read_orders() -> Orders | None:

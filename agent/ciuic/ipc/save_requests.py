@@ -14,6 +14,8 @@ from .checkpoint_directory import Digest
 
 MIN_INTERVAL_ENV = "CIUIC_MIN_SAVE_INTERVAL_SECONDS"
 """Overrides the shortest time between automatic saves. The overhead budget then no longer applies, so only tests set it."""
+OWN_PREFIX, RECORD_FILE, POOL_DIR = "own-", "record.json", "pool"
+"""Beside `Orders.automatic_directory` are the pod's saves, `own-<slot>/<checkpoint>/record.json`, and the files for reuse."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +48,7 @@ class AutomaticSave:
 
     step: int
     directory: str
-    """The directory with this pod's files. The agent deletes it once it has taken them."""
+    """The directory with this pod's files. The agent moves it away when it takes them."""
     path: str
     """The file or directory within `directory` that the framework must load. It may exist only in another pod."""
     stage: str = ""

@@ -6,9 +6,9 @@ therefore work as for the snapshots of the built-in trainer.
 Lifecycle of an automatic save:
 
 1. While `storage` has room, the orders name a directory. The ranks write to it, and report when all ranks have finished.
-2. A thread packs this pod's files into a buffer and deletes them. Only then can the next save begin.
-3. The next pod copies the buffer. The store gets it only if the operator asks, because pods are about to be deleted.
-4. A restore unpacks the files of all pods into a directory of the agent, where they stay until training has continued. The
+2. A thread computes the checksums of this pod's files and renames them into its tier. Only then can the next save begin.
+3. The next pod copies the files. The store gets them only if the operator asks, because pods are about to be deleted.
+4. A restore gathers the files that the ranks load in a directory of the agent, where they stay until training has continued. The
    script's own directory is restored to the *base*, which is its newest own checkpoint before the automatic save.
 
 Invariants:
@@ -25,6 +25,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -32,16 +33,22 @@ import msgspec
 from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
 from ciuic.ipc.save_requests import AutomaticSave
-from ciuic.protocol.units import format_bytes
-from ciuic_agent.automatic_saves import archives
+from ciuic_agent.automatic_saves.restore import restore_automatic_save
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.checkpoints.snapshots import SnapshotSource, Tiers, list_snapshots
-from ciuic_agent.checkpoints.source import CheckpointSource, Ending, Shard, SourceOutputs, Upload, UploadContext
-from ciuic_agent.directories import restore
+from ciuic_agent.checkpoints.snapshots import discard_off_lineage, list_snapshots
+from ciuic_agent.checkpoints.source import (
+    CheckpointSource,
+    Ending,
+    Shard,
+    SourceDamagedError,
+    SourceOutputs,
+    Upload,
+    UploadContext,
+)
 from ciuic_agent.directories.confinement import PathSigner
 from ciuic_agent.directories.processes import ProcessObserver
 from ciuic_agent.directories.requests import SaveRequester, read_savers
-from ciuic_agent.directories.restore import RestoredAutomaticSave
+from ciuic_agent.directories.restore import Downloader, RestoredAutomaticSave
 from ciuic_agent.directories.resume import limit_digests
 from ciuic_agent.directories.source import DirectorySource
 from ciuic_agent.ranks.ray_cluster import has_ray_node
@@ -50,9 +57,11 @@ from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
-from ciuic_store.archive import FileChangedError, Part
+from ciuic_store.archive import FileChangedError, Part, list_versions
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
-from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.file_tier import FileTier, PartHeader
+from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import MemoryTierError
 
@@ -99,22 +108,23 @@ class AutomaticSaveSource(CheckpointSource):
         requester: SaveRequester,
         *,
         get_slot: Callable[[], int],
-        on_packed: Callable[[], None],
+        on_saved: Callable[[], None],
     ) -> None:
-        """Create the source. `on_packed` is called in a worker thread when there is a new archive for the peer."""
+        """Create the source. `on_saved` is called in a worker thread when there is a new part for the peer."""
         self._config = config
         self._repository = repository
         self._storage = storage
         self._requester = requester
         self._get_slot = get_slot
-        self._on_packed = on_packed
+        self._on_saved = on_saved
         self._own = DirectorySource(config, repository, has_automatic_save=self._has_automatic_save)
-        self._automatic_saves = SnapshotSource(self._get_tiers, repository, get_replica_tiers=self._get_replica_tiers)
+        self._upload_tiers: Mapping[int, FileTier] = {}
+        """The tiers from which the current context uploads. The mapping is replaced and never modified."""
         self._lock = threading.Lock()
         """Guards the files that the ranks have written. The event loop never takes it."""
         self._attempt: _Attempt | None = None
-        self._unpacked: tuple[int, RestoredAutomaticSave] | None = None
-        """The attempt and the result of the last unpacking, which a repeated `prepare` reuses."""
+        self._restored: tuple[int, RestoredAutomaticSave] | None = None
+        """The attempt and the result of the last restore, which a repeated `prepare` reuses."""
         self._deferred_upload: tuple[CheckpointId, float] | None = None
         self._worker = Worker("automatic saves", self._poll_forever)
 
@@ -122,11 +132,11 @@ class AutomaticSaveSource(CheckpointSource):
         self._own.start(on_work)
         self._worker.start()
 
-    def _get_tiers(self) -> Tiers:
+    def _get_tiers(self) -> dict[int, FileTier]:
         slot = self._get_slot()
         return {} if slot == SPARE else self._storage.get_tiers(slot)
 
-    def _get_replica_tiers(self) -> Tiers:
+    def _get_replica_tiers(self) -> dict[int, FileTier]:
         slot = self._get_slot()
         if slot == SPARE or not self._config.memory_peers:
             return {}
@@ -155,6 +165,7 @@ class AutomaticSaveSource(CheckpointSource):
                     attempt.steps = [*attempt.steps, save.step][-MAX_REMEMBERED_STEPS:]
                     self._take(attempt, directory, save)
             self._drop_collisions()
+            self._storage.sweep()
         finally:
             attempt.is_final = has_exited
         if has_exited:
@@ -183,11 +194,9 @@ class AutomaticSaveSource(CheckpointSource):
             return
         try:
             if attempt.restored_step < save.step < 2**62:  # A restarted script may repeat an earlier stage.
-                archives.pack(
-                    self._describe(attempt, attempt_dir, save), self._storage.get_tiers(attempt.slot)[attempt.slot]
-                )
+                self._storage.add_part(self._describe(attempt, attempt_dir, save))
                 attempt.error = None
-                self._on_packed()
+                self._on_saved()
         except (MemoryTierError, FileChangedError, OSError, ValueError) as error:
             logger.warning("cannot keep the automatic save of step %s: %s", save.step, error)
             cause = f"The agent could not keep the last automatic save: {error!s:.200}."
@@ -209,7 +218,7 @@ class AutomaticSaveSource(CheckpointSource):
             root=str(root),
             name=str(name),
             slots=(attempt.slot,),
-            files=archives.list_files(root),
+            files=list_versions(root),
             world_size=self._config.nodes * self._config.ranks_per_node,
             has_moving_workers=processes.uses_ray,
             stages=_list_stages(known, save, str(root / name)),
@@ -250,26 +259,27 @@ class AutomaticSaveSource(CheckpointSource):
     # --- Attempts ---
 
     def list_local(self) -> tuple[CheckpointId, ...]:
-        return tuple(sorted({*self._own.list_local(), *self._automatic_saves.list_local()}, reverse=True))
+        return tuple(sorted({*self._own.list_local(), *list_snapshots(self._get_tiers())}, reverse=True))
 
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
         return tuple(
-            sorted({*self._automatic_saves.list_local(), *list_snapshots(self._get_replica_tiers())}, reverse=True)
+            sorted({*list_snapshots(self._get_tiers()), *list_snapshots(self._get_replica_tiers())}, reverse=True)
         )
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
-        """The checksums of an automatic save are verified while it is unpacked."""
+        """The checksums of an automatic save are verified while it is restored."""
         self._finish_attempt()
         self._own.verify(directive)
         self._drop_collisions()
         return self.list_local()
 
     def discard_off_lineage(self, directive: Directive) -> None:
-        self._automatic_saves.discard_off_lineage(directive)
+        discard_off_lineage(self._get_tiers(), directive)
 
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
         self._finish_attempt()
         self._storage.delete_incoming()
+        self._storage.sweep()
         wanted = directive.restore
         if wanted is not None and wanted.is_automatic:
             self._attempt = self._prepare_automatic_save(directive, wanted.checkpoint, wanted.base, is_needed)
@@ -283,9 +293,9 @@ class AutomaticSaveSource(CheckpointSource):
     def _prepare_automatic_save(
         self, directive: Directive, checkpoint: CheckpointId, base: CheckpointId | None, is_needed: Callable[[], bool]
     ) -> _Attempt:
-        if self._unpacked is None or self._unpacked[0] != directive.attempt:
-            self._unpacked = directive.attempt, self._unpack(directive, checkpoint, is_needed)
-        automatic = self._unpacked[1]
+        if self._restored is None or self._restored[0] != directive.attempt:
+            self._restored = directive.attempt, self._restore(directive, is_needed)
+        automatic = self._restored[1]
         part = automatic.plan.part
         attempt = _Attempt(
             directive.attempt,
@@ -314,29 +324,13 @@ class AutomaticSaveSource(CheckpointSource):
             self._own.prepare_directories(directive, None, is_needed, replace(automatic, keeps_directories=True))
         return attempt
 
-    def _unpack(
-        self, directive: Directive, checkpoint: CheckpointId, is_needed: Callable[[], bool]
-    ) -> RestoredAutomaticSave:
-        tiers = {**self._get_replica_tiers(), **self._get_tiers()}
-        downloader = archives.AutomaticSaveDownloader(self._repository, is_needed, directive, tiers)
-        indexes = downloader.read_indexes(checkpoint)
-        if not all(index.part.is_automatic and index.part.checkpoint == checkpoint for index in indexes):
-            raise DamagedCheckpointError("its parts belong to different saves")
-
-        def plan_at(root: Path) -> restore.RestorePlan:
-            return restore.plan_automatic_save(self._config, downloader, checkpoint, directive.slot, str(root))
-
-        size_bytes = sum(file.version.size_bytes for file in plan_at(Path("/")).files.values() if file.is_needed)
-        root = self._storage.create_restored_dir(size_bytes)
-        if root is None:
-            raise DamagedCheckpointError(f"neither the memory nor the disk has room for its {format_bytes(size_bytes)}")
-        plan = self._own.confine(plan_at(root), directive, is_automatic=True)
+    def _restore(self, directive: Directive, is_needed: Callable[[], bool]) -> RestoredAutomaticSave:
+        downloader = Downloader(self._repository, is_needed)
+        confine = partial(self._own.confine, directive=directive, is_automatic=True)
         try:
-            restore.unpack_files(plan, downloader)
+            return restore_automatic_save(self._config, self._storage, directive, downloader, confine)
         except OSError as error:
-            raise DamagedCheckpointError(f"it cannot be unpacked: {error}") from error
-        logger.info("unpacked the automatic save %s to %s", checkpoint, root)
-        return RestoredAutomaticSave(plan, downloader)
+            raise DamagedCheckpointError(f"its files cannot be written: {error}") from error
 
     def is_prepared(self, attempt: int) -> bool:
         return self._own.is_prepared(attempt) and self._attempt is not None and self._attempt.number == attempt
@@ -371,11 +365,19 @@ class AutomaticSaveSource(CheckpointSource):
         return 1
 
     def follow(self, context: UploadContext) -> set[CheckpointId]:
-        return self._own.follow(context) | self._automatic_saves.follow(context)
+        self._upload_tiers = self._get_tiers() if context.attempt else {}
+        uploaded = {header.checkpoint for _, header in self._list_headers() if header.upload_finished}
+        return self._own.follow(context) | uploaded
+
+    def _list_headers(self) -> list[tuple[FileTier, PartHeader]]:
+        return [(tier, header) for tier in self._upload_tiers.values() for header in tier.list_snapshots()]
 
     def list_pending(self) -> list[Upload]:
-        automatic_saves = (Upload(checkpoint, slot + 1) for checkpoint, slot in self._automatic_saves.list_pending())
-        return [*self._own.list_pending(), *automatic_saves]
+        pending = []
+        for tier, header in self._list_headers():
+            if header.persist and not header.upload_finished:
+                pending.append(Upload(header.checkpoint, tier.slot + 1))
+        return [*self._own.list_pending(), *sorted(pending, reverse=True)]
 
     def request_upload(self, checkpoint: CheckpointId) -> bool:
         """The operator repeats its request, which it may have made before it knew of the script's final save."""
@@ -386,15 +388,25 @@ class AutomaticSaveSource(CheckpointSource):
                 self._deferred_upload = checkpoint, time.monotonic()
             if time.monotonic() - self._deferred_upload[1] < OWN_SAVE_WAIT_SECONDS:
                 return False
-        return self._automatic_saves.request_upload(checkpoint)
+        tiers = [
+            tier for tier, header in self._list_headers() if header.checkpoint == checkpoint and not header.persist
+        ]
+        for tier in tiers:
+            tier.request_upload(checkpoint)
+        return bool(tiers)
 
     def add_replicas(self, checkpoint: CheckpointId) -> set[int]:
-        return self._automatic_saves.add_replicas(checkpoint)
+        replicas = self._get_replica_tiers()
+        for tier in replicas.values():
+            for header in tier.list_snapshots():
+                if header.persist and header.checkpoint != checkpoint:
+                    tier.finish_upload(header.checkpoint)
+        self._upload_tiers = {**replicas, **self._upload_tiers}
+        return set(replicas)
 
     def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
-        return self._own.may_have_unsaved_checkpoint(context) or self._automatic_saves.may_have_unsaved_checkpoint(
-            context
-        )
+        newest = [header for tier in self._upload_tiers.values() for header in tier.list_snapshots()[:1]]
+        return self._own.may_have_unsaved_checkpoint(context) or not all(header.persist for header in newest)
 
     def is_settled(self) -> bool:
         attempt = self._attempt
@@ -408,8 +420,28 @@ class AutomaticSaveSource(CheckpointSource):
             with self._own.open_upload(upload, context, is_needed) as shards:
                 yield shards
             return
-        with self._automatic_saves.open_upload(upload._replace(number=upload.number - 1), context, is_needed) as shards:
-            yield [Shard(msgspec.structs.replace(shard.record, is_automatic=True), shard.body) for shard in shards]
+        checkpoint, tier = upload.checkpoint, self._upload_tiers.get(upload.number - 1)
+        if tier is None:
+            yield ()
+            return
+        try:
+            archive = tier.open_archive(checkpoint, is_needed)
+            record = ShardRecord(
+                rank=tier.slot,
+                world_size=self._config.nodes,
+                checkpoint=checkpoint,
+                size_bytes=archive.size_bytes,
+                crc32s=(),
+                is_automatic=True,
+            )
+            yield [Shard(record, archive)]
+        except TransferCanceledError:
+            tier.finish_upload(checkpoint)
+            raise
+        except (MemoryTierError, FileChangedError) as error:
+            tier.finish_upload(checkpoint)
+            raise SourceDamagedError(f"the automatic save {checkpoint.step} was replaced or is damaged") from error
+        tier.finish_upload(checkpoint)
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         self._own.abandon(checkpoint)

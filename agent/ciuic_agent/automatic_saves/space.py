@@ -15,15 +15,12 @@ from ciuic.protocol.units import format_bytes
 from ciuic.system import cgroup_memory
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Finding
+from ciuic_store.file_tier import MAX_PARTS
 
 MARGIN_FRACTION = 0.1
 """This share of a limit stays free when the job is at its peak and the automatic saves are at theirs."""
 NODE_DISK_MARGIN_FRACTION = 0.2
 """The kubelet evicts pods when less than 15% of the node's disk is free."""
-BUFFERS = 2
-"""The previous save is kept, because the newest one may not have reached its peer when a pod is lost."""
-WORKING_COPIES = 2
-"""These are the files of the next automatic save, and what the framework needs to write them or a save of its own."""
 SAMPLE_SECONDS = 0.2
 DISK_SCAN_SECONDS = 60.0
 
@@ -51,7 +48,7 @@ class Limit:
 
 def count_needed_bytes(own_bytes: int, peer_bytes: int) -> int:
     """Return the most that automatic saves occupy, given the size of this pod's part and of the part that it keeps for a peer."""
-    return (BUFFERS + WORKING_COPIES) * own_bytes + BUFFERS * peer_bytes
+    return MAX_PARTS * (own_bytes + peer_bytes)
 
 
 def explain_obstacle(needed_bytes: int, memory: Limit, disk: Limit) -> Finding:
@@ -87,7 +84,7 @@ class Gauge:
 
     def count_held_bytes(self, medium: Medium) -> int:
         """Return the space that automatic saves occupy now."""
-        return sum(status.st_blocks * 512 for status in _stat_files(self._roots[medium]))
+        return count_used_bytes(self._roots[medium])
 
     def measure(self, medium: Medium) -> Limit:
         """Return the tightest limit of a medium. It does not depend on the automatic saves, so a recent sample is reused."""
@@ -165,6 +162,11 @@ class Gauge:
         return Limit(
             name=name, size_bytes=size_bytes, peak_bytes=used_bytes, margin_fraction=margin_fraction, remedy=remedy
         )
+
+
+def count_used_bytes(directory: Path) -> int:
+    """Return the space that the files below a directory occupy. Hard links count once."""
+    return sum({status.st_ino: status.st_blocks * 512 for status in _stat_files(directory)}.values())
 
 
 def _stat_files(root: Path) -> Iterator[os.stat_result]:

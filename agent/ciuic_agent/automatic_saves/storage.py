@@ -4,30 +4,32 @@ Each medium has a directory with these entries:
 
 incoming/            the ranks write the next automatic save here
 restored/            the files that the ranks of the current attempt load
-own-<slot>/          the buffers with this pod's archives
-replica-<slot>/      the buffers with the archives of the previous slot
+own-<slot>/          this pod's parts; see `ciuic_store.file_tier`
+replica-<slot>/      the parts of the previous slot
+pool/                the links by which the ranks find their files for reuse; see `ciuic.hook.staging`
 
-The job has priority. If its own use grows into the margin of a limit, the buffers move to the other medium or are deleted.
+The job has priority. If its own use grows into the margin of a limit, the saves move to the other medium or are deleted.
 """
 
-import fcntl
 import logging
 import shutil
 import threading
-from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
+from ciuic.ipc.save_requests import OWN_PREFIX, POOL_DIR
 from ciuic.protocol.units import format_bytes
-from ciuic_agent.automatic_saves.space import BUFFERS, Gauge, Medium, count_needed_bytes, explain_obstacle
-from ciuic_agent.checkpoints.snapshots import Tiers
+from ciuic_agent.automatic_saves.space import Gauge, Medium, count_needed_bytes, count_used_bytes, explain_obstacle
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Finding
-from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierFull
+from ciuic_store.archive import Part
+from ciuic_store.file_tier import PARTIAL_PREFIX, FileTier
+from ciuic_store.snapshots.memory_tier import MemoryTierFull
 
 logger = logging.getLogger(__name__)
 
-_BUFFER_NAMES = tuple(f"buffer-{number}" for number in range(BUFFERS))
+REPLICA_PREFIX = "replica-"
 _ORDERED_RESTART_FILE = "ordered-restart"
 
 
@@ -35,50 +37,6 @@ def record_ordered_restart(memory_dir: Path) -> None:
     """Tell the agent of the next container that this one did not run out of memory, so that its saves can stay there."""
     with suppress(OSError):
         (memory_dir / _ORDERED_RESTART_FILE).touch()
-
-
-class MovableTier(MemoryTier):
-    """The buffers for the archives of one slot. Each of them can be in either medium."""
-
-    def __init__(
-        self, directories: dict[Medium, Path], slot: int, nodes: int, make_room: Callable[["MovableTier", int], None]
-    ) -> None:
-        super().__init__(directories[Medium.MEMORY], slot, nodes, BUFFERS)
-        self._paths = tuple(directory / name for directory in directories.values() for name in _BUFFER_NAMES)
-        self._directories = directories
-        self._make_room = make_room
-        self.payload_bytes = 0
-        """The size of the last archive that was offered to this tier, even if it did not fit."""
-
-    def prepare(self, payload_bytes: int, ranks: int) -> int:
-        self.payload_bytes = payload_bytes
-        self._make_room(self, payload_bytes)
-        return BUFFERS
-
-    def count_bytes(self, medium: Medium) -> int:
-        return sum(path.stat().st_size for path in self._directories[medium].glob("buffer-*"))
-
-    def move(self, medium: Medium) -> None:
-        """Move or create all buffers. Readers are not disturbed. Raises BlockingIOError while one is being written."""
-        self._directories[medium].mkdir(parents=True, exist_ok=True)
-        for name in _BUFFER_NAMES:
-            source, target = self._directories[_get_other(medium)] / name, self._directories[medium] / name
-            if not source.exists():
-                target.touch()
-                continue
-            partial = target.with_name("partial")
-            try:
-                with source.open("rb") as file:
-                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                    shutil.copyfile(source, partial)
-                    partial.replace(target)
-                    source.unlink()
-            finally:
-                partial.unlink(missing_ok=True)
-
-    def delete(self) -> None:
-        for directory in self._directories.values():
-            shutil.rmtree(directory, ignore_errors=True)
 
 
 class AutomaticSaveStorage:
@@ -93,42 +51,60 @@ class AutomaticSaveStorage:
         with suppress(OSError):
             marker.unlink()
         self._lock = threading.Lock()
-        self._tiers: dict[str, MovableTier] = {}
+        self._tiers: dict[str, FileTier] = {}
+        self._leftovers = self._find(f"{PARTIAL_PREFIX}*")
+        """The unfinished copies of the previous container."""
+        self._estimated_bytes, self._is_measured = 0, False
         self._medium = Medium.DISK
         """The medium that is tried first. Until the job has trained in this pod, its need for memory is unknown."""
 
-    def get_tiers(self, slot: int) -> Tiers:
-        return {slot: self._get_tier("own", slot)}
+    def get_tiers(self, slot: int) -> dict[int, FileTier]:
+        return {slot: self._get_tier(OWN_PREFIX, slot)}
 
-    def get_replica_tiers(self, slot: int) -> Tiers:
-        return {slot: self._get_tier("replica", slot)}
+    def get_replica_tiers(self, slot: int) -> dict[int, FileTier]:
+        return {slot: self._get_tier(REPLICA_PREFIX, slot)}
 
-    def _get_tier(self, role: str, slot: int) -> MovableTier:
-        name = f"{role}-{slot}"
+    def _get_tier(self, prefix: str, slot: int) -> FileTier:
+        name = f"{prefix}{slot}"
         if name not in self._tiers:
-            directories = {medium: root / name for medium, root in self._roots.items()}
-            self._tiers.setdefault(name, MovableTier(directories, slot, self.nodes, self._make_room))
+            directories = [root / name for root in self._roots.values()]
+            self._tiers.setdefault(name, FileTier(directories, slot, partial(self._find_room, name)))
         return self._tiers[name]
 
     def delete_other_tiers(self, slot: int) -> None:
-        for directory in (path for root in self._roots.values() for path in root.glob("own-*")):
-            if directory.name != f"own-{slot}":
+        for directory in self._find(f"{OWN_PREFIX}*"):
+            if directory.name != f"{OWN_PREFIX}{slot}":
                 shutil.rmtree(directory)
+
+    def _find(self, pattern: str) -> list[Path]:
+        return [path for root in self._roots.values() for path in root.glob(pattern)]
 
     # --- Files ---
 
     def is_incoming(self, directory: Path) -> bool:
         return directory.parent in (root / "incoming" for root in self._roots.values())
 
-    def create_restored_dir(self, size_bytes: int) -> Path | None:
-        """Return an empty directory for the files of a restore, or None if they fit nowhere."""
-        self.delete_restored()
+    def add_part(self, part: Part) -> None:
+        """Keep a save that the ranks have written below `incoming`. Raises FileChangedError or OSError."""
+        (slot,) = part.slots
+        for path in self._find(f"{POOL_DIR}/*/*"):
+            if path.stat().st_nlink == 1:  # This save had no use for it.
+                path.unlink()
+        self.get_tiers(slot)[slot].add(part, Path(part.root).parents[1] / f"{OWN_PREFIX}{slot}")
+        self._is_measured = True
+
+    def create_restored_dir(self, size_bytes: int, own_dir: Path | None) -> Path | None:
+        """Return an empty directory for a restore, or None if it fits nowhere. Files in `own_dir` need no room beside it."""
+        needed_bytes = dict.fromkeys((self._medium, _get_other(self._medium)), size_bytes)
+        for medium, root in self._roots.items():
+            if own_dir is not None and own_dir.is_relative_to(root):
+                needed_bytes[medium] -= count_used_bytes(own_dir)
         with self._lock:
-            medium = self._find_medium(lambda _: size_bytes)
-        if medium is None:
-            return None
-        (self._roots[medium] / "restored").mkdir(parents=True, exist_ok=True)
-        return (self._roots[medium] / "restored").resolve()
+            for medium in sorted(needed_bytes, key=needed_bytes.__getitem__):
+                if needed_bytes[medium] <= max(0, self._count_free_bytes(medium)):
+                    (self._roots[medium] / "restored").mkdir(parents=True, exist_ok=True)
+                    return (self._roots[medium] / "restored").resolve()
+        return None
 
     def delete_restored(self) -> None:
         for root in self._roots.values():
@@ -137,17 +113,24 @@ class AutomaticSaveStorage:
     def delete_incoming(self) -> None:
         for root in self._roots.values():
             shutil.rmtree(root / "incoming", ignore_errors=True)
+            shutil.rmtree(root / POOL_DIR, ignore_errors=True)
 
     # --- Space ---
 
     def choose_incoming_dir(self, estimated_bytes: int) -> Path | Finding:
         """Return the directory for the next automatic save, or explain why there is none.
 
-        Until the peer has offered an archive, its part is assumed to be as large as that of this pod.
+        The estimate applies until the job has saved. Until the peer has offered a part, it is taken to be as large as our own.
         """
-        sizes = {name.partition("-")[0]: tier.payload_bytes for name, tier in self._tiers.copy().items()}
-        own_bytes = max(estimated_bytes, sizes.get("own", 0))
-        needed_bytes = count_needed_bytes(own_bytes, (sizes.get("replica") or own_bytes) if self._has_peer else 0)
+        sizes = {}
+        for name, tier in self._tiers.copy().items():
+            if tier.part_bytes is not None:
+                sizes[name.removesuffix(str(tier.slot))] = tier.part_bytes
+        if estimated_bytes != self._estimated_bytes:  # Another stage of the script may save much more.
+            self._estimated_bytes, self._is_measured = estimated_bytes, False
+        own_bytes = sizes[OWN_PREFIX] if self._is_measured else estimated_bytes
+        peer_bytes = sizes.get(REPLICA_PREFIX, own_bytes) if self._has_peer else 0
+        needed_bytes = count_needed_bytes(own_bytes, peer_bytes)
         limits = []
         with self._lock:
             for medium in Medium:
@@ -157,39 +140,41 @@ class AutomaticSaveStorage:
                     return self._roots[medium] / "incoming"
         return explain_obstacle(needed_bytes, *limits)
 
+    def sweep(self) -> None:
+        """Free the space of discarded parts."""
+        for tier in self._tiers.copy().values():
+            tier.sweep()
+        while self._leftovers:
+            shutil.rmtree(self._leftovers.pop(), ignore_errors=True)
+
     def yield_to_job(self) -> None:
-        """Record the job's peaks, and take the buffers out of a medium in which they no longer leave the margin."""
+        """Record the job's peaks, and take the saves out of a medium in which they no longer leave the margin."""
         with self._lock:
             self._gauge.measure(Medium.MEMORY)
-            for tier in self._tiers.copy().values():
-                for medium in Medium:
-                    if tier.count_bytes(medium) and self._count_free_bytes(medium) < 0:
-                        self._evacuate(tier, medium)
+            for name in self._tiers.copy():
+                for medium, root in self._roots.items():
+                    if any(root.glob(f"{name}/*")) and self._count_free_bytes(medium) < 0:
+                        self._evacuate(name, medium)
 
-    def _evacuate(self, tier: MovableTier, medium: Medium) -> None:
-        other = _get_other(medium)
+    def _evacuate(self, name: str, medium: Medium) -> None:
+        other, directory = _get_other(medium), self._roots[medium] / name
+        shutil.rmtree(self._roots[medium] / POOL_DIR, ignore_errors=True)
         try:
-            if tier.count_bytes(medium) <= self._count_free_bytes(other):
-                tier.move(other)
+            if count_used_bytes(directory) <= self._count_free_bytes(other):
+                self._tiers[name].move(directory, self._roots[other] / name)
                 logger.info("moved automatic saves to the %s, because the job needs the %s", other, medium)
                 return
-        except BlockingIOError:
-            return  # The next call moves the buffer that is being written.
         except OSError as error:
             logger.warning("cannot move automatic saves to the %s: %s", other, error)
-        tier.delete()
+        shutil.rmtree(directory, ignore_errors=True)
         logger.warning("deleted automatic saves, because the job needs the %s and the %s has no room", medium, other)
 
-    def _make_room(self, tier: MovableTier, payload_bytes: int) -> None:
+    def _find_room(self, name: str, size_bytes: int) -> Path:
         with self._lock:
-            medium = self._find_medium(lambda candidate: BUFFERS * payload_bytes - tier.count_bytes(candidate))
-            if medium is None:
-                raise MemoryTierFull(f"neither the memory nor the disk has room for {format_bytes(payload_bytes)}")
-            tier.move(medium)
-
-    def _find_medium(self, count_bytes: Callable[[Medium], int]) -> Medium | None:
-        candidates = (self._medium, _get_other(self._medium))
-        return next((medium for medium in candidates if count_bytes(medium) <= self._count_free_bytes(medium)), None)
+            for medium in (self._medium, _get_other(self._medium)):
+                if size_bytes <= self._count_free_bytes(medium):
+                    return self._roots[medium] / name
+        raise MemoryTierFull(f"neither the memory nor the disk has room for {format_bytes(size_bytes)}")
 
     def _count_free_bytes(self, medium: Medium) -> int:
         return self._gauge.measure(medium).room_bytes - self._gauge.count_held_bytes(medium)

@@ -25,6 +25,7 @@ from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.backends.transfers import MemoryReader, TransferCanceledError
+from ciuic_store.file_tier import FileTier
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ShardStream
@@ -40,6 +41,8 @@ logger = logging.getLogger(__name__)
 
 Tiers = Mapping[int, MemoryTier]
 """The memory tier of each rank, keyed by global rank."""
+AnyTiers = Mapping[int, MemoryTier | FileTier]
+"""These, or the file tier of a pod's automatic saves, keyed by its slot."""
 
 
 class TierLayout(Protocol):
@@ -47,9 +50,9 @@ class TierLayout(Protocol):
 
     nodes: int
 
-    def get_tiers(self, slot: int) -> Tiers: ...
+    def get_tiers(self, slot: int) -> AnyTiers: ...
 
-    def get_replica_tiers(self, slot: int) -> Tiers: ...
+    def get_replica_tiers(self, slot: int) -> AnyTiers: ...
 
     def delete_other_tiers(self, slot: int) -> None: ...
 
@@ -231,13 +234,13 @@ def _cancel_upload(tier: MemoryTier, checkpoint: CheckpointId) -> None:
 # --- The snapshots or replicas of several ranks ---
 
 
-def list_snapshots(tiers: Tiers) -> tuple[CheckpointId, ...]:
+def list_snapshots(tiers: AnyTiers) -> tuple[CheckpointId, ...]:
     """Return the snapshots that every local rank has, newest first. Only headers are read."""
     per_rank = [{snapshot.checkpoint for snapshot in tier.list_snapshots()} for tier in tiers.values()]
     return tuple(sorted(set.intersection(*per_rank), reverse=True)) if per_rank else ()
 
 
-def discard_off_lineage(tiers: Tiers, directive: Directive) -> None:
+def discard_off_lineage(tiers: AnyTiers, directive: Directive) -> None:
     """Discard snapshots that are not on the attempt's lineage. The uploader later discards any that it has pinned."""
     for rank, tier in tiers.items():
         for snapshot in tier.list_snapshots():

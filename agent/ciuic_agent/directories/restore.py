@@ -45,6 +45,7 @@ from ciuic_store.volume_watch import watch_volume
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.1
+MIN_LINK_BYTES = 2**20
 WITHDRAWN = "withdrawn"
 """An attempt has this record if its checkpoint was not put back, because the script had deleted it."""
 _reader = FileReader()
@@ -108,19 +109,19 @@ class Downloader:
 
     def __init__(self, repository: CheckpointRepository | None, is_needed: Callable[[], bool]) -> None:
         self._repository = repository
-        self._is_needed = is_needed
-        self._readers: dict[CheckpointId, ShardReader] = {}
+        self.is_needed = is_needed
+        self.readers: dict[CheckpointId, ShardReader] = {}
         self._indexes: dict[CheckpointId, list[Index]] = {}
 
     def open(self, checkpoint: CheckpointId) -> ShardReader:
-        if checkpoint not in self._readers:
-            self._readers[checkpoint] = self._create_reader(checkpoint)
-        return self._readers[checkpoint]
+        if checkpoint not in self.readers:
+            self.readers[checkpoint] = self._create_reader(checkpoint)
+        return self.readers[checkpoint]
 
     def _create_reader(self, checkpoint: CheckpointId) -> ShardReader:
         if self._repository is None:
             raise DamagedCheckpointError("it is no longer in the pods, and there is no checkpoint.path")
-        return self._repository.open_reader(self._repository.get_manifest(checkpoint), self._is_needed)
+        return self._repository.open_reader(self._repository.get_manifest(checkpoint), self.is_needed)
 
     def read_indexes(self, checkpoint: CheckpointId) -> list[Index]:
         if checkpoint not in self._indexes:
@@ -140,7 +141,7 @@ class Downloader:
 
 @dataclass(frozen=True)
 class RestoredAutomaticSave:
-    """An automatic save that has been unpacked outside the script's directories."""
+    """An automatic save that has been restored outside the script's directories."""
 
     plan: RestorePlan
     downloader: Downloader
@@ -248,19 +249,22 @@ def _choose_root(config: AgentConfig, saved_root: str, first: Part) -> str:
 def plan_automatic_save(
     config: AgentConfig, downloader: Downloader, checkpoint: CheckpointId, slot: int, root: str
 ) -> RestorePlan:
-    """Plan the unpacking of an automatic save to `root`. The directories of its stages are those of the pod in the same slot."""
+    """Plan the restore of an automatic save to `root`. The directories of its stages are those of the pod in the same slot."""
     plan = plan_download(config, downloader, checkpoint, slot, lambda *_: None, root)
     indexes = downloader.read_indexes(checkpoint)
     *earlier, current = indexes[slot if slot < len(indexes) else 0].part.stages
     return replace(plan, stages=(*earlier, replace(current, checkpoint=plan.name)))
 
 
-def unpack_files(plan: RestorePlan, downloader: Downloader) -> None:
-    """Write the files that this pod needs to an empty directory."""
+def place_files(plan: RestorePlan, downloader: Downloader) -> None:
+    """Put the files that this pod needs into an empty directory. Large local ones are linked."""
     needed = {Path(path): file for path, file in plan.files.items() if file.is_needed}
     for path in needed:
         path.parent.mkdir(parents=True, exist_ok=True)
-    _create_files(needed, downloader, may_link=False)
+    # A script may edit a small file, such as the trainer's state, which must not change the save.
+    small = {path: file for path, file in needed.items() if file.copy and file.version.size_bytes < MIN_LINK_BYTES}
+    _create_files(small, downloader, may_link=False)
+    _create_files({path: file for path, file in needed.items() if path not in small}, downloader, may_link=True)
 
 
 def require_commit(repository: CheckpointRepository | None, checkpoint: CheckpointId, *, is_staged: bool) -> None:

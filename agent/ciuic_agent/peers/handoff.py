@@ -5,14 +5,17 @@ import functools
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import cast
 
 from ciuic_agent.checkpoints import snapshots
+from ciuic_agent.peers.parts import copy_part
 from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.names import SPARE
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff
+from ciuic_store.file_tier import FileTier
 
 logger = logging.getLogger(__name__)
 
@@ -73,8 +76,14 @@ class HandoffReceiver:
             return self._directive is not None and self._directive.handoff == handoff
 
         checkpoint, tiers = handoff.checkpoint, self._layout.get_tiers(handoff.slot)
-        read = functools.partial(read_shard, handoff.source, token, checkpoint, is_needed)
-        fetch = functools.partial(snapshots.fetch_checkpoint, tiers, checkpoint, None, is_needed, read)
+
+        def fetch() -> None:
+            if isinstance(files := tiers.get(handoff.slot), FileTier):
+                copy_part(files, handoff.source, token, checkpoint, is_needed)
+            else:
+                read = functools.partial(read_shard, handoff.source, token, checkpoint, is_needed)
+                snapshots.fetch_checkpoint(cast("snapshots.Tiers", tiers), checkpoint, None, is_needed, read)
+
         error = await run_in_thread(self._thread, fetch)
         if error is None:
             self.received = (checkpoint,)

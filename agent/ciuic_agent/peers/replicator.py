@@ -17,6 +17,7 @@ from contextlib import closing
 import msgspec
 
 from ciuic_agent.checkpoints import snapshots
+from ciuic_agent.peers.parts import copy_part
 from ciuic_agent.peers.transfer import AUTH_SCHEME, read_shard
 from ciuic_agent.threads import run_concurrently, run_in_thread
 from ciuic_api.names import SPARE
@@ -27,6 +28,7 @@ from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.file_tier import FileTier
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierError, Reservation
 
@@ -50,8 +52,8 @@ class Replicator:
         """The directive of the attempt whose snapshots are being replicated, or None between attempts."""
         self._token = ""
         """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
-        self._local_tiers: snapshots.Tiers = {}
-        self.replica_tiers: snapshots.Tiers = {}
+        self._local_tiers: snapshots.AnyTiers = {}
+        self.replica_tiers: snapshots.AnyTiers = {}
         """The memory tiers that hold replicas for the ranks of the previous slot."""
 
     def apply_directive(self, directive: Directive) -> None:
@@ -104,7 +106,7 @@ class Replicator:
         offered = snapshots.list_snapshots(self._local_tiers) if self._attempt is not None else ()
         return msgspec.json.encode(offered[:1])
 
-    def find_tier(self, rank: int) -> MemoryTier | None:
+    def find_tier(self, rank: int) -> MemoryTier | FileTier | None:
         """Return the memory tier with a rank's snapshots or replicas, or None if this pod has neither."""
         return self._local_tiers.get(rank) or self.replica_tiers.get(rank)
 
@@ -151,6 +153,12 @@ class Replicator:
         def store_shard(rank: int) -> None:
             tier = tiers[rank]
             if any(snapshot.checkpoint == checkpoint for snapshot in tier.list_snapshots()):
+                return
+            if isinstance(tier, FileTier):
+                with self._lock:
+                    if is_needed():
+                        tier.keep_newest()
+                copy_part(tier, listener, attempt.token, checkpoint, is_needed)
                 return
             (size_bytes, chunks), persist = read_shard(listener, attempt.token, checkpoint, is_needed, rank)
             with closing(chunks):

@@ -4,10 +4,9 @@ import hashlib
 import json
 import socket
 import ssl
-import threading
 import zlib
 from collections.abc import Callable, Generator
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
@@ -15,11 +14,14 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any, Protocol
 
+import msgspec
+
 from ciuic_agent.checkpoints.snapshots import PeerShard
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.file_tier import FileTier
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.shards import ShardStream
 from ciuic_store.snapshots.memory_tier import MemoryTier, SnapshotNotFoundError
@@ -41,49 +43,42 @@ def read_shard(
     False. A certificate or token mismatch counts as unreachable: a restarted peer agent has a new certificate and no
     token yet, but its replicas are still valid.
     """
-    connection, response = _request(listener, token, checkpoint, rank, {})
+    connection = connect(listener)
+    response = request(connection, token, checkpoint, rank)
     size_bytes, crc = int(response.headers["Content-Length"]), int(response.headers[CHECKSUM_HEADER])
     chunks = _stream_verified(connection, response, (size_bytes, crc), is_needed)
     return PeerShard(ShardStream(size_bytes, chunks), response.headers[PERSIST_HEADER] == "1")
 
 
-def read_slice(
-    listener: Listener | None, token: str, checkpoint: CheckpointId, rank: int, bounds: tuple[int, int | None]
-) -> bytes:
-    """Return the result of `slice_snapshot` in a peer, which the caller must verify. The errors are those of `read_shard`."""
-    connection, response = _request(listener, token, checkpoint, rank, {SLICE_HEADER: json.dumps(bounds)})
-    with closing(connection):
-        try:
-            return response.read()
-        except (OSError, HTTPException) as error:
-            raise StoreUnreachableError(f"the transfer from the peer was interrupted: {error}") from error
-
-
-def slice_snapshot(tier: MemoryTier, checkpoint: CheckpointId, start: int, end: int | None) -> bytes:
-    """Return a slice of a snapshot's payload. Raises SnapshotNotFoundError."""
-    pinned, _ = tier.pin(checkpoint)
-    with pinned:
-        try:
-            return bytes(pinned.payload()[start:end])
-        except ValueError as error:
-            raise SnapshotNotFoundError(f"the buffer of checkpoint {checkpoint} is truncated") from error
-
-
-def _request(
-    listener: Listener | None, token: str, checkpoint: CheckpointId, rank: int, headers: dict[str, str]
-) -> tuple[HTTPSConnection, HTTPResponse]:
+def connect(listener: Listener | None) -> HTTPSConnection:
+    """Connect to a peer and check its certificate. Raises StoreUnreachableError."""
     if listener is None:
         raise StoreUnreachableError("the peer's address is not known yet")
     host = listener.address.rpartition(":")[0]
     connection = HTTPSConnection(
         host, listener.shard_port, timeout=TIMEOUT_SECONDS, context=_create_unverified_context()
     )
+    connection.auto_open = False  # A new connection would send the token without this check.
     try:
         connection.connect()
         certificate = connection.sock.getpeercert(binary_form=True)
-        if hashlib.sha256(certificate or b"").hexdigest() != listener.certificate:
-            raise StoreUnreachableError("the server at the peer's address has an unexpected TLS certificate")
-        headers = {"Authorization": f"{AUTH_SCHEME} {token}", **headers}
+    except OSError as error:
+        connection.close()
+        raise StoreUnreachableError(f"the peer is not responding: {error}") from error
+    if hashlib.sha256(certificate or b"").hexdigest() != listener.certificate:
+        connection.close()
+        raise StoreUnreachableError("the server at the peer's address has an unexpected TLS certificate")
+    return connection
+
+
+def request(
+    connection: HTTPSConnection, token: str, checkpoint: CheckpointId, rank: int, part: range | None = None
+) -> HTTPResponse:
+    """Ask for a snapshot, or for the summary or a byte range of an automatic save. An error closes the connection."""
+    headers = {"Authorization": f"{AUTH_SCHEME} {token}"}
+    if part is not None:
+        headers[SLICE_HEADER] = json.dumps([part.start, part.stop])
+    try:
         connection.request("GET", f"{PATH}/{rank}/{checkpoint}", headers=headers)
         response = connection.getresponse()
         if response.status == HTTPStatus.FORBIDDEN:
@@ -98,7 +93,7 @@ def _request(
     except (DamagedCheckpointError, StoreUnreachableError):
         connection.close()
         raise
-    return connection, response
+    return response
 
 
 def _stream_verified(
@@ -142,7 +137,7 @@ SEND_TIMEOUT_SECONDS = 300.0
 class ShardHolder(Protocol):
     def is_authorized(self, authorization: str) -> bool: ...
 
-    def find_tier(self, rank: int) -> MemoryTier | None: ...
+    def find_tier(self, rank: int) -> MemoryTier | FileTier | None: ...
 
 
 class ShardServer(ThreadingTCPServer):
@@ -156,10 +151,13 @@ class ShardServer(ThreadingTCPServer):
         super().__init__((address, 0), partial(_Handler, holder))
         self.socket.setblocking(False)
         self._context = context
-        self._connections = threading.Semaphore(MAX_CONNECTIONS)
+        self.connections: set[socket.socket] = set()
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._connections.acquire(blocking=False)
+        if len(self.connections) >= MAX_CONNECTIONS:
+            return False
+        self.connections.add(request)
+        return True
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         try:
@@ -167,11 +165,13 @@ class ShardServer(ThreadingTCPServer):
             with suppress(OSError), self._context.wrap_socket(request, server_side=True) as connection:
                 super().finish_request(connection, client_address)
         finally:
-            self._connections.release()
+            self.connections.discard(request)
 
 
 class _Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
+    protocol_version = "HTTP/1.1"
+    server: ShardServer
 
     def __init__(self, holder: ShardHolder, *arguments: Any) -> None:
         self._holder = holder
@@ -189,13 +189,10 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_FOUND)
             return
         try:
-            if SLICE_HEADER in self.headers:
-                data = slice_snapshot(tier, checkpoint, *json.loads(self.headers[SLICE_HEADER]))
-                self.send_response(HTTPStatus.OK)
-                self.send_header("Content-Length", str(len(data)))
-                self.end_headers()
-                self.wfile.write(data)
+            if isinstance(tier, FileTier):
+                self._send_part(tier, checkpoint)
                 return
+            self.close_connection = True
             with tier.open_unlocked(checkpoint, CHUNK_BYTES) as (snapshot, chunks):
                 self.send_response(HTTPStatus.OK)
                 self.send_header("Content-Length", str(snapshot.size_bytes))
@@ -206,6 +203,18 @@ class _Handler(BaseHTTPRequestHandler):
                 self.wfile.writelines(chunks)
         except SnapshotNotFoundError:
             self.send_error(HTTPStatus.NOT_FOUND)
+
+    def _send_part(self, tier: FileTier, checkpoint: CheckpointId) -> None:
+        if SLICE_HEADER in self.headers:
+            body = tier.read_range(checkpoint, range(*json.loads(self.headers[SLICE_HEADER])))
+        else:
+            body = memoryview(msgspec.json.encode(tier.summarize(checkpoint)))
+        self.send_response(HTTPStatus.OK)
+        self.send_header("Content-Length", str(len(body)))
+        if len(self.server.connections) > MAX_CONNECTIONS // 2:
+            self.send_header("Connection", "close")  # Other pods are waiting for their turn.
+        self.end_headers()
+        self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
         """Keep requests out of the training log."""

@@ -22,6 +22,8 @@ class RangeReader(io.RawIOBase):
     def __init__(self, size_bytes: int, is_needed: Callable[[], bool] = lambda: True) -> None:
         self.size_bytes = size_bytes
         self.is_needed = is_needed
+        self.crc32: int | None = None
+        """The expected checksum of all bytes. If it is known, a shard upload verifies it."""
         self._position = 0
 
     def read_range(self, part: range) -> memoryview:

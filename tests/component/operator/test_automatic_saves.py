@@ -42,8 +42,7 @@ class Training:
 
     async def wait_for_replicas(self, step: int) -> None:
         def has_replica(pod: Path) -> bool:
-            buffers = pod.glob("*/automatic-saves/replica-*/buffer-*")
-            return any(path.read_bytes()[8:16] == step.to_bytes(8, "little") for path in buffers)
+            return any(pod.glob(f"*/automatic-saves/replica-*/{step}.a*"))
 
         await eventually("the replicas", lambda: all(has_replica(pod.directory) for pod in self.pods.agents.values()))
 
@@ -152,11 +151,8 @@ async def test_unusable_automatic_saves_do_not_fail_the_job(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     async with train(operator, job, tmp_path, nodes=1, has_store=False) as training:
-        for path in training.find("own-0/buffer-*"):
-            data = path.read_bytes()
-            if data[8:16] == (6).to_bytes(8, "little"):
-                end = data.rindex(b"6\0")
-                path.write_bytes(data[:end] + b"7" + data[end + 1 :])
+        (path,) = training.find("own-0/6.a1/files/*/rank_0.bin")
+        path.write_text("7")
         (tmp_path / "until").write_text("0")
         training.kill_rank()
         await training.wait_for_resume(3, "an automatic save of step 5 with ['checkpoint-4']")

@@ -1,5 +1,6 @@
-"""Tests where automatic saves are kept, and that they are unpacked only if they are intact."""
+"""Tests where automatic saves are kept, and that they are restored only if they are intact."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -7,15 +8,15 @@ import pytest
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
-from ciuic_agent.automatic_saves import archives, space
+from ciuic_agent.automatic_saves import space
+from ciuic_agent.automatic_saves.restore import restore_automatic_save
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage, record_ordered_restart
 from ciuic_agent.directories import restore
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Finding, Holder, Restore, RetentionPolicy, Tier
-from ciuic_store.archive import Part
+from ciuic_store.archive import Part, list_versions
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.retention import find_expired
-from ciuic_store.snapshots.memory_tier import MemoryTierFull
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import write_file
 
@@ -42,7 +43,7 @@ class Pod:
         self.tiers = self.storage.get_tiers(0)
 
     def _read_stats(self) -> MemoryStats:
-        held_bytes = sum(path.stat().st_blocks * 512 for path in self.directory.glob("memory/**/buffer-*"))
+        held_bytes = space.count_used_bytes(self.directory / "memory")
         return MemoryStats(kills=self.kills, limit_bytes=LIMIT, used_bytes=self.job_bytes + held_bytes)
 
     def choose(self, size_bytes: int) -> str:
@@ -52,8 +53,8 @@ class Pod:
     def fill_disk(self, size_bytes: int) -> None:
         write_file(self.directory / "output/checkpoint", "x" * size_bytes)
 
-    def save(self, step: int) -> None:
-        root = self.directory / "files"
+    def save(self, step: int, estimated_bytes: int = 1000 * KIB) -> None:
+        root = Path(str(self.storage.choose_incoming_dir(estimated_bytes)), str(step))
         write_file(root / "save/model.bin", str(step) * 1000 * KIB)
         part = Part(
             world_size=2,
@@ -61,24 +62,23 @@ class Pod:
             root=str(root),
             name="save",
             slots=(0,),
-            files=archives.list_files(root),
+            files=list_versions(root),
             stages=(TrainingStage("stage", "Test"),),
             is_automatic=True,
         )
-        archives.pack(part, self.tiers[0])
+        self.storage.add_part(part)
 
     def load(self, step: int) -> str:
         wanted = Restore(checkpoint=CheckpointId(step, 1), tier=Tier.MEMORY, holders=(Holder(tier=Tier.MEMORY),))
         directive = Directive(attempt=2, run=True, slot=0, restore=wanted)
-        downloader = archives.AutomaticSaveDownloader(None, lambda: True, directive, self.tiers)
-        plan = restore.plan_automatic_save(
-            self.config, downloader, wanted.checkpoint, 0, str(self.directory / "restored")
-        )
-        restore.unpack_files(plan, downloader)
-        return "".join(set(Path(plan.name, "model.bin").read_text()))
+        downloader = restore.Downloader(None, lambda: True)
+        plan = restore_automatic_save(self.config, self.storage, directive, downloader, lambda plan: plan).plan
+        content = "".join(set(Path(plan.name, "model.bin").read_text()))
+        self.storage.delete_restored()
+        return content
 
     def list_media(self) -> set[str]:
-        return {path.relative_to(self.directory).parts[0] for path in self.directory.glob("**/buffer-*")}
+        return {path.relative_to(self.directory).parts[0] for path in self.directory.rglob("model.bin")}
 
 
 @pytest.fixture
@@ -87,23 +87,29 @@ def pod(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pod:
 
 
 def test_saves_fit_only_above_the_peak_and_with_the_copy_of_the_peer(pod: Pod) -> None:
-    pod.job_bytes = 2900 * KIB
+    pod.job_bytes = 4900 * KIB
     assert pod.choose(1000 * KIB) == "memory"
     pod.save(1)
     assert pod.choose(1000 * KIB) == "memory", "the saves themselves are not part of the job's peak"
-    pod.job_bytes = 3100 * KIB
+    pod.job_bytes = 5100 * KIB
     assert pod.choose(1000 * KIB) == "disk"
     pod.job_bytes = KIB
     assert pod.choose(1000 * KIB) == "disk", "the peak is remembered"
-    pod.fill_disk(3100 * KIB)
+    pod.fill_disk(5100 * KIB)
     obstacle = pod.choose(1000 * KIB)
-    assert "The memory limit leaves only 5.762 MiB" in obstacle and "The ephemeral-storage limit" in obstacle
+    assert "The memory limit leaves only 3.809 MiB" in obstacle and "The ephemeral-storage limit" in obstacle
 
 
 def test_large_part_of_the_peer_stops_the_saves(pod: Pod) -> None:
-    with pytest.raises(MemoryTierFull):
-        pod.storage.get_replica_tiers(1)[1].prepare(5000 * KIB, 1)
+    pod.storage.get_replica_tiers(1)[1].part_bytes = 5000 * KIB
     assert pod.choose(KIB).startswith("Automatic saves need")
+
+
+def test_real_size_replaces_the_estimate(pod: Pod) -> None:
+    pod.save(1, estimated_bytes=2000 * KIB)
+    pod.job_bytes = 4000 * KIB
+    assert pod.choose(2000 * KIB) == "memory"
+    assert pod.choose(2100 * KIB) == "disk", "another stage has begun"
 
 
 def test_saves_give_way_to_a_growing_job(pod: Pod) -> None:
@@ -139,15 +145,21 @@ def test_saves_stay_in_memory_only_after_an_ordered_container_restart(pod: Pod) 
     assert pod.list_media() == {"disk"}
 
 
-@pytest.mark.parametrize("offset", [4096 + 600, 500 * KIB, None], ids=["index", "file", "truncated"])
-def test_damage_is_found_while_unpacking(pod: Pod, offset: int | None) -> None:
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("record.json", b"Test", b"Best"),
+        ("record.json", b"{", b""),
+        ("model.bin", b"1", b"2"),
+        ("model.bin", b"1", b""),
+    ],
+)
+def test_damage_is_found_in_a_restore(pod: Pod, name: str, old: bytes, new: bytes) -> None:
     pod.save(1)
-    with max(pod.directory.glob("**/buffer-*"), key=lambda path: path.stat().st_size).open("r+b") as file:
-        if offset is None:
-            file.truncate(500 * KIB)
-        else:
-            file.seek(offset)
-            file.write(b"?")
+    (path,) = pod.directory.rglob(name)
+    modified_ns = path.stat().st_mtime_ns
+    path.write_bytes(path.read_bytes().replace(old, new, 1))
+    os.utime(path, ns=(modified_ns, modified_ns))
     with pytest.raises(DamagedCheckpointError):
         pod.load(1)
 

@@ -229,7 +229,7 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
             else:
                 unpacked.mkdir()
                 plan = restore.plan_automatic_save(configure(output), downloader, CHECKPOINT, 0, str(unpacked))
-                restore.unpack_files(source.confine(plan, DIRECTIVE, is_automatic=True), downloader)
+                restore.place_files(source.confine(plan, DIRECTIVE, is_automatic=True), downloader)
         assert set(list_escaping_links(output)) <= {output / "old"}
         assert not list_escaping_links(unpacked)
 

@@ -1,0 +1,79 @@
+"""Gathers the files of an automatic save that this pod's ranks load, in a directory of the agent.
+
+The pod's own files are verified where they are, and linked. The others come from the pods that hold them, or from the store
+if a part is in no pod. A new pod keeps its own part, so that a second failure does not fetch it again.
+"""
+
+import logging
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+from ciuic.protocol.units import format_bytes
+from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic_agent.checkpoints.snapshots import list_snapshots
+from ciuic_agent.directories import restore
+from ciuic_agent.directories.restore import Downloader, RestoredAutomaticSave, RestorePlan
+from ciuic_agent.peers.parts import Holders, PartReader
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.messages import Directive, Listener, Restore, Tier
+from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.file_tier import FileTier
+from ciuic_store.manifest import DamagedCheckpointError
+
+logger = logging.getLogger(__name__)
+
+
+def restore_automatic_save(
+    config: AgentConfig,
+    storage: AutomaticSaveStorage,
+    directive: Directive,
+    downloader: Downloader,
+    confine: Callable[[RestorePlan], RestorePlan],
+) -> RestoredAutomaticSave:
+    """Restore the directive's checkpoint. Raises OSError and the errors of `CheckpointSource.prepare`."""
+    wanted, slot = directive.restore, directive.slot
+    assert wanted is not None
+    if not wanted.holders:  # The operator has not seen this pod's report yet.
+        raise StoreUnreachableError("the pods that hold it are not known yet")
+    checkpoint, own = wanted.checkpoint, storage.get_tiers(slot)[slot]
+    holders = _locate_parts(wanted, storage, slot)
+    storage.delete_restored()
+    with closing(PartReader(checkpoint, holders, directive.token, downloader.is_needed)) as parts:
+        is_in_pods = all(holder.tier is not Tier.STORE for holder in wanted.holders)
+        if is_in_pods:
+            downloader.readers[checkpoint] = parts.open()
+        indexes = downloader.read_indexes(checkpoint)
+        if not all(index.part.is_automatic and index.part.checkpoint == checkpoint for index in indexes):
+            raise DamagedCheckpointError("its parts belong to different saves")
+
+        own_dir = None
+        if holders.get(slot) is own:
+            own.verify(checkpoint)
+            own_dir = own.get_files_dir(checkpoint)
+        elif is_in_pods:
+            own.receive(downloader.open(checkpoint), slot, persist=parts.summaries[slot].persist)
+            own_dir = own.get_files_dir(checkpoint)
+
+        sizes = restore.plan_automatic_save(config, downloader, checkpoint, slot, "/").files.values()
+        size_bytes = sum(file.version.size_bytes for file in sizes if file.is_needed)
+        root = storage.create_restored_dir(size_bytes, own_dir)
+        if root is None:
+            raise DamagedCheckpointError(f"neither the memory nor the disk has room for its {format_bytes(size_bytes)}")
+        plan = confine(restore.plan_automatic_save(config, downloader, checkpoint, slot, str(root)))
+        files = dict(plan.files)
+        for path, file in plan.files.items():
+            if file.is_own and own_dir is not None:
+                files[path] = replace(file, copy=own_dir / Path(path).relative_to(root))
+        restore.place_files(replace(plan, files=files), downloader)
+    logger.info("restored the automatic save %s to %s", checkpoint, root)
+    return RestoredAutomaticSave(plan, downloader)
+
+
+def _locate_parts(wanted: Restore, storage: AutomaticSaveStorage, own_slot: int) -> Holders:
+    holders: dict[int, FileTier | Listener | None] = {slot: item.listener for slot, item in enumerate(wanted.holders)}
+    for tiers in (storage.get_replica_tiers((own_slot - 1) % storage.nodes), storage.get_tiers(own_slot)):
+        if wanted.checkpoint in list_snapshots(tiers):
+            holders.update(tiers)
+    return holders
