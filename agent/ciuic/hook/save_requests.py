@@ -48,6 +48,7 @@ from .launcher_support import read_topology
 from .meetings import Meetings, Tally
 from .patching import after_fork, guarded, log
 from .save_hooks import find_user_code
+from .staging import stager
 
 REQUEST_TIMEOUTS_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """A rank waits this long at consecutive steps for the others to get an order. A user's request then fails."""
@@ -441,7 +442,7 @@ class _Loop:
             directory.mkdir(parents=True, exist_ok=True)
             _delete_older_saves(directory.parents[1])
             checkpoints.read_state()
-            with checkpoints.hiding_saves():
+            with checkpoints.hiding_saves(), stager.staging(directory, directory.parents[1] / records.POOL_DIR):
                 path = self._saver.save_automatically(directory)
         except Exception as error:  # noqa: BLE001 - the script has not asked for this save
             votes = {"error": f"{error!r}"[:MAX_ERROR_CHARACTERS]}

@@ -35,6 +35,7 @@ from ..patching import before_call, get_argument, guarded, log, wrap
 from ..pipeline_metrics import pipeline_metrics
 from ..save_hooks import list_state_hooks
 from ..save_requests import Saver, save_requests
+from ..staging import stager
 from . import pytorch, remote_files, saving
 from .adapter import BuiltInAdapter
 
@@ -76,6 +77,9 @@ def _get_local_path(location: object) -> str | None:
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     writer = get_argument(args, kwargs, 1, "storage_writer")
     path = _get_local_path(getattr(writer, "path", None))
+    if stager.is_staged(path):
+        with saving.replacing(writer, sync_files=False):  # An automatic save does not outlive its node anyway.
+            return original(*args, **kwargs)
     if path is None or os.path.normpath(path) in _asynchronous_saves:
         with checkpoints.hiding_saves():  # Each shard is written with `torch.save`.
             return original(*args, **kwargs)
@@ -156,8 +160,10 @@ def _fetch_plan(directory: Path, locations: Any, plan: Any) -> dict[Any, Any]:
 
 
 def _open_stream(original: Callable[..., Any], file_system: Any, path: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Download a whole file for a reader whose plan was not observed."""
+    """Stage a file of an automatic save, or download a whole file for a reader whose plan was not observed."""
     mode = get_argument(args, kwargs, 0, "mode", "")
+    if mode == "wb" and stager.is_staged(path):
+        return stager.open(path)
     if "r" in mode:
         path = remote_files.fetch_file(path)
     return original(file_system, path, *args, **kwargs)

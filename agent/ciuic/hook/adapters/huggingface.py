@@ -13,6 +13,7 @@ import copy
 import functools
 import inspect
 import math
+import os
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator
@@ -340,11 +341,22 @@ class _Loop:
             stack.enter_context(saving.deferring_errors((trainer, "_save"), (state, "save_to_json")))
             if trainer.is_deepspeed_enabled:
                 stack.enter_context(deepspeed.writing_pointer_last(trainer.model_wrapped))
+            if _is_export_redundant(trainer):
+                os.makedirs(path, exist_ok=True)  # noqa: PTH103 - `deferring_errors` covers this function
+                stack.enter_context(saving.replacing(trainer, save_model=saving.do_nothing))
             trainer._save_checkpoint(trainer.model_wrapped, None)
         if state.best_model_checkpoint != trainer.state.best_model_checkpoint and arguments.should_save:
             state.best_model_checkpoint = trainer.state.best_model_checkpoint  # An automatic save does not last.
             state.save_to_json(str(path / STATE_FILE))
         return path
+
+
+def _is_export_redundant(trainer: Any) -> bool:
+    """Return whether `save_model` only gathers a second copy of the weights, which a resume with DeepSpeed or FSDP ignores."""
+    methods = (getattr(type(trainer), name, None) for name in ("save_model", "_save", "_load_from_checkpoint"))
+    is_standard = all(getattr(method, "__module__", "") == "transformers.trainer" for method in methods)
+    is_sharded = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
+    return bool(is_standard and is_sharded and not hasattr(trainer.model, "peft_config"))
 
 
 def _find_sampler(loader: Any) -> Any:
@@ -386,7 +398,7 @@ def _estimate_bytes(trainer: Any) -> int:
     weights += saving.count_tensor_bytes(list(model.buffers()))
     optimizer = trainable * saving.OPTIMIZER_BYTES_PER_PARAMETER
     size = saving.SMALL_FILES_BYTES
-    if arguments.should_save:
+    if arguments.should_save and not _is_export_redundant(trainer):
         size += weights + (TOKENIZER_BYTES if getattr(trainer, "processing_class", None) is not None else 0)
     if not is_sharded:
         measured = saving.count_tensor_bytes(trainer.optimizer.state) or optimizer
@@ -397,7 +409,9 @@ def _estimate_bytes(trainer: Any) -> int:
         is_gathered = "FULL" in str(getattr(plugin, "state_dict_type", "FULL"))
     if is_gathered:
         return size + (weights + optimizer if arguments.should_save else 0)
-    return int(size + (weights if arguments.should_save else 0) + (weights + optimizer) // arguments.world_size)
+    if arguments.should_save and trainer.is_deepspeed_enabled and trainer.model_wrapped.zero_optimization_stage() < 3:
+        size += weights
+    return int(size + (weights + optimizer) // arguments.world_size)
 
 
 def _find_save_path(trainer: Any, trial: object) -> Path | None:

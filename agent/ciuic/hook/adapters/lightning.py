@@ -340,6 +340,7 @@ class _Loop:
     def _save_automatically(self, directory: Path) -> Path:
         trainer, strategy = self.trainer, self.trainer.strategy
         path, plugin = directory / f"step={trainer.global_step}.ckpt", _get_synchronous_plugin(trainer)
+        is_asynchronous = plugin is not strategy.checkpoint_io
         with ExitStack() as stack:
             stack.enter_context(saving.preserving_random_state())
             stack.enter_context(self._adding_position())
@@ -349,6 +350,10 @@ class _Loop:
             stack.enter_context(saving.deferring_errors())
             if (engine := getattr(strategy, "deepspeed_engine", None)) is not None:
                 stack.enter_context(deepspeed.writing_pointer_last(engine))
+            if not is_asynchronous:
+                # Lightning's own function would first serialize everything into a new buffer.
+                module = sys.modules[type(plugin).__module__]
+                stack.enter_context(saving.replacing(module, _atomic_save=sys.modules["torch"].save))
             strategy.save_checkpoint(checkpoint, str(path))
         return path
 

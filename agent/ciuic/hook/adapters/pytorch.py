@@ -22,6 +22,7 @@ from ..checkpoints import checkpoints
 from ..divergence import divergence
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
+from ..staging import stager
 from ..step_timing import step_timer
 from . import remote_files
 from .adapter import BuiltInAdapter
@@ -126,6 +127,10 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     content, path = get_argument(args, kwargs, 0, "obj"), get_argument(args, kwargs, 1, "f")
     if is_compiling():
         return original(*args, **kwargs)
+    has_default_format = len(args) <= 2 and kwargs.keys() <= {"obj", "f", "pickle_protocol"}
+    stager.refuse_nested_save()
+    if has_default_format and stager.save_object(original, content, path, kwargs.get("pickle_protocol", 2)):
+        return None
     if _is_new_file_of_script(path):
         path = path.name
     if not isinstance(path, (str, os.PathLike)):
@@ -155,6 +160,13 @@ def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return result
 
 
+def _save_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    tensors, path = get_argument(args, kwargs, 0, "tensors"), get_argument(args, kwargs, 1, "filename")
+    if stager.save_tensors(tensors, path, get_argument(args, kwargs, 2, "metadata")):
+        return None
+    return original(*args, **kwargs)
+
+
 def _attach_serialization(module: Any) -> None:
     torch = sys.modules["torch"]
     for name, around in (("save", _save), ("load", _load)):
@@ -166,5 +178,11 @@ def _attach_serialization(module: Any) -> None:
 
 
 ADAPTER = BuiltInAdapter(
-    "torch", {"torch.serialization": _attach_serialization, "torch": _attach_optimizers}, TESTED_VERSIONS
+    "torch",
+    {
+        "torch.serialization": _attach_serialization,
+        "torch": _attach_optimizers,
+        "safetensors.torch": lambda module: wrap(module, "save_file", _save_safetensors),
+    },
+    TESTED_VERSIONS,
 )

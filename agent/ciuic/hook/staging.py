@@ -1,0 +1,223 @@
+"""Shortens an automatic save to one copy of each tensor, into memory that an earlier save has allocated.
+
+Most of an ordinary save is spent on allocating pages and on checksums. A *staged* file overwrites a file of the save before the
+last one, and leaves the checksum to the agent. It is in the framework's own format, so it is loaded as usual.
+
+Each process keeps a hard link to its files in a pool. One whose other links are gone is free. The process holds neither a
+mapping nor a descriptor between saves, so the agent can return the memory to the job at any time.
+
+Invariants
+----------
+- Only files below the directory of the running automatic save are staged. Whatever cannot be staged is written as usual.
+- A file is complete when its call returns, so no later step can change it.
+- A process reuses only its own files. The script may still map those that it was restored from.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import io
+import json
+import os
+import pickle
+import re
+import struct
+import sys
+import threading
+import uuid
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from .patching import after_fork, log
+
+CHUNK_BYTES = 16 * 2**20
+"""Two pinned buffers of this size carry the data from a GPU. One is filled while the other is written."""
+_SAFETENSORS_TYPES = {
+    **{f"torch.float{bits}": f"F{bits}" for bits in (16, 32, 64)},
+    **{f"torch.int{bits}": f"I{bits}" for bits in (8, 16, 32, 64)},
+    "torch.bfloat16": "BF16",
+    "torch.uint8": "U8",
+    "torch.bool": "BOOL",
+    "torch.float8_e4m3fn": "F8_E4M3",
+    "torch.float8_e5m2": "F8_E5M2",
+}
+
+
+class StagedFile(io.BufferedWriter):
+    """A file that is overwritten in place, and cut off at its position when it is closed."""
+
+    def close(self) -> None:
+        try:
+            if not self.closed:
+                self.truncate()
+        finally:
+            super().close()
+
+
+class _Skeleton:
+    """Receives the output of `torch.save` without tensor data, and notes the gaps that are left for it."""
+
+    def __init__(self, file: StagedFile) -> None:
+        self.write, self.flush, self._file = file.write, file.flush, file
+        self.gaps: list[tuple[int, int]] = []
+
+    def seek(self, size_bytes: int, whence: int) -> None:
+        self.gaps.append((self._file.tell(), size_bytes))
+        self._file.seek(size_bytes, whence)
+
+
+class _StorageFinder(pickle.Pickler):
+    """Finds the storages of an object in the order in which `torch.save` writes them."""
+
+    def __init__(self, protocol: int) -> None:
+        super().__init__(io.BytesIO(), protocol)
+        self.storages: dict[int, Any] = {}
+
+    def persistent_id(self, item: Any) -> int | None:
+        torch = sys.modules["torch"]
+        if isinstance(item, torch.storage.TypedStorage):
+            item = item._untyped_storage
+        if not isinstance(item, torch.UntypedStorage):
+            return None
+        self.storages.setdefault(item._cdata, item)
+        return 0
+
+
+class Stager:
+    """The staged files of this process. A framework's writer threads may use it at the same time."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._directory: Path | None = None
+        self._pool = Path()
+        self._owner = uuid.uuid4().hex
+        self._lock = threading.Lock()
+        self._thread = threading.local()
+
+    @contextmanager
+    def staging(self, directory: Path, pool: Path) -> Iterator[None]:
+        """Stage the files that a block writes below `directory`. `pool` is on the same volume."""
+        self._directory, self._pool = directory, pool
+        try:
+            yield
+        finally:
+            self._directory = None
+
+    def is_staged(self, path: object) -> bool:
+        return self._directory is not None and isinstance(path, (str, Path)) and self._directory in Path(path).parents
+
+    def open(self, path: str | Path) -> StagedFile:
+        """Open a staged path for writing, with the pages of a free file whose name differed only in its numbers."""
+        key = zlib.crc32(re.sub(r"\d+", "", str(path)).encode())
+        pool = self._pool / f"{self._owner}-{key}"
+        with self._lock, suppress(OSError):  # The agent may delete the pool at any time.
+            pool.mkdir(parents=True, exist_ok=True)
+            free = [file for file in pool.iterdir() if file.stat().st_nlink == 1]
+            # The files of a save are written in the same order each time, so the oldest has the right size.
+            file = min(free, key=lambda file: file.stat().st_mtime_ns, default=pool / uuid.uuid4().hex)
+            file.touch()
+            os.link(file, path)
+        return StagedFile(io.FileIO(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "w"))
+
+    def refuse_nested_save(self) -> None:
+        """End the staging of an object that calls `torch.save` while it is pickled. That call would lack its data."""
+        if getattr(self._thread, "is_pickling", False):
+            raise pickle.PicklingError("an object calls torch.save while it is saved")
+
+    def save_object(self, save: Callable[..., None], content: object, target: Any, protocol: int) -> bool:
+        """Do the work of `torch.save`, or return False if the caller must. `target` is a path or an open file."""
+        if self._directory is None:
+            return False
+        if self.is_staged(target):
+            with self.open(target) as file:
+                return self.save_object(save, content, file, protocol)
+        stream = target if isinstance(target, StagedFile) else getattr(target, "raw", None)  # DCP wraps its streams.
+        if not isinstance(stream, StagedFile):
+            return False
+        start, self._thread.is_pickling = stream.tell(), True
+        try:
+            self._write_object(save, content, stream, protocol)
+        except Exception as error:  # noqa: BLE001 - the ordinary save raises it again if it is a real one
+            _log_once(f"an automatic save takes longer, because a file cannot be staged: {type(error).__name__}")
+            stream.seek(start)
+            return False
+        finally:
+            self._thread.is_pickling = False
+        return True
+
+    def _write_object(self, save: Callable[..., None], content: object, file: StagedFile, protocol: int) -> None:
+        torch: Any = sys.modules["torch"]
+        finder, skeleton = _StorageFinder(protocol), _Skeleton(file)
+        finder.dump(content)
+        storages = [storage for storage in finder.storages.values() if storage.nbytes()]
+        with torch.serialization.skip_data():
+            save(content, skeleton, pickle_protocol=protocol)
+        if [size_bytes for _, size_bytes in skeleton.gaps] != [storage.nbytes() for storage in storages]:
+            raise ValueError("the tensors do not fit the gaps")
+        end = file.tell()
+        for storage, (offset, _) in zip(storages, skeleton.gaps):
+            file.seek(offset)
+            _write_bytes(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage), file)
+        file.seek(end)
+
+    def save_tensors(self, tensors: Mapping[str, Any], path: Any, metadata: Mapping[str, str] | None) -> bool:
+        """Do the work of `safetensors.torch.save_file`, or return False if the caller must."""
+        if not self.is_staged(path) or not all(map(_is_plain, tensors.values())):
+            return False
+        # Wider types come first, so that every tensor is aligned.
+        ordered = sorted(tensors.items(), key=lambda item: -item[1].element_size())
+        header: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
+        end = 0
+        for name, tensor in ordered:
+            start, end = end, end + tensor.numel() * tensor.element_size()
+            kind = _SAFETENSORS_TYPES[str(tensor.dtype)]
+            header[name] = {"dtype": kind, "shape": list(tensor.shape), "data_offsets": [start, end]}
+        text = json.dumps(header).encode()
+        text += b" " * (-len(text) % 8)
+        with self.open(path) as file:
+            file.write(struct.pack("<Q", len(text)) + text)
+            for _, tensor in ordered:
+                if tensor.numel():
+                    flat = tensor.detach().as_strided([tensor.numel()], [1])
+                    _write_bytes(flat.view(sys.modules["torch"].uint8), file)
+        return True
+
+
+def _is_plain(tensor: Any) -> bool:
+    torch = sys.modules["torch"]
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout is not torch.strided:
+        return False
+    return str(tensor.dtype) in _SAFETENSORS_TYPES and tensor.device.type != "meta" and bool(tensor.is_contiguous())
+
+
+def _write_bytes(data: Any, file: StagedFile) -> None:
+    """Write a flat tensor of bytes. Like `Tensor.cpu`, this follows the work on the current stream."""
+    if not data.is_cuda:
+        _write_host_bytes(data.cpu(), file)
+        return
+    torch: Any = sys.modules["torch"]
+    stream, previous = torch.cuda.current_stream(data.device), None
+    buffers = torch.empty(2, CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)  # PyTorch caches them.
+    for number, chunk in enumerate(data.split(CHUNK_BYTES)):
+        current = buffers[number % 2, : len(chunk)].copy_(chunk, non_blocking=True)
+        if previous is not None:
+            _write_host_bytes(previous, file)
+        stream.synchronize()
+        previous = current
+    _write_host_bytes(previous, file)
+
+
+def _write_host_bytes(data: Any, file: StagedFile) -> None:
+    # `Tensor.numpy` would forbid resizing the storage for good, which FSDP and offloading do.
+    file.write((ctypes.c_char * len(data)).from_address(data.data_ptr()))
+
+
+_log_once = functools.cache(log)
+stager = Stager()
+after_fork(stager.reset)

@@ -1,0 +1,29 @@
+"""Tests staged saves with real PyTorch and safetensors."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import WORKLOADS, simulated_gpus
+from tests.support.plugins.selection import HAS_TORCH
+from tests.support.processes.hooked import HookedAttempt
+from tests.support.simulated_gpus.attempts import run_attempt
+from tests.support.simulated_gpus.frameworks import Program
+
+pytestmark = pytest.mark.skipif(not HAS_TORCH, reason="the script needs PyTorch")
+
+SCRIPT = WORKLOADS / "staged_saves.py"
+
+
+def test_staged_files_are_reused_and_load_as_usual(tmp_path: Path) -> None:
+    output = HookedAttempt(tmp_path).run(SCRIPT.read_text().replace("sys.argv[1]", "'cpu'"))
+    assert re.findall(r"cannot be staged: (\w+)", output) == ["PicklingError"]
+
+
+@pytest.mark.suite("frameworks")
+def test_staging_from_a_gpu_has_no_race(tmp_path: Path) -> None:
+    program = Program(Path(sys.executable), (str(SCRIPT),), simulated_gpus.build_variables(tmp_path / "gpus"))
+    output = run_attempt(tmp_path / "attempt", program, ["cuda"]).output
+    assert set(re.findall(r"cannot be staged: (\w+)", output)) == {"PicklingError"}
