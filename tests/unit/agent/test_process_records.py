@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from ciuic.hook.adapters.distributed_checkpoint import WHOLE_FILE
+from ciuic.hook.adapters.remote_files import WHOLE_FILE
 from ciuic.ipc import exits, processes
 from ciuic.ipc.checkpoint_directory import Observations, Save, Scope, TrainingStage
 from ciuic.ipc.files import write_json

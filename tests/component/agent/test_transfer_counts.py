@@ -1,0 +1,184 @@
+"""Counts the bytes, checksums and connections of an automatic save. The pods are simulated, and their servers are real."""
+
+import os
+import selectors
+import threading
+import zlib
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic_agent.automatic_saves import space
+from ciuic_agent.automatic_saves.restore import restore_automatic_save
+from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic_agent.directories.restore import Downloader
+from ciuic_agent.peers import heartbeat, parts, transfer
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Directive, Holder, Listener, Restore, Tier
+from ciuic_store.archive import INDEX_PREFIX_BYTES, Part, list_versions
+from ciuic_store.file_tier import FileTier
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
+from tests.support.builders import agent_config
+
+SAVE = CheckpointId(10, 1)
+PART_BYTES, OTHER_PART_BYTES = 6 * BLOCK_BYTES, 2**18
+"""Only pod 1 has a large part. Fetching the others would still exceed what the tests allow for their indexes."""
+LAYOUTS = {
+    "ZeRO": "global_step10/bf16_zero_pp_rank_{rank}_mp_rank_00_optim_states.pt",
+    "experts": "global_step10/layer_0_expert_{rank}_mp_rank_00_model_states.pt",
+    "Megatron": "iter_0000010/mp_rank_01_{rank:03d}/model_optim_rng.pt",
+    "DCP": "optimizer_0/__{rank}_0.distcp",
+    "FSDP": "optimizer_0_rank{rank}.bin",
+    "verl": "model_world_size_8_rank_{rank}.pt",
+    "Accelerate": "random_states_{rank}.pkl",
+    "Trainer": "rng_state_{rank}.pth",
+}
+
+
+class Pod:
+    def __init__(self, directory: Path, slot: int, nodes: int) -> None:
+        self.slot, self.config = slot, agent_config(nodes=nodes, ranks_per_node=1, memory_peers=1, startup_hook=True)
+        self.storage = AutomaticSaveStorage(self.config, directory / "memory", directory / "disk")
+        self.tiers = self.storage.get_tiers(slot) | self.storage.get_replica_tiers((slot - 1) % nodes)
+
+    def find_tier(self, rank: int) -> FileTier | None:
+        return self.tiers.get(rank)
+
+    def is_authorized(self, authorization: str) -> bool:
+        return True
+
+    def save(self, names: list[str], size_bytes: int) -> None:
+        root = Path(str(self.storage.choose_incoming_dir(size_bytes)), "10")
+        for name in names:
+            path = root / "checkpoint-10" / name.format(rank=self.slot)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(os.urandom(size_bytes // len(names)))
+        part = Part(
+            checkpoint=SAVE,
+            root=str(root),
+            name="checkpoint-10",
+            slots=(self.slot,),
+            files=list_versions(root),
+            world_size=self.config.nodes,
+            stages=(TrainingStage("stage", "Test", checkpoint=str(root / "checkpoint-10")),),
+            is_automatic=True,
+        )
+        self.storage.add_part(part)
+
+    def restore(self, listeners: list[Listener]) -> list[Path]:
+        holders = tuple(Holder(tier=Tier.MEMORY, listener=listener) for listener in listeners)
+        wanted = Restore(checkpoint=SAVE, tier=Tier.MEMORY, holders=holders)
+        directive = Directive(attempt=2, run=True, slot=self.slot, restore=wanted)
+        downloader = Downloader(None, lambda: True)
+        plan = restore_automatic_save(self.config, self.storage, directive, downloader, lambda plan: plan).plan
+        return [Path(plan.root, name) for name in list_versions(Path(plan.root))]
+
+
+@dataclass
+class Job:
+    pods: list[Pod]
+    listeners: list[Listener]
+    counts: Counter[str]
+
+    def check(self, *, fetched_parts: int, checksummed_parts: int, connections: int, indexes: int = 0) -> None:
+        """Check the counts since the last call."""
+        allowance_bytes = (indexes + 2) * INDEX_PREFIX_BYTES
+        assert 0 <= self.counts["fetched"] - fetched_parts * PART_BYTES <= allowance_bytes
+        assert 0 <= self.counts["checksummed"] - checksummed_parts * PART_BYTES <= allowance_bytes
+        assert self.counts["connections"] <= connections
+        assert self.counts["requests"] <= 2 * indexes + fetched_parts * (PART_BYTES // BLOCK_BYTES + 2)
+        self.counts.clear()
+
+
+@pytest.fixture
+def job(nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
+    counts, lock = Counter[str](), threading.Lock()
+
+    def count(owner: Any, function: str, name: str, measure: Any = lambda arguments, result: 1) -> None:
+        def call(*arguments: Any) -> Any:
+            result = original(*arguments)
+            with lock:
+                counts[name] += measure(arguments, result)
+            return result
+
+        original = getattr(owner, function)
+        monkeypatch.setattr(owner, function, call)
+
+    count(zlib, "crc32", "checksummed", lambda arguments, _: len(arguments[0]))
+    count(transfer, "connect", "connections")
+    count(transfer, "request", "requests")
+    count(transfer, "request", "fetched", lambda _, response: response.length)
+    monkeypatch.setattr(space, "NODE_DISK_MARGIN_FRACTION", 0.0)
+
+    identity, selector, is_done = heartbeat.create_identity(), selectors.DefaultSelector(), threading.Event()
+    pods, listeners = [Pod(tmp_path / str(slot), slot, nodes) for slot in range(nodes)], []
+    for pod in pods:
+        server = transfer.ShardServer("127.0.0.1", identity.context, pod)
+        selector.register(server, selectors.EVENT_READ, server)
+        port = server.server_address[1]
+        listeners.append(Listener(address="127.0.0.1:0", certificate=identity.fingerprint, shard_port=port))
+
+    def serve() -> None:
+        while not is_done.is_set():
+            for key, _ in selector.select(0.05):
+                key.data.handle_request()
+
+    (thread := threading.Thread(target=serve)).start()
+    yield Job(pods, listeners, counts)
+    is_done.set()
+    thread.join()
+    for key in selector.get_map().values():
+        key.data.server_close()
+    selector.close()
+
+
+@pytest.mark.parametrize("nodes", [4, 128])
+def test_each_byte_is_fetched_and_checksummed_once_per_hop(job: Job, nodes: int, tmp_path: Path) -> None:
+    pod, peer, names = job.pods[1], job.pods[2], list(LAYOUTS.values())
+    for other in set(job.pods) - {pod}:
+        other.save(names, OTHER_PART_BYTES)
+    job.counts.clear()
+
+    pod.save(names, PART_BYTES)
+    job.check(fetched_parts=0, checksummed_parts=1, connections=0)
+
+    parts.copy_part(peer.tiers[1], job.listeners[1], "", SAVE, lambda: True)
+    job.check(fetched_parts=1, checksummed_parts=1, connections=parts.CONNECTIONS, indexes=1)
+
+    after_crash = pod.restore(job.listeners)
+    job.check(fetched_parts=0, checksummed_parts=1, connections=nodes - 1, indexes=nodes)
+    assert [path.stat().st_nlink for path in after_crash] == [2] * len(names)
+
+    new_pod, job.listeners[1] = Pod(tmp_path / "new", 1, nodes), job.listeners[2]
+    after_loss = new_pod.restore(job.listeners)
+    job.check(fetched_parts=1, checksummed_parts=1, connections=nodes + parts.CONNECTIONS, indexes=nodes)
+    assert list(map(Path.read_bytes, after_loss)) == list(map(Path.read_bytes, after_crash))
+
+    new_pod.restore(job.listeners)
+    job.check(fetched_parts=0, checksummed_parts=1, connections=nodes - 1, indexes=nodes)
+
+
+@pytest.mark.parametrize("nodes", [2])
+def test_small_files_of_an_unknown_layout_are_fetched_once(job: Job) -> None:
+    job.pods[0].save(["settings.json"], 1)
+    job.pods[1].save([f"tensor-{number}" for number in range(64)], PART_BYTES)
+    job.counts.clear()
+    assert len(job.pods[0].restore(job.listeners)) == 65
+    job.check(fetched_parts=1, checksummed_parts=1, connections=parts.CONNECTIONS, indexes=2)
+
+
+@pytest.mark.parametrize("nodes", [2])
+def test_part_that_is_overwritten_during_its_copy_is_not_kept(job: Job) -> None:
+    job.pods[1].save(["state"], OTHER_PART_BYTES)
+    path, replica = job.pods[1].tiers[1].get_files_dir(SAVE) / "checkpoint-10/state", job.pods[0].tiers[1]
+    modified_ns = path.stat().st_mtime_ns
+    path.write_bytes(bytes(OTHER_PART_BYTES))
+    os.utime(path, ns=(modified_ns, modified_ns))
+    with pytest.raises(DamagedCheckpointError, match="checksum"):
+        parts.copy_part(replica, job.listeners[1], "", SAVE, lambda: True)
+    assert not replica.list_snapshots()
