@@ -188,3 +188,15 @@ async def test_drain_in_a_store_outage_hands_the_last_step_to_a_spare_or_peer(
         await eventually("the pods know that the store is too slow", training.prefers_automatic_saves, pause=0.1)
         job.kubectl("delete", "pod", "tiny-0-0", "--wait=false")
         await training.wait_for_resume(2, "an automatic save of step 23")
+
+
+@pytest.mark.suite("components")
+async def test_drain_hands_the_last_step_to_a_peer_and_uploads_it_too(
+    operator: OperatorProcess, job: LiveJob, tmp_path: Path
+) -> None:
+    async with train(operator, job, tmp_path, nodes=4) as training:
+        for attempt, name, step in ((2, "tiny-0-0", 7), (3, "tiny-2-2", 13)):
+            await training.train_until(step - 1)
+            job.kubectl("delete", "pod", name, "--wait=false")
+            await training.wait_for_resume(attempt, f"an automatic save of step {step}")
+            await training.wait_for("lastCommitted", step, "store")

@@ -56,7 +56,9 @@ while True:
     is_ready = step == first_step or (
         orders.automatic_directory and not any(Path(orders.automatic_directory).glob("*"))
     )
-    if not is_ready or (step >= int((control / "until").read_text() or 0) and not orders.is_stopping):
+    # Real ranks meet, so the order of any one pod decides the kind of the last save.
+    is_drained = orders.is_stopping and orders.prefers_automatic
+    if not is_ready or (step >= int((control / "until").read_text() or 0) and not is_drained):
         time.sleep(0.02)
         continue
     step += 1

@@ -18,7 +18,7 @@ from ciuic_operator.model.status import seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.pods.builder import termination_grace_seconds
 
-from .snapshots import find_terminating_agents, find_uploadable_snapshot, uses_snapshots
+from .snapshots import find_terminating_agents, find_uploadable_snapshot, list_pods_to_move, uses_snapshots
 
 REQUEST_TIMEOUT_SECONDS = 3600
 UPLOADS_PER_DRAIN = 2
@@ -77,10 +77,13 @@ def is_saving_for_stop(world: World) -> bool:
 
 
 def prefers_automatic_save(world: World) -> bool:
-    """Return whether the store has been too slow for a drain, so that its save should go to a peer first."""
+    """Return whether the save of a drain should go to a peer first, because one stays or the store has been too slow."""
     stop = world.job.status.stop
     if not world.job.capabilities.has_checkpoint_directory or (stop is not None and stop.cause is not StopCause.DRAIN):
         return False
+    # Not before the drain is recorded: the same directive applies if the whole job is deleted, and then no peer stays.
+    if stop is not None and world.job.has_store and _have_staying_peers(world):
+        return True
     granted = (pod.deletion_grace_seconds for pod in world.newest_pods.values() if pod.deletion_grace_seconds)
     grace_seconds = min(granted, default=termination_grace_seconds(world.job))
     return any(
@@ -88,6 +91,14 @@ def prefers_automatic_save(world: World) -> bool:
         or max(UPLOADS_PER_DRAIN * upload.duration_seconds, upload.waiting_seconds) > grace_seconds
         for upload in (report.upload for report in _list_reports(world))
     )
+
+
+def _have_staying_peers(world: World) -> bool:
+    """Return whether each leaving pod has its replica in a pod that stays."""
+    staying = {slot for slot, report in world.reports.items() if not report.terminating}
+    staying -= {pod.slot for pod in list_pods_to_move(world)}
+    nodes = world.job.nodes
+    return all(slot in staying or (slot + 1) % nodes in staying for slot in range(nodes))
 
 
 def _list_reports(world: World) -> list[Report]:

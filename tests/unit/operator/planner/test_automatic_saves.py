@@ -133,3 +133,10 @@ def test_failures_shorten_the_expected_time_to_the_next_one() -> None:
         assert script.start().directives[PODS[0].uid].failure_interval_seconds > 0
         assert estimate_hours(2) == pytest.approx(48 / count, rel=0.42)
     assert estimate_hours(20) == pytest.approx(240, rel=0.42)
+
+
+@pytest.mark.parametrize(("leaving", "expected"), [((), False), ((1,), True), ((1, 3), True), ((1, 2), False)])
+def test_drain_saves_to_peers_only_if_they_stay(leaving: tuple[int, ...], expected: bool) -> None:
+    reports = {pod(slot, deleting=slot in leaving): training_report(slot) for slot in range(4)}
+    plan = planner.plan(script_world(status(), reports, nodes=4, **SCRIPT))
+    assert plan.directives[pod(0).uid].prefers_automatic is expected
