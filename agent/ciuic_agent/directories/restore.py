@@ -24,6 +24,7 @@ from pathlib import Path
 
 from ciuic.ipc import processes
 from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic.protocol.units import format_bytes
 from ciuic_agent.checkpoints.source import RestoreDelayedError
 from ciuic_agent.directories.changes import MAIN_FILE_FRACTION
 from ciuic_agent.directories.contents import FileReader, Kind
@@ -33,7 +34,7 @@ from ciuic_agent.directories.volume import RestoreRecord, StagedPart, Volume, co
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
-from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.messages import Directive, Finding
 from ciuic_store.archive import FileVersion, Index, Part, Reference, SeriesEvidence, read_index, read_version
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import TransferCanceledError
@@ -88,6 +89,20 @@ class RestorePlan:
     def list_remote(self) -> list[str]:
         """Return the files of which ranks fetch only the parts that they need."""
         return [path for path, file in self.files.items() if file.is_remote]
+
+    def check_room(self, free_bytes: int) -> tuple[Finding, ...]:
+        """Return a warning if the files that are still missing need more than `free_bytes`."""
+        needed_bytes = 0
+        for path, file in self.files.items():
+            if file.is_needed and not file.is_own and not os.path.lexists(path):
+                needed_bytes += file.version.size_bytes
+        if needed_bytes <= max(0, free_bytes):
+            return ()
+        cause = (
+            f"A restart would fail for lack of space. A pod must download {format_bytes(needed_bytes)} that other pods"
+            f" have saved, but {self.root} has only {format_bytes(max(0, free_bytes))} free."
+        )
+        return (Finding(cause, "Put that directory on a larger disk, or on a volume that all pods share."),)
 
     def skip_foreign_state(self) -> "RestorePlan":
         """Return the plan for a checkpoint that is not going to be loaded. It lacks the large files that other pods have saved."""

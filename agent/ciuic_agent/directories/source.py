@@ -57,7 +57,7 @@ from ciuic_agent.threads import Worker
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import CheckpointUse, Directive
+from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
 from ciuic_store.archive import ArchiveReader, FileChangedError, Part, Reference, read_index
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.backends.transfers import TransferCanceledError
@@ -106,6 +106,7 @@ class DirectorySource(CheckpointSource):
         self._injects_resume = True
         self._resume_path = ""
         self._is_directory_new = False
+        self._room_findings: tuple[Finding, ...] | None = None
         self._error = ""
 
     def start(self, on_work: Callable[[], None]) -> None:
@@ -113,7 +114,7 @@ class DirectorySource(CheckpointSource):
         Worker("directory", partial(self._poll_forever, on_work)).start()
         Worker("restored files", self._serve_restored_files_forever).start()
         if self._repository is not None and self._config.nodes > 1:
-            Worker("deletions", self._mirror_deletions_forever).start()
+            Worker("disk space", self._watch_disk_forever).start()
 
     @contextmanager
     def _access_volume(self) -> Iterator[None]:
@@ -165,13 +166,14 @@ class DirectorySource(CheckpointSource):
                 self._attempt_dir = None
             time.sleep(REQUEST_POLL_SECONDS if server is not None else 1.0)
 
-    def _mirror_deletions_forever(self) -> None:
+    def _watch_disk_forever(self) -> None:
         while True:
             # Each pod lists the store while it waits for a commit, so a large job asks less often.
             time.sleep(max(DELETION_POLL_SECONDS, self._config.nodes / MAX_REQUESTS_PER_SECOND))
             if (watcher := self._watcher) is not None:
-                with suppress(OSError, StoreError):  # The watcher and the uploader report these.
+                with suppress(OSError, StoreError, DamagedCheckpointError):  # Uploads and restores report these.
                     self._mirror_deletions(watcher)
+                    self._check_room_for_restore(watcher)
 
     def _mirror_deletions(self, watcher: AttemptWatcher) -> None:
         assert self._repository is not None
@@ -186,6 +188,19 @@ class DirectorySource(CheckpointSource):
                 with self._access_volume():
                     if watcher is self._watcher and self._announcer.incoming.attempt == watcher.number:
                         deletions.mirror_deletions(volume, deleted, committed)
+
+    def _check_room_for_restore(self, watcher: AttemptWatcher) -> None:
+        """Plan a restore of the first save that is committed, and warn if the files of the other pods would not fit."""
+        checkpoint = next(iter(self._inventory.complete), None)
+        if self._room_findings is not None or checkpoint is None or checkpoint in self._inventory.pending:
+            return
+        staged = self._inventory.get(checkpoint)
+        if staged is None or len(staged[1].part.slots) == self._config.nodes:
+            return
+        downloader = Downloader(self._repository, lambda: watcher is self._watcher)
+        with suppress(TransferCanceledError):
+            plan = restore.plan_download(self._config, downloader, checkpoint, watcher.slot, lambda *_: None)
+            self._room_findings = plan.check_room(staged[0].measure_free_bytes())
 
     # --- Attempts ---
 
@@ -378,7 +393,13 @@ class DirectorySource(CheckpointSource):
         watcher = self._watcher
         if watcher is None:
             return CheckpointUse(problem=self._error)
-        return replace(watcher.use, newest=watcher.newest, is_directory_new=self._is_directory_new, problem=self._error)
+        return replace(
+            watcher.use,
+            findings=(*watcher.use.findings, *(self._room_findings or ())),
+            newest=watcher.newest,
+            is_directory_new=self._is_directory_new,
+            problem=self._error,
+        )
 
     # --- Uploads ---
 

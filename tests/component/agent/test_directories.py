@@ -398,6 +398,12 @@ async def test_deletion_in_the_first_pod_is_mirrored_after_a_newer_commit(job: J
     await eventually("the deletion", lambda: not (job.roots[1] / "checkpoint-40").exists())
 
 
+async def test_first_save_warns_if_a_restore_would_not_fit(job: Job) -> None:
+    await job.launch(FRAMEWORK, shared=False, volume_limits={str(job.base / "disk-1"): 2**20})
+    await job.execute("save(10, size=1 if rank else 2**20)")
+    await job.server.wait_for_report(1, "the warning", lambda report: "must download 2" in str(report.checkpoint_use))
+
+
 async def test_best_checkpoint_is_stored_once_and_retained(job: Job) -> None:
     job.create_pod(0, FRAMEWORK, shared=False, nodes=1)
     await job.stop_ranks()
