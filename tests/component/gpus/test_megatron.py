@@ -62,6 +62,20 @@ def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: t
     assert [Path(item.path) for item in third.saves] == [save / "iter_0000005", save / "iter_0000006"]
 
 
+def test_the_torch_format_is_staged_and_fetched_when_a_rank_loads_it(tmp_path: Path) -> None:
+    program, save = prepare_megatron(tmp_path), tmp_path / "automatic/2/iter_0000002"
+    arguments = ["--ckpt-format", "torch", "--pipeline-model-parallel-size", "2", "--save", str(tmp_path / "save")]
+    arguments += ["--save-interval", "4", "--train-iters", "4"]
+    first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 2, tmp_path / "automatic"), arguments)
+    assert "cannot be staged" not in first.output
+
+    remote_files = move_to_store(save, tmp_path / "store", "mp_rank_00_001/*")
+    (save / "mp_rank_00_001").rmdir()
+    restored = replace(first.describe_restored(4), checkpoint=str(save), step=2)
+    second = run_attempt(tmp_path / "second", program, arguments, restored=restored, remote_files=remote_files)
+    assert second.fetched_bytes and read_losses(second) == {step: read_losses(first)[step] for step in (3, 4)}
+
+
 def test_megatron_bridge_continues_exactly_from_an_automatic_save(tmp_path: Path) -> None:
     program, save, automatic = prepare_bridge(tmp_path), tmp_path / "save", tmp_path / "automatic"
     arguments = [f"checkpoint.save={save}", "checkpoint.save_interval=3", "train.train_iters=6"]

@@ -124,7 +124,7 @@ def _serve_ranges(directory: Path, attempt: Attempt, remote_files: Mapping[Path,
             processes.answer(directory, record, files=files)
 
 
-def move_to_store(checkpoint: Path, store: Path) -> dict[Path, Path]:
+def move_to_store(checkpoint: Path, store: Path, pattern: str = "__1_*.distcp") -> dict[Path, Path]:
     """Move the shards of rank 1 out of a checkpoint, and return the `remote_files` that describe this."""
     store.mkdir()
-    return {path: path.rename(store / path.name) for path in sorted(checkpoint.glob("__1_*.distcp"))}
+    return {path: path.rename(store / path.name) for path in sorted(checkpoint.glob(pattern))}

@@ -33,6 +33,8 @@ MAX_DUMMY_STEPS = 8
 LOSS_INTERVAL_SECONDS = 2.0
 """Reading a loss from a GPU waits for its queued work, so it is not read in every step."""
 
+_ZIP_OPTION = "_use_new_zipfile_serialization"
+
 _loss_read_at_seconds = -math.inf
 
 
@@ -127,7 +129,8 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     content, path = get_argument(args, kwargs, 0, "obj"), get_argument(args, kwargs, 1, "f")
     if is_compiling():
         return original(*args, **kwargs)
-    has_default_format = len(args) <= 2 and kwargs.keys() <= {"obj", "f", "pickle_protocol"}
+    has_known_options = len(args) <= 2 and kwargs.keys() <= {"obj", "f", "pickle_protocol", _ZIP_OPTION}
+    has_default_format = has_known_options and kwargs.get(_ZIP_OPTION, True)
     stager.refuse_nested_save()
     if has_default_format and stager.save_object(original, content, path, kwargs.get("pickle_protocol", 2)):
         return None
