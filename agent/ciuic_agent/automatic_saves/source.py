@@ -125,6 +125,7 @@ class AutomaticSaveSource(CheckpointSource):
         self._attempt: _Attempt | None = None
         self._restored: tuple[int, RestoredAutomaticSave] | None = None
         """The attempt and the result of the last restore, which a repeated `prepare` reuses."""
+        self._uploading: CheckpointId | None = None
         self._deferred_upload: tuple[CheckpointId, float] | None = None
         self._worker = Worker("automatic saves", self._poll_forever)
 
@@ -178,7 +179,7 @@ class AutomaticSaveSource(CheckpointSource):
         place: Path | Finding | None = None
         if estimates and self._config.nodes > 1 and has_ray_node(directory):
             place = RAY_ON_SEVERAL_PODS
-        elif estimates:
+        elif estimates and self._uploading not in list_snapshots(self._get_tiers())[1:]:  # A save would replace it.
             place = self._storage.choose_incoming_dir(max(0, sum(estimates)))
         self._requester.automatic_directory = place if isinstance(place, Path) else None
         self._requester.automatic_obstacle = place if isinstance(place, Finding) else attempt.error
@@ -424,6 +425,7 @@ class AutomaticSaveSource(CheckpointSource):
         if tier is None:
             yield ()
             return
+        self._uploading = checkpoint
         try:
             archive = tier.open_archive(checkpoint, is_needed)
             record = ShardRecord(
@@ -441,6 +443,8 @@ class AutomaticSaveSource(CheckpointSource):
         except (MemoryTierError, FileChangedError) as error:
             tier.finish_upload(checkpoint)
             raise SourceDamagedError(f"the automatic save {checkpoint.step} was replaced or is damaged") from error
+        finally:
+            self._uploading = None
         tier.finish_upload(checkpoint)
 
     def abandon(self, checkpoint: CheckpointId) -> None:
