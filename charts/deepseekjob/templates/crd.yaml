@@ -1762,8 +1762,8 @@ spec:
                         - Never
                       overheadPercent:
                         type: integer
-                        description: The share of the training time that automatic saves may take. Their interval follows
-                          from the measured time of one.
+                        description: The largest share of the training time that automatic saves may take. They take less
+                          if the job rarely fails.
                         default: 2
                         x-kubernetes-validations:
                         - message: checkpoint.automaticSaves.overheadPercent must be from 1 to 50; 2 is common
