@@ -70,7 +70,7 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = 0.25
 MAX_REMEMBERED_STEPS = 1024
 OWN_SAVE_WAIT_SECONDS = 5.0
-"""A pod that has a newer save of the script waits this long for the others to find it, before it uploads an automatic one."""
+"""A pod that has a newer save waits this long for the others to find it, before it uploads an older automatic one."""
 RAY_ON_SEVERAL_PODS = Finding(
     cause="Automatic saves are not available for a Ray job with several pods.", remedy="Save often in the script."
 )
@@ -384,7 +384,7 @@ class AutomaticSaveSource(CheckpointSource):
         """The operator repeats its request, which it may have made before it knew of the script's final save."""
         if not self.is_settled():
             return False
-        if any(own > checkpoint for own in self._own.list_local()):
+        if any(other > checkpoint for other in self.list_local()):
             if self._deferred_upload is None or self._deferred_upload[0] != checkpoint:
                 self._deferred_upload = checkpoint, time.monotonic()
             if time.monotonic() - self._deferred_upload[1] < OWN_SAVE_WAIT_SECONDS:

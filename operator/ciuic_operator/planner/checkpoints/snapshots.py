@@ -14,7 +14,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import Escalation
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
-from ciuic_api.wire.messages import AgentState, Handoff, Report, Tier
+from ciuic_api.wire.messages import AgentState, Handoff, Report, StopSave, Tier
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
@@ -89,6 +89,10 @@ def select_snapshot_to_flush(world: World) -> CheckpointId | None:
     status, snapshot = world.job.status, find_snapshot_to_save(world)
     if snapshot is None:
         return None
+    agents = (*find_terminating_agents(world).values(), *world.slot_agents.values())
+    has_saved_for_stop = all(agent.report.saves and agent.report.saves.stop is StopSave.SAVED for agent in agents)
+    if has_saved_for_stop and any(agent.fresh and agent.report.is_collecting for agent in agents):
+        return None  # A newer save is about to appear, and would have to wait for this upload.
     if status.capacity_wait is not None:  # The job may shrink or release its pods, and the wait itself can be long.
         return snapshot
     if status.state is State.FAILED or (status.stop is not None and not has_running_ranks(world)):

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.wire.messages import ForkPoint, Listener, Report, RestoreFailure, Tier
+from ciuic_api.wire.messages import ForkPoint, Listener, Report, RestoreFailure, SaveReport, StopSave, Tier
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner.checkpoints.requests import estimate_failure_interval_seconds
@@ -140,3 +140,11 @@ def test_drain_saves_to_peers_only_if_they_stay(leaving: tuple[int, ...], expect
     reports = {pod(slot, deleting=slot in leaving): training_report(slot) for slot in range(4)}
     plan = planner.plan(script_world(status(), reports, nodes=4, **SCRIPT))
     assert plan.directives[pod(0).uid].prefers_automatic is expected
+
+
+@pytest.mark.parametrize(("is_collecting", "expected"), [(True, None), (False, AUTOMATIC)])
+def test_drain_uploads_no_older_save_while_the_last_one_is_collected(is_collecting: bool, expected: object) -> None:
+    fields = HAS_AUTOMATIC | {"saves": SaveReport(stop=StopSave.SAVED), "uploads_done": False}
+    leaving = exited_report(1, -15, is_collecting=is_collecting, **fields)
+    reports = {pod(0): exited_report(0, -15, **fields), pod(1, deleting=True): leaving}
+    assert planner.plan(script_world(status(), reports, **SCRIPT)).directives[pod(0).uid].save == expected
