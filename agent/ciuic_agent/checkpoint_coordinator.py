@@ -183,7 +183,8 @@ class CheckpointCoordinator:
         # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
         self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
         self._source.discard_off_lineage(directive)
-        self.replicator.begin_attempt(directive)
+        if not self._pod.config.capabilities.has_checkpoint_directory:
+            self.replicator.begin_attempt(directive)
 
     def start_restore(self, directive: Directive) -> None:
         """Start loading the directive's checkpoint into the memory tier or the checkpoint directory in the background."""
@@ -230,6 +231,8 @@ class CheckpointCoordinator:
             self.requests.begin_attempt(attempt_dir)
             if self._pod.directive is not None:
                 self.requests.apply_directive(self._pod.directive)
+                # An earlier start would take the connections that the restore needs.
+                self.replicator.begin_attempt(self._pod.directive)
 
     def handle_rank_failed(self) -> None:
         if self._ranks_started_at is not None:

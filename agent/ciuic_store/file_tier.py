@@ -43,7 +43,7 @@ class PartHeader(NamedTuple):
 
 
 class PartSummary(msgspec.Struct, frozen=True):
-    """What a reader must know before it reads a part's archive."""
+    """The size and the block checksums of a part's archive, and whether it must be uploaded."""
 
     size_bytes: int
     crc32s: tuple[int, ...]
