@@ -377,7 +377,7 @@ class _Loop:
         is_stop, request_id = tally("stop") is not None, tally("request") or ""
         has_saved, user_hook = tally("has saved") is not None, tally("user hook") or ""
         has_room = tally("no automatic") is None and not user_hook
-        if is_stop and not request_id and has_room and tally("prefers automatic"):
+        if is_stop and not request_id and not has_saved and has_room and tally("prefers automatic"):
             kind = Kind.AUTOMATIC
         elif is_stop or request_id:
             kind = Kind.OWN if has_saved else Kind.REQUESTED

@@ -272,3 +272,12 @@ def test_interval_follows_the_pause_and_the_failure_rate(
     interval_seconds = (rank.saves[-1][1] - rank.saves[2][1]) * step_seconds / 10
     assert (rank.saves[0][1] - 3) * step_seconds <= max(5, save_seconds / 0.02), "the earlier cost is used"
     assert wanted_seconds <= interval_seconds <= wanted_seconds + 2 * step_seconds
+
+
+def test_a_drain_does_not_repeat_a_save_of_the_script(
+    run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr("ciuic.hook.checkpoints.CheckpointEvents.has_saved_step", lambda *_: True)
+    orders = Orders(is_stopping=True, prefers_automatic=True, overhead_fraction=0.02, automatic_directory=str(tmp_path))
+    run_ranks(rank := Rank(lambda _: orders))
+    assert (rank.saves, rank.state.stop) == ([], StopSave.SAVED)
