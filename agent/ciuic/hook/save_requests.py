@@ -68,6 +68,8 @@ NEGLIGIBLE_FRACTION = 0.001
 """Saves may take this share of the time even if the job hardly ever fails."""
 WARMUP_SAVES = 2
 """The first saves of a process allocate the files that later ones reuse, so their cost says little."""
+OWN_SAVE_GAP = 0.5
+"""A save that is closer than this share of the interval to the script's next own one costs more than it can recover."""
 MAX_FAILURES = 3
 MAX_ERROR_CHARACTERS = 300
 
@@ -152,6 +154,7 @@ class Schedule:
         self.save_count = 0
         self.saved_at = self.began_at = now
         """The monotonic time at which the last save of any kind ended."""
+        self._own_saved_at, self._next_own_save_at = now, math.inf
         self._overhead_fraction = overhead_fraction
         self._mark = step, now
         self._step_seconds = 1.0
@@ -165,7 +168,15 @@ class Schedule:
         return choose_interval_seconds(self.cost_seconds, self.failure_interval_seconds, self._overhead_fraction)
 
     def is_due(self, now: float) -> bool:
+        is_near_own_save = abs(self._next_own_save_at - now) < OWN_SAVE_GAP * self.interval_seconds
+        if is_near_own_save and self.save_count > WARMUP_SAVES:
+            return False
         return now - self.saved_at >= self.interval_seconds
+
+    def record_own_save(self, now: float) -> None:
+        """Start the interval again, and expect the script's next save after the same time as this one."""
+        self._next_own_save_at = now + (now - self._own_saved_at)
+        self.saved_at = self._own_saved_at = now
 
     def measure(self, step: int, now: float) -> None:
         """Update the duration of a step, from those since the last `restart_clock`."""
@@ -298,7 +309,7 @@ class _Loop:
             self._begin_schedule(step, now)
         schedule = self._schedule
         if schedule is not None and checkpoints.has_saved_step(step):
-            schedule.saved_at = now
+            schedule.record_own_save(now)
         wants_stop = orders.is_stopping and not orders.is_released and not self._has_saved_for_stop
         if not is_resumable:
             if wants_stop:

@@ -274,6 +274,15 @@ def test_interval_follows_the_pause_and_the_failure_rate(
     assert wanted_seconds <= interval_seconds <= wanted_seconds + 2 * step_seconds
 
 
+@pytest.mark.parametrize(("own_seconds", "due_seconds"), [(4500, 2800), (3600, 3600 + 1400)])
+def test_no_automatic_save_comes_shortly_before_an_own_one(own_seconds: int, due_seconds: int) -> None:
+    """The interval is 2,800 s. A save that waits for the script's next one is made after all if that does not come."""
+    schedule = protocol.Schedule(0, 0, 0.02, 28)
+    schedule.failure_interval_seconds, schedule.save_count = 140_000, protocol.WARMUP_SAVES + 1
+    schedule.record_own_save(own_seconds)
+    assert next(seconds for seconds in range(10_000) if schedule.is_due(own_seconds + seconds)) == due_seconds
+
+
 def test_a_drain_does_not_repeat_a_save_of_the_script(
     run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
