@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import WORKLOADS, simulated_gpus
+from tests.support import ROOT, WORKLOADS, simulated_gpus
 from tests.support.plugins.selection import HAS_TORCH
 from tests.support.processes.hooked import HookedAttempt
 from tests.support.simulated_gpus.attempts import run_attempt
@@ -20,6 +20,14 @@ SCRIPT = WORKLOADS / "staged_saves.py"
 def test_staged_files_are_reused_and_load_as_usual(tmp_path: Path) -> None:
     output = HookedAttempt(tmp_path).run(SCRIPT.read_text().replace("sys.argv[1]", "'cpu'"))
     assert re.findall(r"cannot be staged: (\w+)", output) == ["PicklingError"]
+
+
+@pytest.mark.suite("components")
+def test_kill_at_any_line_of_a_staged_save_leaves_the_last_one_usable(tmp_path: Path) -> None:
+    script = f"import sys; sys.path.append({str(ROOT)!r})\n{(WORKLOADS / 'killed_saves.py').read_text()}"
+    output = HookedAttempt(tmp_path).run(script, OMP_NUM_THREADS="1")
+    assert "cannot be staged" not in output
+    assert int(re.findall(r"survived (\d+) kills", output)[0]) > 100
 
 
 @pytest.mark.suite("frameworks")
