@@ -25,7 +25,7 @@ BENCHMARKS = {
     "failures": Benchmark("fault_matrix.__main__", "Each class of fault; takes hours and resumes", uses_cluster=True),
     "endurance": Benchmark("endurance", "An unmodified script through an hour of mixed faults", uses_cluster=True),
     "comparison": Benchmark(
-        "comparison.__main__", "The time lost per failure, compared with other launchers", uses_cluster=True
+        "comparison.__main__", "Recoveries and saves of 1 GB, compared with other launchers", uses_cluster=True
     ),
     "compatibility": Benchmark(
         "compatibility.__main__", "Real frameworks through four faults; needs root", measures_time=False

@@ -10,6 +10,7 @@ from tests.support import benchmark_report
 from tests.support.processes.hooked import HookedAttempt
 
 SAMPLES, TARGET_FACTOR = 5, 5
+SIZE_GB = 1.2
 SCRIPT = """
 import contextlib, json, pathlib, shutil, time
 import torch, torch.distributed.checkpoint as dcp
@@ -51,8 +52,8 @@ def main() -> None:
 
 Measured with `make bench NAME=save-pauses` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
-One process saves 1.2 GB in 30 CPU tensors to a memory-backed volume. Times are in seconds, and are medians of {SAMPLES} samples
-except for the first staged save. They include no copy from a GPU, no collective and no state digest.
+One process saves {SIZE_GB} GB in 30 CPU tensors to a memory-backed volume. Times are in seconds, and are medians of
+{SAMPLES} samples except for the first staged save. They include no copy from a GPU, no collective and no state digest.
 
 | format | ordinary | first staged save | staged | ratio (target: {TARGET_FACTOR}x) |
 | --- | --- | --- | --- | --- |

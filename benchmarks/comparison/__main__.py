@@ -1,8 +1,8 @@
-"""Measure the time lost per failure under several launchers, and write docs/comparison.md and the chart in the READMEs.
+"""Measure recoveries and saves under several launchers, and write docs/comparison.md and the summary in the READMEs.
 
-SCHEMES is a comma-separated filter; the samples of the other schemes are kept. ROUNDS (default 1) is the number of jobs
-per scheme, and MINUTES limits the whole run. Results are saved after each job. Logs, and samples that cannot be published
-because the host was busy, go to reports/comparison.
+SCHEMES is a comma-separated list. The run adds jobs until each of them has ROUNDS (default 3) complete samples, and
+publishes after each job, so it continues where an earlier run has stopped. A scheme's samples are replaced once the
+product's code has changed. MINUTES limits the whole run. All samples and logs also go to reports/comparison.
 """
 
 import os
@@ -16,11 +16,11 @@ from datetime import UTC, datetime
 
 from benchmarks.comparison import controllers, faults, report
 from benchmarks.comparison.results import Results, Sample
-from benchmarks.comparison.schemes import PATIENCE, SCHEMES, TIMEOUT_SECONDS
-from benchmarks.comparison.workloads import SAVE_STEPS, SHARED
+from benchmarks.comparison.schemes import DEFAULT_SCHEMES, PATIENCE, SCHEMES
+from benchmarks.comparison.workloads import SHARED
 from benchmarks.fault_matrix.__main__ import install
 from tests.support import ROOT, host_load
-from tests.support.benchmark_report import describe_machine, get_commit
+from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.training_nodes import build_python_image
 
@@ -28,7 +28,7 @@ REPORTS = ROOT / "reports/comparison"
 
 
 def list_schemes() -> list[str]:
-    return os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(SCHEMES)
+    return os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(DEFAULT_SCHEMES)
 
 
 def measure(name: str, deadline: float, installed: controllers.Installation) -> Sample:
@@ -37,9 +37,8 @@ def measure(name: str, deadline: float, installed: controllers.Installation) -> 
         scheme=name,
         date=f"{datetime.now(UTC):%Y-%m-%d}",
         commit=get_commit(),
+        code_hash=get_code_hash(),
         machine=describe_machine(),
-        timeout_seconds=TIMEOUT_SECONDS,
-        save_steps=SAVE_STEPS,
     )
     try:
         for controller in SCHEMES[name].controllers:
@@ -53,31 +52,27 @@ def measure(name: str, deadline: float, installed: controllers.Installation) -> 
         if isinstance(error, subprocess.CalledProcessError):
             print(error.stderr, file=sys.stderr)
         sample.error = str(error) if isinstance(error, TimeoutError) else f"the benchmark raised {type(error).__name__}"
+    with (REPORTS / "samples.jsonl").open("a") as file:
+        print(sample.model_dump_json(), file=file)
     return sample
 
 
-def publish(measured: Results) -> None:
-    """Replace the published samples of the measured schemes, unless the measurement was disturbed."""
-    (REPORTS / "samples.json").write_text(measured.model_dump_json(indent=1))
-    if PATIENCE != 1:
-        return
-    try:
-        host_load.require_undisturbed()
-    except host_load.BusyHostError as error:
-        print(error, file=sys.stderr)
-        return
-    names = {sample.scheme for sample in measured.samples}
-    kept = [sample for sample in report.read_results().samples if sample.scheme not in names]
-    report.write(Results(samples=kept + measured.samples))
+def add_sample(samples: list[Sample], new: Sample) -> list[Sample]:
+    return [*(old for old in samples if old.scheme != new.scheme or old.code_hash == new.code_hash), new]
+
+
+def count_complete_samples(samples: list[Sample], scheme: str, code_hash: str) -> int:
+    return sum((sample.scheme, sample.code_hash, sample.error) == (scheme, code_hash, None) for sample in samples)
 
 
 def main() -> None:
-    names = list_schemes()
+    names, rounds = list_schemes(), int(os.environ.get("ROUNDS", "3"))
     if unknown := set(names) - set(SCHEMES):
         sys.exit(f"SCHEMES contains {', '.join(sorted(unknown))}. Choose from {', '.join(SCHEMES)}.")
     deadline = time.monotonic() + 60 * float(os.environ.get("MINUTES", "inf"))
     REPORTS.mkdir(parents=True, exist_ok=True)
-    measured = Results()
+    is_published = PATIENCE == 1
+    samples = report.read_results().samples if is_published else []
     with ExitStack() as cleanup:
         cleanup.callback(shutil.rmtree, SHARED, ignore_errors=True)
         cleanup.callback(localcluster, "up", "--nodes", "1")
@@ -86,10 +81,17 @@ def main() -> None:
         build_python_image(faults.SECOND_NODE.name)
         install()
         installed = cleanup.enter_context(controllers.Installation())
-        for name in names * int(os.environ.get("ROUNDS", "1")):
-            if time.monotonic() > deadline:
-                break
+        for name in names * (rounds + 1):  # The last round replaces a job that was disturbed or incomplete.
+            if time.monotonic() > deadline or count_complete_samples(samples, name, get_code_hash()) >= rounds:
+                continue
             print(f"{datetime.now():%H:%M:%S} {name}", flush=True)
-            measured.samples.append(measure(name, deadline, installed))
-            publish(measured)
-    print(report.render_results(measured))
+            host_load.take_disturbance()
+            sample = measure(name, deadline, installed)
+            if load := host_load.take_disturbance():
+                print(f"This job is not recorded, because {load}.", flush=True)
+            elif time.monotonic() < deadline or sample.error is None:
+                samples = add_sample(samples, sample)
+                if is_published:
+                    report.write(samples)
+    host_load.take_disturbance()  # Each job has been judged by itself.
+    print(report.render_measurements(Results(rates=report.read_rates(), samples=samples)))

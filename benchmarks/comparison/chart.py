@@ -1,39 +1,40 @@
-"""Draws the time lost per failure as horizontal bars, for the READMEs."""
+"""Draws the modeled ETTR as horizontal bars, for the READMEs."""
 
 import io
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Mapping
 
 import matplotlib.style
 from matplotlib.figure import Figure
 
-OUR_COLOR, PEER_COLOR, PEER_INTERVAL_COLOR = "#2456d6", "#7c8596", "#d5d9e0"
+COLORS = ("#2456d6", "#86a5f4", "#c3c8d2", "#6b7485")
+
+Panel = Mapping[str, Mapping[str, float]]
+"""The ETTR in percent, by failure rate and then by scheme."""
 
 
-class Bar(NamedTuple):
-    scheme: str
-    seconds: float
-    label: str
-    seconds_with_frequent_saves: float | None
-    """The loss of a peer whose script saves as often as DeepSeekJob does. It is None for DeepSeekJob."""
-
-
-def render_chart(panels: Mapping[str, Sequence[Bar]], legend: tuple[str, str]) -> str:
-    """Return an SVG image with one panel for each fault. The same input always gives the same text."""
+def render_chart(panels: Mapping[str, Panel]) -> str:
+    """Return an SVG image with one panel for each job. The same input always gives the same text."""
     with matplotlib.style.context(["default", {"svg.hashsalt": "deepseekjob", "svg.fonttype": "none"}]):
-        figure = Figure(figsize=(10, 2.9), layout="constrained")
+        figure = Figure(figsize=(10, 4), layout="constrained")
         grid = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)
-        for axes, (title, bars) in zip(grid[0], panels.items(), strict=True):
-            schemes = [bar.scheme for bar in bars]
-            colors = [OUR_COLOR if bar.seconds_with_frequent_saves is None else PEER_INTERVAL_COLOR for bar in bars]
-            totals = axes.barh(schemes, [bar.seconds for bar in bars], color=colors)
-            frequent = axes.barh(schemes, [bar.seconds_with_frequent_saves or 0 for bar in bars], color=PEER_COLOR)
-            axes.bar_label(totals, [bar.label for bar in bars], padding=3, fontsize=9)
-            axes.set(title=title, xticks=[], ylim=(len(bars) - 0.4, -0.6))
-            axes.margins(x=0.35)
+        for axes, (title, panel) in zip(grid[0], panels.items(), strict=True):
+            schemes = list(next(iter(panel.values())))
+            height = 0.84 / len(schemes)
+            for number, (scheme, color) in enumerate(zip(schemes, COLORS, strict=True)):
+                values = [group[scheme] for group in panel.values()]
+                places = [place + (number + 0.5) * height - 0.42 for place in range(len(panel))]
+                # ETTR is close to 100 %, so the bars show what is missing. They need no cut axis.
+                bars = axes.barh(places, [100 - value for value in values], height, color=color, label=scheme)
+                axes.bar_label(bars, [f"{value:.1f} %" for value in values], padding=3, fontsize=9)
+            axes.set_yticks(range(len(panel)), list(panel))
+            axes.set(title=title, xticks=[], ylim=(len(panel) - 0.5, -0.5))
+            axes.margins(x=0.25)
             axes.tick_params(left=False)
             axes.spines[["top", "right", "bottom"]].set_visible(False)
-        figure.legend([totals[-1], frequent[-1]], legend, loc="outside lower center", ncols=2, frameon=False)
+        figure.suptitle(
+            "Modeled, not measured. Bars show the lost time (shorter is better), and labels the ETTR.", fontsize=10
+        )
+        figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(COLORS), frameon=False)
         file = io.StringIO()
         figure.savefig(file, format="svg", metadata={"Date": None, "Creator": None})
     return file.getvalue()

@@ -1,12 +1,11 @@
 """Takes one job through its faults and times each recovery from outside, in the same way for every scheme.
 
-The first pod runs on the first node and hosts the rendezvous. Faults hit the second pod, halfway between two saves of
-the script. A job that does not recover is replaced by a new one for the remaining faults.
+The first pod runs on the first node and hosts the rendezvous. Faults hit the second pod, when nothing but training
+runs in the job. A job that does not recover is replaced by a new one for the remaining faults.
 """
 
 import os
 import signal
-import statistics
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -16,11 +15,12 @@ from typing import Any
 
 import psutil
 
-from benchmarks.comparison.results import AutomaticSaves, Fault, Recovery, Sample
+from benchmarks.comparison.results import Fault, Recovery, Sample
 from benchmarks.comparison.schemes import NAME, PATIENCE, TIMEOUT_SECONDS, Resource, Scheme
-from benchmarks.comparison.workloads import METRICS, SAVE_STEPS, Workload
+from benchmarks.comparison.workloads import SAVE_STEP, Workload
 from benchmarks.recovery import kubectl
-from ciuic_api.names import LABEL_SLOT
+from ciuic.hook.save_requests import WARMUP_SAVES
+from ciuic_api.names import LABEL_SLOT, SPARE, slot_label
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import LAYOUT, drop_packets
@@ -34,6 +34,8 @@ TAINT = "comparison/reserved:NoSchedule"
 INDEX_LABELS = (LABEL_SLOT, "apps.kubernetes.io/pod-index", "batch.kubernetes.io/job-completion-index")
 START_SECONDS, RECOVERY_SECONDS = 90 * PATIENCE, 75 * PATIENCE
 POLL_SECONDS = 0.02
+MIN_TRAINING_STEPS = 20
+IDLE_SECONDS, IDLE_CORES, MAX_SETTLE_SECONDS = 1.5, 0.2, 40 * PATIENCE
 
 
 class Job:
@@ -66,8 +68,17 @@ class Job:
             int(index): pod
             for pod in reader(jobs.kubeconfig()).pods(self.namespace, "app!=master")
             for label in INDEX_LABELS
-            if (index := pod["metadata"]["labels"].get(label)) and "deletionTimestamp" not in pod["metadata"]
+            if (index := pod["metadata"]["labels"].get(label, "")).isdigit()
+            and "deletionTimestamp" not in pod["metadata"]
         }
+
+    def list_ready_spares(self) -> list[Resource]:
+        spares = []
+        for pod in reader(jobs.kubeconfig()).pods(self.namespace, f"{LABEL_SLOT}={slot_label(SPARE)}"):
+            conditions = {item["type"]: item["status"] for item in pod["status"].get("conditions", ())}
+            if conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]:
+                spares.append(pod)
+        return spares
 
     def read_status(self) -> dict[str, Any]:
         """Return the status of the DeepSeekJob, which is empty for other schemes."""
@@ -91,8 +102,12 @@ class Job:
             kubectl("taint", "node", FIRST_NODE, f"{TAINT}-")
         self.require("the first step", lambda: self.workload.steps)
 
+    def _list_processes(self) -> list[psutil.Process]:
+        pods = reader(jobs.kubeconfig()).pods(self.namespace, "app!=master")
+        return [process for pod in pods for process in list_processes(pod)]
+
     def _delete(self) -> None:
-        workers = [worker for pod in self.list_pods().values() for worker in list_processes(pod)]
+        workers = self._list_processes()
         for kind in ("deepseekjobs", "trainjobs", "jobsets", "statefulsets", "jobs"):
             kubectl("delete", kind, "--all", "-n", self.namespace, "--wait=false", check=False)
         # Kubeflow Trainer may be uninstalled before it removes this finalizer, which would block its next installation.
@@ -111,11 +126,42 @@ class Job:
         logs = [kubectl("logs", "-n", self.namespace, name, "--tail=200", check=False).stdout for name in names]
         return "\n".join((pods, str(self.read_status()), *logs))
 
-    def train_until_fault(self) -> None:
-        """Wait for the middle of a save interval, after at least one save and half an interval of training."""
-        intervals = max(1, -(-self._resumed_step // SAVE_STEPS))
-        target = intervals * SAVE_STEPS + SAVE_STEPS // 2
+    def train(self) -> None:
+        """Wait for some steps of this attempt. The first attempt saves during them."""
+        target = max(self._resumed_step, SAVE_STEP) + MIN_TRAINING_STEPS
         self.require(f"reaching step {target}", lambda: self.workload.steps[-1].number >= target)
+
+    def wait_for_automatic_saves(self, count: int) -> float | None:
+        """Wait for automatic saves in this attempt, and return the pause of the last. Other schemes make none."""
+        if not self.read_status():
+            return None
+        steps: set[int] = set()
+        checkpoints: dict[str, Any] = {}
+
+        def has_saved() -> bool:
+            checkpoints.update(self.read_status().get("checkpoints", {}))
+            step = checkpoints.get("lastCheckpoint", {}).get("step", 0)
+            if step > max(self._resumed_step, SAVE_STEP):
+                steps.add(step)
+            return len(steps) >= count
+
+        self.require("making automatic saves", has_saved, 0.25)
+        milliseconds = checkpoints.get("saves", {}).get("automatic", {}).get("costMilliseconds")
+        return None if milliseconds is None else milliseconds / 1000
+
+    def settle(self, spares: int) -> None:
+        """Wait until the spares are ready and have done their imports, and no save is being copied."""
+        self.require("starting a spare", lambda: len(self.list_ready_spares()) >= spares, 0.25)
+        workers = {find_worker(pod) for pod in self.list_pods().values()}
+
+        def is_idle() -> bool:
+            others = set(self._list_processes()) - workers
+            before = count_cpu_seconds(others)
+            time.sleep(IDLE_SECONDS)
+            return abs(count_cpu_seconds(others) - before) < IDLE_CORES * IDLE_SECONDS
+
+        if not self.wait(is_idle, MAX_SETTLE_SECONDS):
+            print("  The next fault hits a job that is still busy in the background.", flush=True)
 
     def measure(self, fault: Fault) -> Recovery:
         pods = self.list_pods()
@@ -141,20 +187,18 @@ class Job:
         if not self.wait(has_stepped, began + RECOVERY_SECONDS - ended):
             return Recovery(fault=fault, detection_seconds=detection, waited_seconds=time.time() - began)
         first = steps[count]
-        previous, self._resumed_step = self._resumed_step, first.number - 1
+        self._resumed_step = first.number - 1
         return Recovery(
             fault=fault,
             detection_seconds=detection,
             restart_seconds=first.at - ended,
             waited_seconds=first.at - began,
             repeated_steps=max(0, last.number - self._resumed_step),
-            from_automatic_save=self._resumed_step > previous and self._resumed_step % SAVE_STEPS != 0,
+            resumed_step=self._resumed_step,
         )
 
     def _inject(self, fault: Fault, pod: Resource, worker: psutil.Process) -> Callable[[], None]:
         """Start a fault, and return a function to call regularly until the job has recovered."""
-        if fault is Fault.HANG:
-            return block_metrics_log()
         if fault is Fault.LOST_NODE:
             return self._lose_node(pod)
         if fault is Fault.CRASH:
@@ -184,20 +228,6 @@ class Job:
         return remove_node
 
 
-def block_metrics_log() -> Callable[[], None]:
-    """Make rank 1 block when it opens its log, as on a dead network file system. Unlike SIGSTOP, this lets SIGTERM work."""
-    log, pipe = METRICS / "rank-1.jsonl", METRICS / "pipe"
-    os.mkfifo(pipe)
-    pipe.replace(log)
-    repair = time.monotonic() + TIMEOUT_SECONDS / 2
-
-    def remove_pipe() -> None:
-        if time.monotonic() > repair and log.is_fifo():
-            log.unlink()  # The rank stays blocked, but its successor will not be.
-
-    return remove_pipe
-
-
 def list_processes(pod: Resource) -> list[psutil.Process]:
     found = []
     for process in psutil.process_iter():
@@ -214,6 +244,15 @@ def find_worker(pod: Resource) -> psutil.Process:
             if any("gloo" in name.read_text() for name in Path(f"/proc/{process.pid}/task").glob("*/comm")):
                 return process
     raise LookupError(f"pod {pod['metadata']['name']} has no training process")
+
+
+def count_cpu_seconds(processes: set[psutil.Process]) -> float:
+    seconds = 0.0
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            times = process.cpu_times()
+            seconds += times.user + times.system
+    return seconds
 
 
 def is_alive(process: psutil.Process) -> bool:
@@ -235,7 +274,7 @@ def run_job(scheme: Scheme, needs_second_node: bool, deadline: float, log: Path)
     if needs_second_node:
         start_second_node()
     with ExitStack() as cleanup:
-        job = Job(scheme.workload(), deadline, cleanup)
+        job = Job(Workload(), deadline, cleanup)
         try:
             job.start(scheme.build(job.workload), SECOND_NODE.name if needs_second_node else FIRST_NODE)
             yield job
@@ -244,36 +283,26 @@ def run_job(scheme: Scheme, needs_second_node: bool, deadline: float, log: Path)
                 print(job.describe(), file=file)
 
 
-def read_automatic_saves(status: dict[str, Any]) -> list[AutomaticSaves]:
-    """Return the values in the status of a DeepSeekJob, or nothing unless an automatic save has been made."""
-    automatic = status.get("checkpoints", {}).get("saves", {}).get("automatic", {})
-    if not {"intervalSeconds", "costMilliseconds", "overheadPercent"} <= automatic.keys():
-        return []
-    saves = AutomaticSaves(
-        interval_seconds=automatic["intervalSeconds"],
-        cost_seconds=automatic["costMilliseconds"] / 1000,
-        overhead_fraction=float(automatic["overheadPercent"]) / 100,
-    )
-    return [saves]
-
-
 def measure_scheme(scheme: Scheme, sample: Sample, deadline: float, log: Path) -> None:
     """Add the recovery from each fault to `sample`, which therefore keeps its results if this raises an error."""
     pending = list(scheme.faults)
     while pending:
         with run_job(scheme, Fault.LOST_NODE in pending, deadline, log) as job:
-            job.train_until_fault()
-            first, last = job.workload.steps[SAVE_STEPS // 5], job.workload.steps[-1]
-            sample.step_seconds = (last.at - first.at) / (last.number - first.number)
+            job.train()
+            sample.save_seconds = job.workload.save_seconds[0]
+            sample.checkpoint_bytes = job.workload.count_checkpoint_bytes()
+            # Writing the checkpoint back to the disk would otherwise compete with a recovery.
+            os.sync()
+            saves = WARMUP_SAVES + 1
             while pending:
-                job.train_until_fault()
-                sample.automatic_saves += read_automatic_saves(job.read_status())
+                job.train()
+                pause_seconds = job.wait_for_automatic_saves(saves)
+                sample.automatic_save_seconds, saves = sample.automatic_save_seconds or pause_seconds, 1
+                job.settle(scheme.spares)
                 recovery = job.measure(pending.pop(0))
                 sample.recoveries.append(recovery)
-                print(f"  {recovery}", flush=True)
+                print(f"  {time.strftime('%H:%M:%S')} {recovery}", flush=True)
                 if recovery.restart_seconds is None:
                     break
                 job.wait(lambda: False, 1)  # The status follows the first step.
                 recovery.status = (job.read_status().get("failureHistory") or [None])[-1]
-            if job.workload.save_seconds:
-                sample.save_seconds = statistics.median(job.workload.save_seconds)

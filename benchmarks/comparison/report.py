@@ -1,125 +1,38 @@
-"""Turns the raw samples into the results in docs/comparison.md and the chart of the READMEs.
-
-A measured loss is detection, restart and repeated work. A calculated loss keeps the measured detection and restart, and
-replaces the repeated work with its expected value, half the time between two saves.
-"""
+"""Turns the raw samples and the model into docs/comparison.md, and into the chart and the summary of the READMEs."""
 
 import re
 import statistics
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple
 
-from benchmarks.comparison.chart import Bar, render_chart
-from benchmarks.comparison.results import Fault, Recovery, Results, Sample
-from tests.support import ROOT
+from benchmarks import save_pauses
+from benchmarks.comparison import model
+from benchmarks.comparison.chart import render_chart
+from benchmarks.comparison.results import Fault, Rates, Recovery, Results, Sample, SaveRate
+from tests.support import ROOT, benchmark_report
 
 RECORD = ROOT / "docs/comparison.json"
-OURS = "deepseekjob"
-PEERS = {
-    "torchrun": "torchrun",
-    "dlrover": "DLRover",
+OURS, WITH_SPARE, TORCHRUN = "deepseekjob", "deepseekjob-spare", "torchrun"
+TITLES = {
+    OURS: "DeepSeekJob",
+    WITH_SPARE: "DeepSeekJob with a spare",
+    TORCHRUN: "torchrun",
     "nvrx": "NVRx",
+    "dlrover": "DLRover",
     "jobset": "JobSet",
     "kubeflow-trainer": "Kubeflow Trainer",
 }
-LLAMAFACTORY = {
-    "llamafactory-deepseekjob": "**DeepSeekJob**, LLaMA-Factory",
-    "llamafactory-torchrun": "torchrun, LLaMA-Factory",
+BEST_PEER = "Best peer (changed code, a spare)"
+MODELS: dict[str, Callable[[model.Job, Rates, float], model.Outcome]] = {
+    TITLES[OURS]: model.model_deepseekjob,
+    TITLES[WITH_SPARE]: partial(model.model_deepseekjob, has_spare=True),
+    TITLES[TORCHRUN]: model.model_torchrun,
+    BEST_PEER: model.model_best_peer,
 }
-TITLES = {OURS: "**DeepSeekJob**", **PEERS, **LLAMAFACTORY}
-LONG_INTERVAL_SECONDS = 600.0
-SECONDS_BETWEEN_FAILURES = 3 * 3600.0
-RESTART_TARGET, TOTAL_TARGET, OVERHEAD_BUDGET = 5, 10, 0.02
+SPEEDUP_TARGETS = {OURS: 1, WITH_SPARE: 5}
+TOLERANCE_POINTS = 0.1
 UNKNOWN = "not measured"
-GENERATED = re.compile(r"(?<=<!-- comparison -->\n).*?(?=<!-- /comparison -->)", re.DOTALL)
-
-
-@dataclass(frozen=True)
-class Loss:
-    seconds: float
-    is_lower_bound: bool = False
-    """Whether the benchmark stopped waiting for a recovery."""
-
-    def __str__(self) -> str:
-        return f"{'> ' if self.is_lower_bound else ''}{self.seconds:.1f} s"
-
-
-def average(losses: Sequence[Loss | None]) -> Loss | None:
-    known = [loss for loss in losses if loss is not None]
-    if not known or len(known) < len(losses):
-        return None
-    return Loss(statistics.mean(loss.seconds for loss in known), any(loss.is_lower_bound for loss in known))
-
-
-def find_median(values: Iterable[float | None]) -> float | None:
-    known = [value for value in values if value is not None]
-    return statistics.median(known) if known else None
-
-
-def get_downtime(recovery: Recovery) -> Loss:
-    if recovery.detection_seconds is None or recovery.restart_seconds is None:
-        return Loss(recovery.waited_seconds, is_lower_bound=True)
-    return Loss(recovery.detection_seconds + recovery.restart_seconds)
-
-
-def get_repeated_seconds(sample: Sample, recovery: Recovery) -> float:
-    return recovery.repeated_steps * (sample.step_seconds or 0.0)
-
-
-def estimate_repeated_seconds(sample: Sample, recovery: Recovery, interval_seconds: float) -> float:
-    """Return the expected repeated work if the script saves every `interval_seconds`.
-
-    It is less than half that interval only if this recovery was seen to continue from a save that the script did not schedule.
-    """
-    if recovery.from_automatic_save and recovery.fault is Fault.DRAIN and recovery.repeated_steps == 0:
-        return 0.0
-    if recovery.from_automatic_save and sample.automatic_saves:
-        automatic_seconds = statistics.mean(saves.interval_seconds for saves in sample.automatic_saves)
-        return max(automatic_seconds / 2, get_repeated_seconds(sample, recovery))
-    return interval_seconds / 2
-
-
-class Row:
-    """The samples of one scheme. Several rounds give their mean."""
-
-    def __init__(self, results: Results, scheme: str) -> None:
-        self.title = TITLES[scheme]
-        self.samples = [sample for sample in results.samples if sample.scheme == scheme]
-        saves = [item for sample in self.samples for item in sample.automatic_saves]
-        self.automatic_interval_seconds = find_median(save.interval_seconds for save in saves)
-        self.automatic_overhead = find_median(
-            max(save.overhead_fraction, save.cost_seconds / save.interval_seconds) for save in saves
-        )
-        self.automatic_cost_seconds = find_median(save.cost_seconds for save in saves)
-        self.save_seconds = find_median(sample.save_seconds for sample in self.samples)
-
-    def select(self, fault: Fault) -> list[tuple[Sample, Recovery]]:
-        return [(sample, item) for sample in self.samples for item in sample.recoveries if item.fault is fault]
-
-    def get_downtime(self, fault: Fault) -> Loss | None:
-        return average([get_downtime(recovery) for _, recovery in self.select(fault)])
-
-    def calculate_loss(self, fault: Fault, interval_seconds: float) -> Loss | None:
-        downtime = self.get_downtime(fault)
-        if downtime is None:
-            return None
-        repeated = statistics.mean(estimate_repeated_seconds(*pair, interval_seconds) for pair in self.select(fault))
-        return Loss(downtime.seconds + repeated, downtime.is_lower_bound)
-
-    def calculate_mean_loss(self, interval_seconds: float) -> Loss | None:
-        return average([self.calculate_loss(fault, interval_seconds) for fault in Fault])
-
-    def calculate_overhead(self, interval_seconds: float) -> float | None:
-        """Return the fraction of the time that the script's saves and the automatic ones take."""
-        if self.save_seconds is None:
-            return None
-        return self.save_seconds / interval_seconds + (self.automatic_overhead or 0.0)
-
-    def calculate_loss_with_saves(self, interval_seconds: float) -> Loss | None:
-        loss, overhead = self.calculate_mean_loss(interval_seconds), self.calculate_overhead(interval_seconds)
-        if loss is None or overhead is None:
-            return None
-        return Loss(loss.seconds + overhead * SECONDS_BETWEEN_FAILURES, loss.is_lower_bound)
 
 
 def render_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
@@ -127,189 +40,231 @@ def render_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str
     return "\n".join(f"| {' | '.join(UNKNOWN if cell is None else str(cell) for cell in line)} |" for line in lines)
 
 
-def format_seconds(value: float | None, digits: int = 1) -> str | None:
-    return None if value is None else f"{value:.{digits}f} s"
+def judge(is_met: bool) -> str:
+    return "met" if is_met else "**missed**"
 
 
-def format_percent(value: float | None) -> str | None:
-    return None if value is None else f"{100 * value:.2f} %"
+# Measurements
 
 
-def format_ratio(value: float | None) -> str | None:
-    return None if value is None else f"{value:.1f}x"
+def select_samples(results: Results, scheme: str) -> list[Sample]:
+    return [sample for sample in results.samples if sample.scheme == scheme]
 
 
-def render_measurements(rows: Sequence[Row]) -> str:
-    lines: list[Sequence[object]] = []
-    for fault in Fault:
-        for row in rows:
-            for sample, recovery in row.select(fault):
-                detection = format_seconds(recovery.detection_seconds) or "not detected"
-                downtime, repeated = get_downtime(recovery), get_repeated_seconds(sample, recovery)
-                if downtime.is_lower_bound:
-                    lines.append((fault, row.title, detection, "no recovery", None, downtime))
-                    continue
-                origin = "a requested save" if recovery.fault is Fault.DRAIN else "an automatic save"
-                work = f"{repeated:.1f} s, from {origin}" if recovery.from_automatic_save else f"{repeated:.1f} s"
-                restart = format_seconds(recovery.restart_seconds)
-                lines.append((fault, row.title, detection, restart, work, Loss(downtime.seconds + repeated)))
-    return render_table(("Fault", "Scheme", "Detection", "Restart", "Repeated work", "Total"), lines)
+def select_recoveries(results: Results, scheme: str, fault: Fault) -> list[Recovery]:
+    return [item for sample in select_samples(results, scheme) for item in sample.recoveries if item.fault is fault]
 
 
-def render_saves(rows: Sequence[Row]) -> str:
-    header = ("Scheme", "Step", "Script's interval", "Script's save", "Automatic interval", "Automatic save")
-    lines = [
-        (
-            row.title,
-            format_seconds(find_median(item.step_seconds for item in row.samples), 4),
-            format_seconds(
-                find_median(item.step_seconds and item.step_seconds * item.save_steps for item in row.samples)
-            ),
-            format_seconds(row.save_seconds, 3),
-            format_seconds(row.automatic_interval_seconds) or "none",
-            format_seconds(row.automatic_cost_seconds, 3) or "none",
-        )
-        for row in rows
-    ]
-    return render_table(header, lines)
-
-
-def render_calculation(rows: Sequence[tuple[Row, float]]) -> str:
-    header = (
-        "Scheme",
-        *(fault.capitalize() for fault in Fault),
-        "Mean",
-        "Time spent saving",
-        "Mean with 3 hours of saves",
-    )
-    lines = [
-        (
-            row.title,
-            *(row.calculate_loss(fault, interval) for fault in Fault),
-            row.calculate_mean_loss(interval),
-            format_percent(row.calculate_overhead(interval)),
-            row.calculate_loss_with_saves(interval),
-        )
-        for row, interval in rows
-    ]
-    return render_table(header, lines)
-
-
-def compare(ours: Loss | None, peers: Iterable[Loss | None]) -> float | None:
-    """Return how many times the best peer's loss exceeds ours. A peer's lower bound counts as its loss."""
-    known = [loss.seconds for loss in peers if loss is not None]
-    if ours is None or ours.is_lower_bound or not known:
+def find_restart_seconds(results: Results, scheme: str, fault: Fault) -> float | None:
+    """Return the median restart time, or None unless the job recovered every time."""
+    times = [recovery.restart_seconds for recovery in select_recoveries(results, scheme, fault)]
+    if not times or None in times:
         return None
-    return min(known) / ours.seconds
+    return statistics.median(filter(None, times))
 
 
-def judge(ratio: float | None, target: int) -> tuple[str | None, str]:
-    if ratio is None:
-        return None, f"{target}x"
-    return format_ratio(ratio), f"{target}x: {'met' if ratio >= target else '**missed**'}"
+def format_seconds(values: Iterable[float | None], digits: int = 1) -> str | None:
+    """Return the median and the range of the known values."""
+    known = [value for value in values if value is not None]
+    if not known:
+        return None
+    return f"{statistics.median(known):.{digits}f} s ({min(known):.{digits}f} to {max(known):.{digits}f})"
 
 
-class Comparison:
-    def __init__(self, results: Results) -> None:
-        self.ours, self.peers = Row(results, OURS), [Row(results, scheme) for scheme in PEERS]
-        self.rows = [self.ours, *self.peers]
-        self.llamafactory = [Row(results, scheme) for scheme in LLAMAFACTORY]
-
-    def compare_restarts(self) -> list[float | None]:
-        """Return the ratio of the times from a kill to the next step, for the Trainer script and for LLaMA-Factory."""
-        return [
-            compare(ours.get_downtime(Fault.CRASH), (peer.get_downtime(Fault.CRASH) for peer in peers))
-            for ours, *peers in (self.rows, self.llamafactory)
-        ]
-
-    def compare_fault(self, fault: Fault) -> float | None:
-        ours, *peers = (row.calculate_loss(fault, LONG_INTERVAL_SECONDS) for row in self.rows)
-        return compare(ours, peers)
-
-    def render_targets(self) -> str:
-        script, llamafactory = self.compare_restarts()
-        lines: list[Sequence[object]] = [
-            ("Kill to next step, Trainer script", *judge(script, RESTART_TARGET)),
-            ("Kill to next step, LLaMA-Factory", *judge(llamafactory, RESTART_TARGET)),
-        ]
-        lines += [
-            (f"Time lost per {fault} (calculated)", *judge(self.compare_fault(fault), TOTAL_TARGET)) for fault in Fault
-        ]
-        ours, *peers = (row.calculate_mean_loss(LONG_INTERVAL_SECONDS) for row in self.rows)
-        lines.append(("Mean time lost per failure (calculated)", *judge(compare(ours, peers), TOTAL_TARGET)))
-        ours, *peers = (row.calculate_loss_with_saves(LONG_INTERVAL_SECONDS) for row in self.rows)
-        lines.append(("The same with the cost of 3 hours of saves", format_ratio(compare(ours, peers)), "none"))
-        overhead, budget = self.ours.automatic_overhead, f"at most {OVERHEAD_BUDGET:.0%}"
-        if overhead is not None:
-            budget += ": met" if overhead <= OVERHEAD_BUDGET else ": **missed**"
-        lines.append(("Time spent on automatic saves", format_percent(overhead), budget))
-        return render_table(("DeepSeekJob against the best peer", "Result", "Target"), lines)
+def render_restart_targets(results: Results) -> str:
+    rows = []
+    for scheme, target in SPEEDUP_TARGETS.items():
+        for fault in (Fault.LOST_NODE, Fault.DRAIN):
+            ours, theirs = (find_restart_seconds(results, name, fault) for name in (scheme, TORCHRUN))
+            if ours and theirs:
+                result = f"{theirs / ours:.2f}x: {judge(theirs > target * ours)}"
+            elif ours is None and select_recoveries(results, scheme, fault):
+                result = f"did not always recover: {judge(False)}"
+            else:
+                result = UNKNOWN
+            rows.append((TITLES[scheme], fault, f"more than {target}x", result))
+    return render_table(("Scheme", "Fault", "Target for the restart's speed, against torchrun", "Result"), rows)
 
 
-def render_results(results: Results) -> str:
+def render_recoveries(results: Results) -> str:
+    rows = []
+    for fault in Fault:
+        for scheme, title in TITLES.items():
+            recoveries = select_recoveries(results, scheme, fault)
+            if not recoveries:
+                continue
+            done = [item for item in recoveries if item.restart_seconds is not None]
+            detection = format_seconds(item.detection_seconds for item in recoveries)
+            restart = format_seconds(item.restart_seconds for item in done)
+            total = format_seconds((item.detection_seconds or 0) + (item.restart_seconds or 0) for item in done)
+            rows.append((fault, title, f"{len(done)} of {len(recoveries)}", detection, restart, total))
+    return render_table(("Fault", "Scheme", "Recovered", "Detection", "Restart", "Both"), rows)
+
+
+def render_saves(results: Results) -> str:
+    rows = []
+    for scheme, title in TITLES.items():
+        samples = [sample for sample in select_samples(results, scheme) if sample.checkpoint_bytes]
+        if samples:
+            size = f"{min(sample.checkpoint_bytes or 0 for sample in samples) / 1e9:.2f} GB"
+            own = format_seconds((sample.save_seconds for sample in samples), 2)
+            automatic = format_seconds((sample.automatic_save_seconds for sample in samples), 2)
+            rows.append((title, size, own, automatic if scheme in SPEEDUP_TARGETS else "none"))
+    return render_table(("Scheme", "Checkpoint", "Pause of the script's save", "Pause of an automatic save"), rows)
+
+
+def render_measurements(results: Results) -> str:
     if not results.samples:
         return "The comparison is not measured yet."
-    comparison = Comparison(results)
-    rows, interval = comparison.rows, comparison.ours.automatic_interval_seconds
     runs = dict.fromkeys(f"{item.date} at commit {item.commit}, on {item.machine}" for item in results.samples)
-    parts = [
-        f"Measured on {'; '.join(runs)}. The [raw samples](comparison.json) have the details.",
-        *(
-            f"The measurement of {TITLES[item.scheme]} is incomplete: {item.error}."
-            for item in results.samples
-            if item.error
-        ),
-        "### Targets",
-        "The calculated rows assume a script that saves every 10 minutes.",
-        comparison.render_targets(),
-        "### Measured",
-        "Each line is one injected fault.",
-        render_measurements([*rows, *comparison.llamafactory]),
-        render_saves(rows),
-        "### Calculated: the script saves every 10 minutes",
-        render_calculation([(row, LONG_INTERVAL_SECONDS) for row in rows]),
-    ]
-    if interval is not None:
-        parts += [
-            "### Calculated: the peers' script saves as often as DeepSeekJob",
-            f"The script saves every {interval:.1f} s under the peers, and every 10 minutes under DeepSeekJob.",
-            render_calculation(
-                [(comparison.ours, LONG_INTERVAL_SECONDS), *((row, interval) for row in comparison.peers)]
-            ),
-        ]
-    return "\n\n".join(parts)
+    parts = [f"Measured on {'; '.join(runs)}. Times are medians and ranges of the [raw samples](comparison.json)."]
+    if missing := [title for scheme, title in TITLES.items() if not select_samples(results, scheme)]:
+        parts.append(f"Not run: {', '.join(missing)}.")
+    parts += [f"A job of {TITLES[item.scheme]} is incomplete: {item.error}." for item in results.samples if item.error]
+    return "\n\n".join((*parts, render_restart_targets(results), render_recoveries(results), render_saves(results)))
 
 
-HEADLINES = {
-    "README.md": "From a kill to the next step, the best peer takes {} as long for this script and {} for LLaMA-Factory.",
-    "README.zh-CN.md": "从进程被杀到完成下一步，最佳对比方案的耗时在该脚本上是 DeepSeekJob 的 {}，在 LLaMA-Factory 上是 {}。",
+class Summary(NamedTuple):
+    header: tuple[str, ...]
+    titles: dict[str, str]
+    unknown: str
+
+
+SUMMARIES = {
+    "README.md": Summary(("Restart after a", "crash", "lost node", "drain"), TITLES, UNKNOWN),
+    "README.zh-CN.md": Summary(
+        ("重启耗时", "崩溃", "节点丢失", "节点排空"), TITLES | {WITH_SPARE: "DeepSeekJob（有备用 Pod）"}, "未测量"
+    ),
 }
 
 
-def render_losses(comparison: Comparison) -> str:
-    """Return the chart of the calculated losses. It leaves out what was not measured."""
-    interval = comparison.ours.automatic_interval_seconds or LONG_INTERVAL_SECONDS
-    panels: dict[str, list[Bar]] = {}
-    for fault in Fault:
-        for row in comparison.rows:
-            loss, frequent = row.calculate_loss(fault, LONG_INTERVAL_SECONDS), row.calculate_loss(fault, interval)
-            if loss is not None and frequent is not None:
-                peer_seconds = None if row is comparison.ours else frequent.seconds
-                bar = Bar(row.title.strip("*"), loss.seconds, str(loss), peer_seconds)
-                panels.setdefault(fault.capitalize(), []).append(bar)
-    legend = ("The script saves every 10 minutes", f"The script is changed to save every {interval:.0f} s")
-    return render_chart(panels, legend)
+def render_summary(results: Results, summary: Summary) -> str:
+    rows = []
+    for scheme, title in summary.titles.items():
+        if scheme in (OURS, WITH_SPARE, TORCHRUN) or select_samples(results, scheme):
+            times = (find_restart_seconds(results, scheme, fault) for fault in Fault)
+            rows.append((title, *(f"{seconds:.1f} s" if seconds else summary.unknown for seconds in times)))
+    return render_table(summary.header, rows)
+
+
+# The model
+
+
+class Case(NamedTuple):
+    job: model.Job
+    rate: str
+    failure_seconds: float
+    outcomes: dict[str, model.Outcome]
+
+    def get_lead_points(self, scheme: str, other: str) -> float:
+        return 100 * (self.outcomes[scheme].ettr - self.outcomes[other].ettr)
+
+
+def list_cases(rates: Rates) -> Iterator[Case]:
+    for job in model.JOBS:
+        intervals = {
+            "Published failure rate": job.published_failure_seconds,
+            "A failure per day": 24 * 3600,
+            "A failure per 3 hours": 3 * 3600,
+        }
+        for rate, seconds in intervals.items():
+            yield Case(job, rate, seconds, {name: function(job, rates, seconds) for name, function in MODELS.items()})
+
+
+def render_model_targets(cases: Sequence[Case]) -> str:
+    rows = []
+    for scheme, other in ((TITLES[OURS], TITLES[TORCHRUN]), (TITLES[WITH_SPARE], BEST_PEER)):
+        leads = [case.get_lead_points(scheme, other) for case in cases]
+        count = sum(lead >= -TOLERANCE_POINTS for lead in leads)
+        result = f"{judge(count == len(leads))}: true in {count} of {len(leads)} cases"
+        rows.append((scheme, other, f"{min(leads):+.2f} to {max(leads):+.2f}", result))
+    return render_table(("Scheme", "Against", "Points of ETTR", f"Target: at most {TOLERANCE_POINTS} below"), rows)
+
+
+def render_model(rates: Rates) -> str:
+    cases, rows = list(list_cases(rates)), []
+    for case in cases:
+        saves = model.plan_automatic_saves(case.job, rates, case.failure_seconds)
+        interval = f"{saves.interval_seconds / 60:.0f} min" if saves.count else "none"
+        cells = (f"{100 * item.ettr:.2f} % ({item.lost_seconds / 60:.0f} min)" for item in case.outcomes.values())
+        rows.append((case.job.name, f"{case.failure_seconds / 3600:,.0f} h", *cells, interval))
+    table = render_table(("Job", "Time between failures", *MODELS, "Interval of automatic saves"), rows)
+    caption = "Each cell has the ETTR, which includes the pauses of all saves, and the mean time lost per failure."
+    return "\n\n".join((render_model_targets(cases), caption, table))
+
+
+def render_inputs(rates: Rates) -> str:
+    def format_rates(job: model.Job) -> str:
+        rate = rates.saves[job.file_format]
+        return f"{rate.ordinary:.2f}; {rate.staged:.2f} GB/s"
+
+    lines: dict[tuple[str, str], Callable[[model.Job], object]] = {
+        ("Framework", "chosen"): lambda job: job.framework,
+        ("Pods x GPUs", "chosen"): lambda job: f"{job.pods} x {job.ranks_per_pod}",
+        ("State per pod", "scaled"): lambda job: f"{job.pod_gb:.0f} GB",
+        ("Weights that the script's save also gathers", "scaled"): lambda job: f"{job.gathered_gb} GB",
+        ("A rank's ordinary save; its staged save", "measured"): format_rates,
+        ("Copy between two pods", "measured"): lambda _: f"{rates.peer:.2f} GB/s",
+        ("Loaded from the files of other pods", "assumed"): lambda job: f"{job.foreign_gb} GB",
+        ("Planning of a save", "assumed"): lambda job: f"{job.planning_seconds} s",
+        ("Imports", "assumed"): lambda job: f"{job.import_seconds} s",
+        ("NCCL, model setup and the first step", "assumed"): lambda job: f"{job.setup_seconds} s",
+        ("Pause of the script's save", "calculated"): lambda job: f"{job.get_own_pause_seconds(rates):.1f} s",
+        ("Pause of an automatic save", "calculated"): lambda job: f"{job.get_staged_pause_seconds(rates):.1f} s",
+    }
+    rows = [(*labels, *map(describe, model.JOBS)) for labels, describe in lines.items()]
+    assumptions = f"""These values are assumed too:
+
+- The script saves every {model.OWN_INTERVAL_SECONDS // 60} minutes to a shared volume.
+- Each rank loads at {model.LOAD_RATE:g} GB/s.
+- The published rate is one failure in {model.GPU_SECONDS_PER_FAILURE // 3600:,} GPU-hours, as reported for Llama 3.
+- A crash is detected in {model.CRASH_DETECTION_SECONDS} s, and a new pod starts in {model.NEW_POD_SECONDS} s.
+- DeepSeekJob detects a lost node in {model.OUR_NODE_DETECTION_SECONDS} s, and the others in {model.PEER_NODE_DETECTION_SECONDS} s.
+- The best peer stages at {model.PEER_STAGING_RATE:g} GB/s per rank, copies between pods at {model.PEER_COPY_RATE:g} GB/s, and \
+needs {100 * model.PEER_PLANNING_SHARE:.0f} % of the planning time."""
+    return f"{render_table(('Input', 'Source', *(job.name for job in model.JOBS)), rows)}\n\n{assumptions}"
+
+
+def render_ettr_chart(rates: Rates) -> str:
+    panels: dict[str, dict[str, dict[str, float]]] = {}
+    for case in list_cases(rates):
+        panel = panels.setdefault(f"{case.job.name} on {case.job.gpus:,} GPUs", {})
+        panel[case.rate] = {name: 100 * outcome.ettr for name, outcome in case.outcomes.items()}
+    return render_chart(panels)
+
+
+def read_rates() -> Rates:
+    """Return the results that the benchmarks `save-pauses` and `transfers` have recorded."""
+    saves = {}
+    for name, ordinary, _, staged, _ in benchmark_report.read_rows("The pause of an automatic save"):
+        size = save_pauses.SIZE_GB
+        saves[name.strip("`")] = SaveRate(ordinary=size / float(ordinary), staged=size / float(staged))
+    megabytes_per_second = benchmark_report.read_rows("Shard transfers: peer")[0][1]
+    return Rates(saves=saves, peer=float(megabytes_per_second) / 1000)
+
+
+# Pages
+
+
+def fill_blocks(name: str, **blocks: str) -> str:
+    """Return the text of a page with new contents between the comments that mark each block."""
+    text = (ROOT / name).read_text()
+    for block, content in blocks.items():
+        before, _, after = re.split(f"<!-- /?{block} -->", text)
+        text = f"{before}<!-- {block} -->\n\n{content}\n\n<!-- /{block} -->{after}"
+    return text
 
 
 def render_pages(results: Results) -> dict[str, str]:
     """Return the new text of each page and of the chart, by its path in the repository."""
-    comparison = Comparison(results)
-    ratios = [format_ratio(ratio) or f"({UNKNOWN})" for ratio in comparison.compare_restarts()]
-    parts = {name: text.format(*ratios) for name, text in HEADLINES.items()}
-    parts["docs/comparison.md"] = render_results(results)
-    pages = {name: GENERATED.sub(f"\n{part}\n\n", (ROOT / name).read_text()) for name, part in parts.items()}
-    if any(row.get_downtime(fault) for row in comparison.rows for fault in Fault):
-        pages["docs/images/comparison.svg"] = render_losses(comparison)
+    pages = {name: fill_blocks(name, comparison=render_summary(results, item)) for name, item in SUMMARIES.items()}
+    pages["docs/comparison.md"] = fill_blocks(
+        "docs/comparison.md",
+        comparison=render_measurements(results),
+        model=render_model(results.rates),
+        inputs=render_inputs(results.rates),
+    )
+    pages["docs/images/comparison.svg"] = render_ettr_chart(results.rates)
     return pages
 
 
@@ -317,11 +272,12 @@ def read_results() -> Results:
     return Results.model_validate_json(RECORD.read_text())
 
 
-def write(results: Results) -> None:
+def write(samples: list[Sample]) -> None:
+    results = Results(rates=read_rates(), samples=samples)
     RECORD.write_text(results.model_dump_json(indent=1) + "\n")
     for name, text in render_pages(results).items():
         (ROOT / name).write_text(text)
 
 
 if __name__ == "__main__":
-    write(read_results())
+    write(read_results().samples)

@@ -7,7 +7,6 @@ from pydantic import BaseModel
 
 class Fault(enum.StrEnum):
     CRASH = "crash"
-    HANG = "hang"
     LOST_NODE = "lost node"
     DRAIN = "drain"
 
@@ -21,19 +20,9 @@ class Recovery(BaseModel):
     waited_seconds: float
     """The time from the fault until the next step, or until the benchmark gave up."""
     repeated_steps: int = 0
-    from_automatic_save: bool = False
-    """Whether training continued from a step that the script had not saved by its own schedule."""
+    resumed_step: int | None = None
     status: dict[str, object] | None = None
     """The entry in the failure history of a DeepSeekJob."""
-
-
-class AutomaticSaves(BaseModel):
-    """The interval and the pause of the automatic saves, as the ranks have measured them."""
-
-    interval_seconds: float
-    cost_seconds: float
-    overhead_fraction: float
-    """The share of the training time so far. The script's frequent saves replace some automatic ones, which lowers it."""
 
 
 class Sample(BaseModel):
@@ -42,19 +31,35 @@ class Sample(BaseModel):
     scheme: str
     date: str
     commit: str
+    code_hash: str
+    """Identifies the product's code. Samples of one scheme are only combined if it is equal."""
     machine: str
-    timeout_seconds: float
-    save_steps: int
-    step_seconds: float | None = None
-    """The mean time per step before the first fault, including all saves."""
+    checkpoint_bytes: int | None = None
     save_seconds: float | None = None
-    """The median duration of the script's own saves."""
-    automatic_saves: list[AutomaticSaves] = []
-    """The values in the status before each fault."""
+    """The pause of the script's own save."""
+    automatic_save_seconds: float | None = None
+    """The pause of the first automatic save that reuses memory, as the status reports it."""
     recoveries: list[Recovery] = []
     error: str | None = None
     """The reason why the remaining faults were not measured."""
 
 
+class SaveRate(BaseModel):
+    """The speed at which one process saves, in GB/s."""
+
+    ordinary: float
+    staged: float
+
+
+class Rates(BaseModel):
+    """The results of other benchmarks that the model uses."""
+
+    saves: dict[str, SaveRate]
+    """The rates by file format."""
+    peer: float
+    """The speed of a copy between two pods, in GB/s."""
+
+
 class Results(BaseModel):
+    rates: Rates
     samples: list[Sample] = []

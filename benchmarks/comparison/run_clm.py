@@ -28,6 +28,8 @@ class Inputs:
     model_name_or_path: str
     train_file: str
     metrics_dir: str
+    frozen_module: str
+    first_save_step: int
     block_size: int = 128
 
 
@@ -48,6 +50,17 @@ class MetricsLog(TrainerCallback):  # type: ignore[misc]
             file.write(json.dumps({"event": event, "step": step, "at": time.time()}) + "\n")
 
 
+class FirstSave(TrainerCallback):  # type: ignore[misc]
+    """Saves once early in the run, which shows that saving works."""
+
+    def __init__(self, step: int) -> None:
+        self.step = step
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.global_step == self.step:
+            control.should_save = True
+
+
 def train() -> None:
     parser: Any = HfArgumentParser([Inputs, TrainingArguments])
     inputs, arguments = parser.parse_args_into_dataclasses()
@@ -55,6 +68,7 @@ def train() -> None:
     last_checkpoint = get_last_checkpoint(arguments.output_dir) if Path(arguments.output_dir).is_dir() else None
     tokenizer: Any = AutoTokenizer.from_pretrained(inputs.model_name_or_path)
     model = AutoModelForCausalLM.from_pretrained(inputs.model_name_or_path)
+    model.get_submodule(inputs.frozen_module).requires_grad_(False)
 
     def split_into_blocks(batch: dict[str, Any]) -> dict[str, Any]:
         tokens, size = tokenizer("\n".join(batch["text"]))["input_ids"], inputs.block_size
@@ -70,7 +84,10 @@ def train() -> None:
         train_dataset=dataset,
         processing_class=tokenizer,
         data_collator=default_data_collator,
-        callbacks=[MetricsLog(f"{inputs.metrics_dir}/rank-{arguments.process_index}.jsonl")],
+        callbacks=[
+            MetricsLog(f"{inputs.metrics_dir}/rank-{arguments.process_index}.jsonl"),
+            FirstSave(inputs.first_save_step),
+        ],
     )
     trainer.train(resume_from_checkpoint=last_checkpoint)
     trainer.save_model()

@@ -7,10 +7,12 @@ back off for 10 seconds.
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from benchmarks.comparison.results import Fault
-from benchmarks.comparison.workloads import OUTPUT, LlamaFactory, TrainerScript, Workload
+from benchmarks.comparison.workloads import OUTPUT, Workload
+from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
 from tests.support import environments
 from tests.support.cluster.training_nodes import FIRST_NODE
 from tests.support.simulated_gpus.frameworks import install_megatron
@@ -21,6 +23,8 @@ PATIENCE = float(os.environ.get("PATIENCE", "1"))
 """The factor for all timeouts. A busy host needs more than 1, and its results are not published."""
 TIMEOUT_SECONDS = round(15 * PATIENCE)
 """The time without progress after which every scheme is configured to give up on a step."""
+AUTOMATIC_INTERVAL_SECONDS = round(8 * PATIENCE)
+"""The default interval would be minutes long. This one only leaves time to copy each save to the other pod."""
 NAME = "train"
 FIRST_POD = f"{NAME}-0.{NAME}"
 RESTARTS = 100
@@ -41,10 +45,9 @@ main()
 @dataclass(frozen=True)
 class Scheme:
     build: Callable[[Workload], list[Resource]]
-    workload: Callable[[], Workload] = TrainerScript
-    faults: tuple[Fault, ...] = (Fault.LOST_NODE, Fault.CRASH, Fault.DRAIN, Fault.HANG)
-    """Only the first fault finds a pod on the second node. The drain separates the two failures of a rank, which
-    could otherwise count as a repeated failure."""
+    faults: tuple[Fault, ...] = (Fault.LOST_NODE, Fault.CRASH, Fault.DRAIN)
+    """Only the first fault finds a pod on the second node."""
+    spares: int = 0
     controllers: tuple[str, ...] = ()
 
 
@@ -71,16 +74,18 @@ def build_peer_pod(workload: Workload, *launcher: str, **variables: str) -> Reso
     return workload.build_pod("node", command, **variables)
 
 
-def build_deepseekjob(workload: Workload, launcher: str = "torchrun") -> list[Resource]:
-    pod = workload.build_pod("trainer", [launcher, *workload.build_arguments()])
+def build_deepseekjob(workload: Workload, spares: int = 0) -> list[Resource]:
+    command = ["torchrun", *workload.build_arguments()]
+    pod = workload.build_pod("trainer", command)
     (container,) = pod["containers"]
     spec = {
         "nodes": 2,
         "accelerator": "cpu",
         "image": container.pop("image"),
         "command": container.pop("command"),
+        "env": [{"name": MIN_INTERVAL_ENV, "value": str(AUTOMATIC_INTERVAL_SECONDS)}],
         "checkpoint": {"directory": str(OUTPUT)},
-        "watchdog": {"timeouts": {"stepSeconds": TIMEOUT_SECONDS, "initSeconds": 600}},
+        "watchdog": {"spares": spares, "timeouts": {"stepSeconds": TIMEOUT_SECONDS, "initSeconds": 600}},
         "podTemplate": {"spec": pod},
     }
     return [build_resource("ciuic.io/v1alpha1", "DeepSeekJob", spec, labels={"ciuic.io/watchdog": "true"})]
@@ -88,13 +93,6 @@ def build_deepseekjob(workload: Workload, launcher: str = "torchrun") -> list[Re
 
 def build_torchrun(workload: Workload) -> list[Resource]:
     return build_stateful_set(build_peer_pod(workload, "torchrun", *ELASTIC, *C10D, **OWN_STORE))
-
-
-def build_elastic_llamafactory(workload: Workload) -> list[Resource]:
-    """Return LLaMA-Factory with the variables that make it start torchrun with restarts."""
-    size = {"FORCE_TORCHRUN": "1", "NNODES": "2", "NPROC_PER_NODE": "1", "MAX_RESTARTS": str(RESTARTS)}
-    rendezvous = {"RDZV_ID": NAME, "MASTER_ADDR": FIRST_POD, "MASTER_PORT": "29400", "PET_LOCAL_ADDR": "$(POD_IP)"}
-    return build_stateful_set(build_peer_pod(workload, "llamafactory-cli", **size, **rendezvous, **OWN_STORE))
 
 
 def build_nvrx(workload: Workload) -> list[Resource]:
@@ -158,14 +156,12 @@ def build_train_job(workload: Workload) -> list[Resource]:
 
 SCHEMES = {
     "deepseekjob": Scheme(build_deepseekjob),
+    "deepseekjob-spare": Scheme(partial(build_deepseekjob, spares=1), (Fault.LOST_NODE, Fault.DRAIN), spares=1),
     "torchrun": Scheme(build_torchrun),
-    "llamafactory-deepseekjob": Scheme(
-        lambda workload: build_deepseekjob(workload, "llamafactory-cli"), LlamaFactory, (Fault.CRASH,)
-    ),
-    "llamafactory-torchrun": Scheme(build_elastic_llamafactory, LlamaFactory, (Fault.CRASH,)),
-    "dlrover": Scheme(build_dlrover),
     "nvrx": Scheme(build_nvrx),
+    "dlrover": Scheme(build_dlrover),
     "jobset": Scheme(build_job_set, controllers=("jobset",)),
     "kubeflow-trainer": Scheme(build_train_job, controllers=("jobset", "trainer")),
 }
-"""The schemes in the order of measurement. Those that the targets depend on come first."""
+DEFAULT_SCHEMES = ("deepseekjob", "deepseekjob-spare", "torchrun")
+"""The targets depend on these."""

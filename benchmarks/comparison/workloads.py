@@ -1,4 +1,4 @@
-"""The two training programs of the comparison, their inputs on the shared volume, and their logs of steps."""
+"""The training program of the comparison, its inputs on the shared volume, and its log of steps."""
 
 import json
 import shutil
@@ -7,17 +7,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import yaml
+import numpy as np
+from safetensors.numpy import save_file
 
-from benchmarks.compatibility import inputs
-from benchmarks.compatibility.frameworks import llamafactory
+from benchmarks.compatibility.inputs import write_tokenizer
 from tests.support import environments
 from tests.support.cluster.training_nodes import IMAGE
 
 SHARED = Path("/var/tmp/deepseekjob-comparison")
 """The volume that all pods share. It has the same path on the host."""
-OUTPUT, METRICS = SHARED / "output", SHARED / "metrics"
-SAVE_STEPS = 100
+MODEL, OUTPUT, METRICS = SHARED / "model", SHARED / "output", SHARED / "metrics"
+SAVE_STEP = 10
+"""The only step that the script saves by itself, so that no fault interrupts such a save."""
+WIDTH, POSITIONS = 32, 2**23
+"""The table of position embeddings has 1 GiB. It is frozen and a step reads few of its rows, so steps stay cheap."""
 
 
 @dataclass(frozen=True)
@@ -26,36 +29,67 @@ class Step:
     at: float
 
 
-class Workload:
-    """A training program. Creating one empties the shared volume and writes the inputs there."""
+def write_model(directory: Path) -> None:
+    """Write a randomly initialized OPT model with one layer."""
+    vocabulary_size = write_tokenizer(directory)
+    config = {
+        "architectures": ["OPTForCausalLM"],
+        "model_type": "opt",
+        "vocab_size": vocabulary_size,
+        "max_position_embeddings": POSITIONS,
+        "hidden_size": WIDTH,
+        "ffn_dim": WIDTH,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "enable_bias": False,
+        "layer_norm_elementwise_affine": False,
+    }
+    shapes = {"embed_tokens": (vocabulary_size, WIDTH), "embed_positions": (POSITIONS + 2, WIDTH)}
+    shapes |= {f"layers.0.self_attn.{name}_proj": (WIDTH, WIDTH) for name in ("q", "k", "v", "out")}
+    shapes |= {f"layers.0.{name}": (WIDTH, WIDTH) for name in ("fc1", "fc2")}
+    rng = np.random.default_rng(0)
+    weights = {f"model.decoder.{name}.weight": rng.random(shape, np.float32) - 0.5 for name, shape in shapes.items()}
+    save_file(weights, directory / "model.safetensors", {"format": "pt"})
+    (directory / "config.json").write_text(json.dumps(config))
 
-    def __init__(self, venv: Path) -> None:
-        shutil.rmtree(SHARED, ignore_errors=True)
+
+class Workload:
+    """The Trainer script. Creating one removes the results of the last job from the shared volume."""
+
+    def __init__(self) -> None:
+        for directory in (OUTPUT, METRICS):
+            shutil.rmtree(directory, ignore_errors=True)
         METRICS.mkdir(parents=True)
-        self.venv = venv
-        self.variables = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "HF_HOME": str(SHARED / "cache")}
-        self.settings: dict[str, object] = {
-            "model_name_or_path": str(SHARED / "model"),
-            "output_dir": str(OUTPUT),
+        if not (MODEL / "config.json").exists():
+            shutil.rmtree(MODEL, ignore_errors=True)
+            write_model(MODEL)
+            (SHARED / "train.txt").write_text("".join(f"{number} + 1 = {number + 1}\n" for number in range(20_000)))
+        shutil.copy(Path(__file__).with_name("run_clm.py"), SHARED)
+        self.venv = environments.install("run-clm")
+        self.steps: list[Step] = []
+        self.save_seconds: list[float] = []
+        """The duration of each of the script's own saves."""
+        self._offset = 0
+
+    def build_arguments(self, **settings: object) -> list[str]:
+        """Return the arguments that follow the launcher and its options."""
+        settings |= {
+            "model_name_or_path": MODEL,
+            "frozen_module": "model.decoder.embed_positions",
+            "train_file": SHARED / "train.txt",
+            "metrics_dir": METRICS,
+            "output_dir": OUTPUT,
+            "per_device_train_batch_size": 64,
             "max_steps": 1_000_000,
-            "save_steps": SAVE_STEPS,
+            "first_save_step": SAVE_STEP,
+            "save_steps": 100_000,
             "use_cpu": True,
             "ddp_backend": "gloo",
             "ddp_find_unused_parameters": False,
             "disable_tqdm": True,
             "report_to": "none",
         }
-        self.steps: list[Step] = []
-        self.save_seconds: list[float] = []
-        """The duration of each of the script's own saves, if its log shows them."""
-
-    def build_arguments(self, **settings: object) -> list[str]:
-        """Return the arguments that follow the launcher and its options."""
-        raise NotImplementedError
-
-    def read_log(self) -> None:
-        """Add the steps that have been logged since the last call."""
-        raise NotImplementedError
+        return [str(SHARED / "run_clm.py"), *(f"--{key}={value}" for key, value in settings.items())]
 
     def build_pod(self, name: str, command: list[str], **variables: str) -> dict[str, Any]:
         """Return the spec of a pod with one container that has the program's environment and the shared volume."""
@@ -66,23 +100,13 @@ class Workload:
         pod = {"containers": [container], "securityContext": {"runAsUser": 0}}
         environments.activate(pod, self.venv)
         environments.mount(pod, "shared", SHARED)
-        environments.set_variables(pod, **self.variables | variables)
+        environments.set_variables(
+            pod, OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", HF_HOME=str(SHARED / "cache"), **variables
+        )
         return pod
 
-
-class TrainerScript(Workload):
-    def __init__(self) -> None:
-        super().__init__(environments.install("run-clm"))
-        inputs.write_model(SHARED / "model")
-        (SHARED / "train.txt").write_text("".join(f"{number} + 1 = {number + 1}\n" for number in range(20_000)))
-        shutil.copy(Path(__file__).with_name("run_clm.py"), SHARED)
-        self.settings |= {"train_file": SHARED / "train.txt", "metrics_dir": METRICS, "per_device_train_batch_size": 64}
-        self._offset = 0
-
-    def build_arguments(self, **settings: object) -> list[str]:
-        return [str(SHARED / "run_clm.py"), *(f"--{key}={value}" for key, value in (self.settings | settings).items())]
-
     def read_log(self) -> None:
+        """Add the steps that have been logged since the last call."""
         with suppress(FileNotFoundError), (METRICS / "rank-0.jsonl").open("rb") as file:
             file.seek(self._offset)
             for line in file:
@@ -95,32 +119,5 @@ class TrainerScript(Workload):
                 else:
                     self.save_seconds.append(entry["at"] - self.steps[-1].at)
 
-
-class LlamaFactory(Workload):
-    """The published example for LLaMA-Factory, with the tiny inputs of the compatibility suite."""
-
-    def __init__(self) -> None:
-        super().__init__(environments.install("llamafactory"))
-        program = llamafactory.prepare(SHARED)
-        self.variables |= program.variables
-        self.settings = yaml.safe_load(program.files["sft.yaml"]) | self.settings
-        # With `overwrite_output_dir`, LLaMA-Factory would not resume by itself.
-        self.settings |= {
-            "dataset_dir": program.variables["DATASET"],
-            "logging_steps": 1,
-            "overwrite_output_dir": False,
-        }
-        self._lines: set[str] = set()
-
-    def build_arguments(self, **settings: object) -> list[str]:
-        (SHARED / "sft.yaml").write_text(yaml.safe_dump(self.settings | settings))
-        return ["train", str(SHARED / "sft.yaml")]
-
-    def read_log(self) -> None:
-        """Add new steps with the file's modification time, because the log has no exact times."""
-        log = OUTPUT / "trainer_log.jsonl"
-        with suppress(FileNotFoundError):
-            for line in log.read_text().splitlines(keepends=True):
-                if line.endswith("\n") and line not in self._lines:
-                    self._lines.add(line)
-                    self.steps.append(Step(json.loads(line)["current_steps"], log.stat().st_mtime))
+    def count_checkpoint_bytes(self) -> int:
+        return sum(file.stat().st_size for file in (OUTPUT / f"checkpoint-{SAVE_STEP}").iterdir())

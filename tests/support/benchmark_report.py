@@ -24,6 +24,12 @@ def write(text: str, page: Path = FILE) -> None:
     page.write_text(merge_sections(page.read_text(), text))
 
 
+def read_rows(heading: str) -> list[list[str]]:
+    """Return the cells of the table in a section of docs/benchmarks.md, without its header."""
+    lines = _split_sections(FILE.read_text())[f"## {heading}"].splitlines()
+    return [line.strip("| ").split(" | ") for line in lines if line.startswith("|")][2:]
+
+
 def merge_sections(before: str, text: str) -> str:
     parts = _split_sections(before) | _split_sections(text)
     return "\n\n".join(part.strip() for part in parts.values()) + "\n"

@@ -135,6 +135,15 @@ def watch_host() -> Iterator[None]:
         _monitors.remove(monitor)
 
 
+def take_disturbance() -> str | None:
+    """Describe other work since the last call, and forget it. This suits a benchmark whose samples are independent."""
+    load = None
+    for monitor in _monitors:
+        monitor.update()
+        load, monitor.load = load or monitor.load, None
+    return load
+
+
 def require_undisturbed() -> None:
     """Raise BusyHostError if other work has disturbed the running benchmark. Call this before recording a result."""
     for monitor in _monitors:

@@ -1,69 +1,66 @@
-"""Test that the comparison publishes only what its samples support."""
+"""Test that the comparison publishes only what its samples and its model support."""
 
 import pytest
 
-from benchmarks.comparison import report
-from benchmarks.comparison.results import AutomaticSaves, Fault, Recovery, Results, Sample
+from benchmarks.comparison import model, report
+from benchmarks.comparison.__main__ import add_sample, count_complete_samples
+from benchmarks.comparison.results import Fault, Recovery, Results, Sample
 from tests.support import ROOT
 
 
-def build_sample(scheme: str, *recoveries: Recovery) -> Sample:
-    saves = (
-        [AutomaticSaves(interval_seconds=10, cost_seconds=0.3, overhead_fraction=0.01)] if scheme == report.OURS else []
-    )
+def build_sample(scheme: str, restart_seconds: float | None = 1, code_hash: str = "") -> Sample:
+    recoveries = [
+        Recovery(fault=fault, detection_seconds=1, restart_seconds=restart_seconds, waited_seconds=75)
+        for fault in Fault
+    ]
     return Sample(
         scheme=scheme,
         date="",
         commit="",
+        code_hash=code_hash,
         machine="",
-        timeout_seconds=15,
-        save_steps=100,
-        step_seconds=0.1,
-        save_seconds=0.06,
-        automatic_saves=saves,
-        recoveries=list(recoveries),
+        checkpoint_bytes=10**9,
+        save_seconds=1,
+        recoveries=recoveries,
     )
 
 
-def recover(fault: Fault, seconds: float, steps: int = 0, *, from_automatic_save: bool = False) -> Recovery:
-    return Recovery(
-        fault=fault,
-        detection_seconds=1,
-        restart_seconds=seconds - 1,
-        waited_seconds=seconds,
-        repeated_steps=steps,
-        from_automatic_save=from_automatic_save,
-    )
+def render(*samples: Sample) -> str:
+    return report.render_pages(Results(rates=report.read_rates(), samples=list(samples)))["docs/comparison.md"]
+
+
+def test_restart_targets_use_the_median() -> None:
+    ours = [build_sample(report.OURS, seconds) for seconds in (9, 10, 70)]
+    text = render(*ours, build_sample(report.WITH_SPARE, 5), build_sample(report.TORCHRUN, 20))
+    assert "| DeepSeekJob | drain | more than 1x | 2.00x: met |" in text
+    assert "| DeepSeekJob with a spare | lost node | more than 5x | 4.00x: **missed** |" in text
+    assert "| crash | DeepSeekJob | 3 of 3 | 1.0 s (1.0 to 1.0) | 10.0 s (9.0 to 70.0) |" in text
+    assert "Not run: NVRx, DLRover, JobSet, Kubeflow Trainer." in text
+
+
+def test_one_failed_recovery_misses_the_target() -> None:
+    text = render(build_sample(report.OURS), build_sample(report.OURS, None), build_sample(report.TORCHRUN, 20))
+    assert "| drain | more than 1x | did not always recover: **missed** |" in text
+    assert "| drain | more than 5x | not measured |" in text
+    assert "| drain | DeepSeekJob | 1 of 2 |" in text
+
+
+def test_samples_of_other_code_are_replaced_and_do_not_count() -> None:
+    old, peer, new = build_sample("a", code_hash="old"), build_sample("b", code_hash="old"), build_sample("a")
+    incomplete = new.model_copy(update={"error": "a timeout"})
+    assert add_sample([old, peer, incomplete], new) == [peer, incomplete, new]
+    assert count_complete_samples([old, peer, incomplete, new], "a", "") == 1
 
 
 @pytest.mark.parametrize(
-    ("recovery", "expected"),
-    [
-        (recover(Fault.CRASH, 2, 10, from_automatic_save=True), "7.0 s"),
-        (recover(Fault.CRASH, 2, 80, from_automatic_save=True), "10.0 s"),
-        (recover(Fault.CRASH, 2, 10), "302.0 s"),
-        (recover(Fault.DRAIN, 2, from_automatic_save=True), "2.0 s"),
-        (recover(Fault.DRAIN, 2), "302.0 s"),
-        (Recovery(fault=Fault.HANG, waited_seconds=75), "> 375.0 s"),
-    ],
+    ("interval_seconds", "gap_seconds", "count", "repeated_seconds"),
+    [(600, 0, 5, 300), (2700, 0, 1, 1125), (2700, 1350, 0, 1800), (7200, 3600, 0, 1800)],
 )
-def test_automatic_saves_count_only_if_one_was_restored(recovery: Recovery, expected: str) -> None:
-    row = report.Row(Results(samples=[build_sample(report.OURS, recovery)]), report.OURS)
-    assert str(row.calculate_loss(recovery.fault, 600)) == expected
-
-
-def test_targets_are_judged_against_the_best_peer() -> None:
-    samples = [
-        build_sample(report.OURS, *(recover(fault, 2, from_automatic_save=True) for fault in Fault)),
-        build_sample("torchrun", *(recover(fault, 30) for fault in Fault)),
-        build_sample("nvrx", recover(Fault.CRASH, 8)),
-    ]
-    text = report.render_results(Results(samples=samples))
-    assert "| Kill to next step, Trainer script | 4.0x | 5x: **missed** |" in text
-    assert "| Kill to next step, LLaMA-Factory | not measured | 5x |" in text
-    assert "| Time lost per crash (calculated) | 44.0x | 10x: met |" in text
-    assert "3 hours of saves | 1.0x | none |" in text
-    assert "| 3.00 % | at most 2%: **missed** |" in text
+def test_model_fits_saves_between_the_scripts_own(
+    interval_seconds: float, gap_seconds: float, count: int, repeated_seconds: float
+) -> None:
+    saves = model.MemorySaves(1, interval_seconds, gap_seconds)
+    assert (saves.count, saves.repeated_seconds) == (count, repeated_seconds)
 
 
 def test_pages_show_the_recorded_samples() -> None:

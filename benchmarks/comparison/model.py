@@ -1,0 +1,195 @@
+"""Calculates the effective training time ratio (ETTR) of three large jobs. This is arithmetic, not a measurement.
+
+ETTR is the share of the time that goes into steps that are kept. Sizes are in GB, rates in GB/s and times in seconds.
+`Rates` are measured. The constants here are assumptions, which docs/comparison.md explains.
+"""
+
+import math
+import statistics
+from dataclasses import dataclass
+
+from benchmarks.comparison.results import Rates
+from ciuic.hook.save_requests import OWN_SAVE_GAP, WARMUP_SAVES, choose_interval_seconds
+from ciuic_api.spec.checkpoint import AutomaticSaves
+from ciuic_operator.planner.checkpoints.requests import GPU_SECONDS_PER_FAILURE
+
+OWN_INTERVAL_SECONDS = 3600
+LOAD_RATE = 1.0
+"""The speed at which each rank loads its state, from the shared volume or from memory."""
+NEW_POD_SECONDS = 30
+CRASH_DETECTION_SECONDS = 5
+OUR_NODE_DETECTION_SECONDS, PEER_NODE_DETECTION_SECONDS = 12, 60
+PEER_STAGING_RATE, PEER_COPY_RATE, PEER_PLANNING_SHARE = 10.0, 5.0, 0.2
+"""The best peer copies into pinned memory, replicates without TLS, and reuses the plan of its last save."""
+SUDDEN_SHARE = 2 / 3
+"""Crashes, lost nodes and drains are equally frequent, and only a drain leaves time to save."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Job:
+    name: str
+    framework: str
+    file_format: str
+    pods: int
+    rank_gb: float
+    gathered_gb: float = 0
+    """The weights that rank 0 also writes in the script's own save."""
+    foreign_gb: float = 0
+    """The part of other pods' files that a pod loads."""
+    planning_seconds: float
+    """The part of a save that does not depend on the speed of the copy."""
+    import_seconds: float
+    setup_seconds: float
+    """The time for NCCL, the model, the data and the first step."""
+    ranks_per_pod: int = 8
+
+    @property
+    def gpus(self) -> int:
+        return self.pods * self.ranks_per_pod
+
+    @property
+    def pod_gb(self) -> float:
+        return self.rank_gb * self.ranks_per_pod
+
+    @property
+    def published_failure_seconds(self) -> float:
+        return GPU_SECONDS_PER_FAILURE / self.gpus
+
+    @property
+    def warm_start_seconds(self) -> float:
+        return self.setup_seconds + self.rank_gb / LOAD_RATE
+
+    def get_own_pause_seconds(self, rates: Rates) -> float:
+        return self.planning_seconds + (self.rank_gb + self.gathered_gb) / rates.saves[self.file_format].ordinary
+
+    def get_staged_pause_seconds(self, rates: Rates) -> float:
+        """Return the pause of an automatic save, in which the framework plans as usual and each rank writes once."""
+        return self.planning_seconds + self.rank_gb / rates.saves[self.file_format].staged
+
+
+JOBS = (
+    Job(
+        name="8B",
+        framework="Trainer with ZeRO-3",
+        file_format="torch.save",
+        pods=2,
+        rank_gb=6,
+        gathered_gb=16,
+        planning_seconds=1,
+        import_seconds=30,
+        setup_seconds=45,
+    ),
+    Job(
+        name="70B",
+        framework="Trainer with sharded FSDP",
+        file_format="torch.distributed.checkpoint",
+        pods=8,
+        rank_gb=13.2,
+        planning_seconds=5,
+        import_seconds=30,
+        setup_seconds=150,
+    ),
+    Job(
+        name="671B",
+        framework="Megatron",
+        file_format="torch.distributed.checkpoint",
+        pods=128,
+        rank_gb=9.2,
+        foreign_gb=15,
+        planning_seconds=30,
+        import_seconds=60,
+        setup_seconds=180,
+    ),
+)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    save_fraction: float
+    """The pauses of all saves, as a share of the training time."""
+    lost_seconds: float
+    """The mean time that a failure costs."""
+    failure_seconds: float
+
+    @property
+    def ettr(self) -> float:
+        return 1 / (1 + self.save_fraction + self.lost_seconds / self.failure_seconds)
+
+
+@dataclass(frozen=True)
+class MemorySaves:
+    """Saves between the script's own. The interval starts again after each of those."""
+
+    pause_seconds: float
+    interval_seconds: float
+    gap_seconds: float
+    """A save is left out if the script's next one is no further away than this."""
+
+    @property
+    def count(self) -> int:
+        """The number of saves between two of the script's own."""
+        return max(0, math.ceil((OWN_INTERVAL_SECONDS - self.gap_seconds) / self.interval_seconds) - 1)
+
+    @property
+    def newest_share(self) -> float:
+        """The share of the time in which the newest save is one of these."""
+        return 1 - self.interval_seconds / OWN_INTERVAL_SECONDS if self.count else 0.0
+
+    @property
+    def repeated_seconds(self) -> float:
+        """The mean age of the newest save of any kind."""
+        rest_seconds = OWN_INTERVAL_SECONDS - self.count * self.interval_seconds
+        return (self.count * self.interval_seconds**2 + rest_seconds**2) / (2 * OWN_INTERVAL_SECONDS)
+
+    def get_save_fraction(self, own_pause_seconds: float) -> float:
+        return (own_pause_seconds + self.count * self.pause_seconds) / OWN_INTERVAL_SECONDS
+
+
+def model_torchrun(job: Job, rates: Rates, failure_seconds: float) -> Outcome:
+    """Every failure restarts all workers from the script's last save."""
+    restart = job.import_seconds + job.warm_start_seconds + OWN_INTERVAL_SECONDS / 2
+    crash = CRASH_DETECTION_SECONDS + restart
+    lost_node = PEER_NODE_DETECTION_SECONDS + NEW_POD_SECONDS + restart
+    drain = NEW_POD_SECONDS + restart
+    save_fraction = job.get_own_pause_seconds(rates) / OWN_INTERVAL_SECONDS
+    return Outcome(save_fraction, statistics.mean((crash, lost_node, drain)), failure_seconds)
+
+
+def model_best_peer(job: Job, rates: Rates, failure_seconds: float) -> Outcome:
+    """A changed script saves to memory at the optimal interval and before a drain. A spare node is ready."""
+    pause = PEER_PLANNING_SHARE * job.planning_seconds + job.rank_gb / PEER_STAGING_RATE
+    interval = math.sqrt(2 * pause * failure_seconds / SUDDEN_SHARE)
+    saves = MemorySaves(pause, interval, OWN_SAVE_GAP * interval)
+    copy, start = job.pod_gb / PEER_COPY_RATE, job.import_seconds + job.warm_start_seconds
+    crash = CRASH_DETECTION_SECONDS + start + saves.repeated_seconds
+    # The replica is one copy behind, and the new pod fetches it.
+    lost_node = PEER_NODE_DETECTION_SECONDS + start + saves.repeated_seconds + saves.newest_share * 2 * copy
+    drain = pause + copy + start
+    save_fraction = saves.get_save_fraction(job.get_own_pause_seconds(rates))
+    return Outcome(save_fraction, statistics.mean((crash, lost_node, drain)), failure_seconds)
+
+
+def plan_automatic_saves(job: Job, rates: Rates, failure_seconds: float) -> MemorySaves:
+    """Return the saves of a DeepSeekJob with default settings that has learned its failure rate."""
+    pause = job.get_staged_pause_seconds(rates)
+    expected_seconds = min(job.published_failure_seconds, failure_seconds / SUDDEN_SHARE)
+    interval = choose_interval_seconds(pause, expected_seconds, AutomaticSaves().overhead_percent / 100)
+    return MemorySaves(pause, interval, OWN_SAVE_GAP * interval)
+
+
+def model_deepseekjob(job: Job, rates: Rates, failure_seconds: float, *, has_spare: bool = False) -> Outcome:
+    """Surviving pods and spares start warm. Each byte between two pods moves at the measured rate."""
+    saves = plan_automatic_saves(job, rates, failure_seconds)
+    copy, foreign = job.pod_gb / rates.peer, job.foreign_gb / rates.peer
+    replacement = 0 if has_spare else NEW_POD_SECONDS + job.import_seconds
+    resume = job.warm_start_seconds + saves.repeated_seconds + saves.newest_share * foreign
+    crash = CRASH_DETECTION_SECONDS + resume
+    # The replica is one copy behind, and the new pod fetches it.
+    lost_node = OUR_NODE_DETECTION_SECONDS + replacement + resume + saves.newest_share * 2 * copy
+    # The save goes to the next pod, and from there to the new one.
+    drain = saves.pause_seconds + 2 * copy + foreign + replacement + job.warm_start_seconds
+    # Each attempt measures the pause with its first saves. Those that allocate memory take as long as ordinary ones.
+    allocating_pause = job.planning_seconds + job.rank_gb / rates.saves[job.file_format].ordinary
+    warmup = WARMUP_SAVES * allocating_pause + saves.pause_seconds
+    save_fraction = saves.get_save_fraction(job.get_own_pause_seconds(rates))
+    return Outcome(save_fraction, statistics.mean((crash, lost_node, drain)) + warmup, failure_seconds)
