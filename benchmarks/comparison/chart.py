@@ -25,14 +25,14 @@ def render_chart(panels: Mapping[str, Panel]) -> str:
                 places = [place + (number + 0.5) * height - 0.42 for place in range(len(panel))]
                 # ETTR is close to 100 %, so the bars show what is missing. They need no cut axis.
                 bars = axes.barh(places, [100 - value for value in values], height, color=color, label=scheme)
-                axes.bar_label(bars, [f"{value:.1f} %" for value in values], padding=3, fontsize=9)
+                axes.bar_label(bars, [f"ETTR {value:.1f} %" for value in values], padding=3, fontsize=9)
             axes.set_yticks(range(len(panel)), list(panel))
             axes.set(title=title, xticks=[], ylim=(len(panel) - 0.5, -0.5))
-            axes.margins(x=0.25)
+            axes.margins(x=0.45)
             axes.tick_params(left=False)
             axes.spines[["top", "right", "bottom"]].set_visible(False)
         figure.suptitle(
-            "Modeled, not measured. Bars show the lost time (shorter is better), and labels the ETTR.", fontsize=10
+            "Modeled, not measured. Bars show the time lost to saves and failures, so shorter is better.", fontsize=10
         )
         figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(COLORS), frameon=False)
         file = io.StringIO()

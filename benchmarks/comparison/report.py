@@ -10,6 +10,7 @@ from benchmarks import save_pauses
 from benchmarks.comparison import model
 from benchmarks.comparison.chart import render_chart
 from benchmarks.comparison.results import Fault, Rates, Recovery, Results, Sample, SaveRate
+from ciuic_operator.planner.checkpoints.requests import GPU_SECONDS_PER_FAILURE
 from tests.support import ROOT, benchmark_report
 
 RECORD = ROOT / "docs/comparison.json"
@@ -217,7 +218,7 @@ def render_inputs(rates: Rates) -> str:
 
 - The script saves every {model.OWN_INTERVAL_SECONDS // 60} minutes to a shared volume.
 - Each rank loads at {model.LOAD_RATE:g} GB/s.
-- The published rate is one failure in {model.GPU_SECONDS_PER_FAILURE // 3600:,} GPU-hours, as reported for Llama 3.
+- The published rate is one failure in {GPU_SECONDS_PER_FAILURE // 3600:,} GPU-hours, as reported for Llama 3.
 - A crash is detected in {model.CRASH_DETECTION_SECONDS} s, and a new pod starts in {model.NEW_POD_SECONDS} s.
 - DeepSeekJob detects a lost node in {model.OUR_NODE_DETECTION_SECONDS} s, and the others in {model.PEER_NODE_DETECTION_SECONDS} s.
 - The best peer stages at {model.PEER_STAGING_RATE:g} GB/s per rank, copies between pods at {model.PEER_COPY_RATE:g} GB/s, and \
