@@ -162,7 +162,7 @@ def test_operator_crash_around_status_write_repeats_nothing(moment: str, write: 
         "the stop": lambda: True,
         "the attempt's number": lambda: cluster.status.stop is not None,
         "the pod's number": lambda: cluster.status.attempt == 2,
-        "the rank start": lambda: cluster.status.attempt == 2 and cluster.status.next_incarnation == 3,
+        "the rank start": lambda: cluster.status.attempt == 2 and cluster.status.next_incarnation == 4,
     }
     wait_until(cluster, status[write])
     cluster.crash_next = moment

@@ -77,6 +77,7 @@ def test_resume_is_judged_although_the_operator_crashes(interruption: str, resum
     cluster.stop_operator()
     cluster.clock.after(3, cluster.start_operator)
     wait_until(cluster, lambda: getattr(cluster.status.resume, "outcome", None) is not ResumeOutcome.PENDING)
+    wait_until(cluster, lambda: cluster.status.state is not State.RESTARTING)
     status = cluster.status
     expected = ResumeOutcome.LOADED if resumes else ResumeOutcome.FAILED, State.RUNNING
     assert status.resume is not None and (status.resume.outcome, status.state) == expected, cluster.format_log()

@@ -42,8 +42,9 @@ def record_pod_transitions(namespace: str) -> Iterator[PodTransitions]:
 
 
 def _record_event(transitions: PodTransitions, event: dict[str, Any], now: float) -> None:
-    labels, state = event["object"]["metadata"].get("labels", {}), _state(event)
-    history = transitions.setdefault(f"{labels.get('ciuic.io/slot')}-{labels.get('ciuic.io/incarnation')}", [])
+    # A promoted spare keeps its name, but gets other labels.
+    name, state = event["object"]["metadata"]["name"], _state(event)
+    history = transitions.setdefault("-".join(name.split("-")[-2:]), [])
     if state and (not history or history[-1][0] != state):
         history.append((state, now))
 

@@ -24,8 +24,6 @@ from ciuic_operator.model.world import Agent, Job, Pod, World
 from .saved_progress import find_stuck_failures
 from .selection import find_complete_snapshots, find_usable_snapshots, get_quarantined, merge_attempts
 
-SLOW_UPLOAD_SECONDS = 20.0
-"""An extra pod is created for a handoff only if the upload takes longer than this, because the pod needs time to start."""
 STALE_SECONDS = 60.0
 """Uploads that have been failing for longer than this are reported, and pod replacement stops waiting for them."""
 
@@ -216,17 +214,6 @@ def _find_handoff_snapshot(job: Job, report: Report) -> CheckpointId | None:
         return None
     newest = max(report.local_checkpoints, default=None)
     return newest if newest in report.automatic_checkpoints or not job.capabilities.has_checkpoint_directory else None
-
-
-def count_slow_drains(world: World) -> int:
-    """Return the number of terminating pods whose final snapshot would probably reach a new pod sooner than the store."""
-    if not shares_snapshots(world.job):
-        return 0
-    return sum(
-        max(agent.report.upload.duration_seconds, agent.report.upload.waiting_seconds) > SLOW_UPLOAD_SECONDS
-        for agent in find_terminating_agents(world).values()
-        if agent.report.automatic_checkpoints or not world.job.capabilities.has_checkpoint_directory
-    )
 
 
 def assign_handoffs(world: World) -> Mapping[str, Handoff]:

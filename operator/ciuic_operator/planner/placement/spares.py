@@ -22,7 +22,7 @@ from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, make_pla
 from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.model.world import Pod, World
-from ciuic_operator.planner.checkpoints.snapshots import count_slow_drains, list_pods_to_move
+from ciuic_operator.planner.checkpoints.snapshots import find_terminating_agents, list_pods_to_move
 from ciuic_operator.pods.builder import GRACE_SECONDS, assume_upload_seconds
 
 from .flagged_nodes import is_flagged
@@ -150,13 +150,13 @@ def _describe_problem(world: World, pod: Pod) -> str:
 
 
 def _list_promotable(world: World) -> list[Pod]:
-    """List the spares that can be promoted, ready ones first. An unscheduled spare is included: it is as good as a new pod."""
+    """List the spares that can be promoted, ready ones first. One that has not started is as good as a new pod."""
 
     def is_promotable(pod: Pod) -> bool:
         agent, node = world.agents.get(pod.uid), world.nodes.get(pod.node or "")
         is_stale = agent is not None and not agent.fresh
         lost = is_stale or (node is not None and node.unreachable) or _needs_replacement(world, pod)
-        return not lost and (pod.node is None or not _describe_problem(world, pod))
+        return not lost and (agent is None or not _describe_problem(world, pod))
 
     candidates = [pod for pod in world.spares if is_promotable(pod)]
     return sorted(candidates, key=lambda pod: (not _is_ready(world, pod), pod.phase != "Running", pod.node is None))
@@ -248,4 +248,4 @@ def count_replacements(world: World) -> int:
     existing = min(len(world.spares), len(moves) + vacant)
     if not may_create_extra_pods(world) or world.job.status.state is not State.RUNNING or not world.job.watchdog:
         return existing
-    return max(existing, sum(has_time_to_prepare(world, pod) for pod in moves) + count_slow_drains(world))
+    return max(existing, sum(has_time_to_prepare(world, pod) for pod in moves) + len(find_terminating_agents(world)))
