@@ -5,6 +5,8 @@ terminating or excluded node. All ranks are then asked to stop. Their exit codes
 script may exit with any code on SIGTERM, so the restart is attributed to the pod in the stop record. See docs/design/recovery.md.
 """
 
+from dataclasses import replace
+
 from ciuic.protocol.phases import Phase
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
@@ -14,6 +16,7 @@ from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
 from ciuic_operator.diagnosis.faults import Fault, classify_pod_fault, find_faults, received_sigterm
 from ciuic_operator.model.plan import DeletePod, Plan
 from ciuic_operator.model.plan_builders import build_problem, make_plan, make_wait_plan
+from ciuic_operator.model.status import seconds_since
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import (
     find_unsaved_snapshot,
@@ -56,7 +59,9 @@ def drain_pods(world: World) -> Plan | None:
         return wait_for_checkpoint(world, assessment, pod.describe(with_remedy=False), pod=pod)
     if recorded is None:
         return None  # There was never anything to wait for, so this is an ordinary failure.
-    return restart_or_fail(world, status, _build_fault(world, recorded))
+    # Training has stopped for the whole drain, so the recovery time includes the final checkpoint.
+    drain_seconds = max(0.0, seconds_since(assessment.stop.since, world.now))
+    return restart_or_fail(world, status, replace(_build_fault(world, recorded), seconds_ago=drain_seconds))
 
 
 def _find_drained_pod(world: World) -> DrainedPod | None:
