@@ -2110,8 +2110,8 @@ spec:
                   spares:
                     type: integer
                     description: The number of warm standby pods in addition to `nodes`. A spare has pulled the image, passed
-                      the preflight checks and done the imports of the built-in trainer, so it can replace a lost pod immediately.
-                      It requests the same resources as a training pod.
+                      the preflight checks and done the imports of the built-in trainer or of a direct command such as `torchrun
+                      train.py`, so it can replace a lost pod immediately. It requests the same resources as a training pod.
                     default: 0
                     x-kubernetes-validations:
                     - message: watchdog.spares must be from 0 to 64; 1 or 2 are common
@@ -2899,7 +2899,7 @@ spec:
                           - Cold
                         cause:
                           type: string
-                          description: The reason for a cold start.
+                          description: The reason for a cold start, or for the delay of a warm one.
                           maxLength: 200
                     resume:
                       type: object
@@ -3501,7 +3501,7 @@ spec:
                         enum: *id008
                       cause:
                         type: string
-                        description: The reason for a cold start.
+                        description: The reason for a cold start, or for the delay of a warm one.
                         maxLength: 200
                   backoff:
                     type: object

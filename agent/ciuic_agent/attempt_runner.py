@@ -66,6 +66,7 @@ class AttemptRunner:
         self._adoption_thread = ThreadPoolExecutor(1, "adoption")
         """A blocked volume can hold this thread forever, so nothing else depends on it."""
         self._adoption: asyncio.Task[None] | None = None
+        self._warm_up: asyncio.Task[None] | None = None
         self.verified_checkpoints: tuple[CheckpointId, ...] | None = None
         """The local checkpoints that the attempt can restore, or None until they have been verified."""
         self.project: Project | None = None
@@ -91,6 +92,9 @@ class AttemptRunner:
     def observe(self) -> Facts:
         """Collect the facts that the supervisor needs for its next step."""
         is_released = self._select_survivors()
+        self._begin_warm_up()
+        is_adopting = self._adoption is not None and self.verified_checkpoints is None
+        is_launching = self._warm_up is not None and not self._warm_up.done()
         processes, restorer = self.ranks.processes, self._checkpoints.restorer
         exit_codes = set(self.ranks.get_exit_codes())  # A code is unknown until the rank's last output has been read.
         if any(rank.reaped_code for rank in processes.members.values()):
@@ -104,7 +108,7 @@ class AttemptRunner:
             stop_save=self._checkpoints.requests.get_stop_save(),
             ranks_alive=processes.count_alive(),
             leftovers=len(processes.list_leftovers()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
-            adopting=not is_released or (self._adoption is not None and self.verified_checkpoints is None),
+            adopting=is_adopting or is_launching or not is_released,
             restored=restorer.restored,
             prepared=self._checkpoints.is_prepared(),
             restore_failed=restorer.checkpoint_failure is not None or self.setup_failure is not None,
@@ -127,9 +131,19 @@ class AttemptRunner:
             parents.release("The pod is stopping.")
         elif is_waiting and directive.run and not directive.is_warm:
             parents.release("The job restarts cold.")
-        elif is_waiting or directive.attempt > local.attempt:
+        elif directive.stop and not directive.keeps_warm and not is_waiting:
+            parents.release("The command was stopped.")
+        elif is_waiting or directive.stop or directive.attempt > local.attempt:
             self.ranks.keep_parents()
         return parents.poll_released(time.monotonic())
+
+    def _begin_warm_up(self) -> None:
+        """Start the command in advance if it is due. That needs the job's code and packages, which the adoption prepares."""
+        parents, directive = self.ranks.parents, self._pod.directive
+        if parents is None or directive is None or self.verified_checkpoints is None or self._pod.is_terminating:
+            return
+        if directive.attempt == self._pod.local.attempt and parents.should_warm_up(directive):
+            self._warm_up = spawn(self.ranks.warm_up(directive), name="warm-up")
 
     def _classify_ending(self, exit_codes: set[int | None]) -> Ending:
         if not self._is_stopping():
@@ -146,7 +160,7 @@ class AttemptRunner:
             case supervisor.RequestSave():
                 self._checkpoints.requests.request_stop()
             case supervisor.Terminate():
-                self.ranks.processes.terminate()
+                self.ranks.terminate()
                 self._checkpoints.requests.release()
             case supervisor.Adopt():
                 self._begin_attempt()
@@ -274,6 +288,7 @@ class AttemptRunner:
         if begin_checks is not None:
             begin_checks()
         self.verified_checkpoints = verified
+        self._begin_warm_up()  # Otherwise the first report of a new pod could make the restart cold.
         self._wakeup.set()
 
     def _clean_and_verify(self, directive: Directive) -> tuple[CheckpointId, ...]:

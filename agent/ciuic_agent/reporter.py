@@ -76,7 +76,7 @@ class Reporter:
             nodes=pod.launcher.nodes if pod.config.min_nodes else 0,
             handoff_slot=checkpoints.handoff.slot,
             importing=ranks.is_importing(now),
-            fork_point=ranks.describe_fork_point() if pod.local.state is AgentState.QUIESCED else None,
+            fork_point=ranks.describe_fork_point(),
             replication_failing_seconds=checkpoints.replicator.get_failing_seconds(now),
             run=checkpoints.scanner.run_state,
             restore_failed=checkpoints.restorer.checkpoint_failure,

@@ -53,7 +53,7 @@ class Facts:
     must_restart: bool = False
     """Whether the operator has ordered a restart of this container."""
     importing: bool = False
-    """Whether the parent of the built-in trainer's ranks is still importing modules."""
+    """Whether the parents of the next ranks are still importing modules."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,6 +36,7 @@ SHELLS = frozenset({"sh", "bash", "dash", "busybox", "zsh"})
 _WRAPPER = re.compile(r"exec|env|time|nohup|uv|poetry|run|python[\d.]*|-u|-m")
 _ASSIGNMENT = re.compile(r"\w+=")
 _PLAIN_WORDS = re.compile(r"[\w ./=:,@%+-]+")
+_POSITION_REFERENCE = re.compile(r"\$\((\w*RANK|\w*MASTER_\w+|CIUIC_(RUN_ID|TOPOLOGY))\)")
 _SHELL_TOKEN = re.compile(r"""#[^\n]*|[;&|\n]|(?:[^\s;&|'"\\]|\\.|'[^']*'?|"(?:[^"\\]|\\.)*"?)+""")
 
 
@@ -66,6 +67,32 @@ def runs_script_directly(command: Sequence[str]) -> bool:
         return bool(is_plain) and runs_script_directly(command[2].split())
     program = _get_basename(command[0]) if command else ""
     return program.startswith("python") or program.endswith(".py") or find_launcher(command) is not None
+
+
+def can_start_alone(command: Sequence[str], *, per_node: bool) -> bool:
+    """Return whether a pod can run a command up to its fork points before it knows its ranks or the other pods.
+
+    Nothing but a launcher may run before the workers, and their arguments must not depend on the pod's position. Such a
+    command also has no preparation or later stage for which the launchers of different pods would have to wait.
+    """
+    if not runs_script_directly(command):
+        return False
+    words = next(iter(_list_simple_commands(command)))
+    wrappers = {_get_basename(word) for word in takewhile(_is_wrapper, command)}
+    wrappers.update(_get_basename(word) for word in takewhile(_is_wrapper, words))
+    if wrappers & {"uv", "poetry"}:  # They install packages first.
+        return False
+    if any(re.match(r"--no[-_]python", word) for word in words):
+        return False
+    scripts = [index for index, word in enumerate(words) if word.endswith(".py")]
+    script_arguments = words[scripts[0] :] if per_node and scripts else words
+    assignments = [word for word in command if _ASSIGNMENT.match(word)]
+    if any(_POSITION_REFERENCE.search(word.replace("$(LOCAL_RANK)", "")) for word in (*script_arguments, *assignments)):
+        return False
+    launcher = find_launcher(command)
+    if per_node:
+        return launcher is not None and launcher not in MPI_LAUNCHERS
+    return launcher is None
 
 
 def _list_simple_commands(command: Sequence[str]) -> Iterator[Sequence[str]]:

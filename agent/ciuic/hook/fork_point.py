@@ -7,7 +7,8 @@ Lifecycle
    functions. There the process becomes a `forking.Parent`.
 3. Installed packages are not traced. Temporary guards move the fork point into their import if they start a thread, initialize
    CUDA or use something that changes between attempts.
-4. Each worker continues from there, after it has received its attempt's variables and registered with the agent.
+4. Each worker continues from there, after it has received its attempt's variables and registered with the agent. In a warm-up,
+   the parent waits for the agent's request before it forks the first one.
 5. At the first restart, the parent also imports the packages that its worker has imported later (see `imports`). Doing that
    earlier would take memory from the running worker.
 
@@ -49,23 +50,26 @@ from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
 from . import exits, forking, imports, registration, shell_scripts, statements
+from .launcher_support import hold_worker, is_warming_up
 from .patching import after_import, before_call, log, run_fork_callbacks
 
 SCRIPT_SUFFIXES = (".sh", ".bash", ".py", ".yaml", ".yml", ".toml")
-STORE_WAIT_SECONDS = 10.0
+STORE_WAIT_SECONDS = 300.0
+"""Rank 0 may be in a new pod, which is still importing or restoring."""
 
 
 def install(attempt_dir: Path, restart: Callable[[Path, int], None], *, is_first_stage: bool) -> None:
     """Watch this worker for its fork point. `restart` registers a new worker, given its attempt and local rank."""
     plan, local_rank = read_instruction(attempt_dir, ForkPlan), registration.get().local_rank
+    if plan is None and is_warming_up():
+        raise RuntimeError("the instruction for the warm-up cannot be read")
     if plan is None or local_rank is None:
         return
     names = (procfs.read_file(pid, "comm").strip() for pid in procfs.list_ancestors(os.getpid()))
     if fork_points.PROCESS_NAME.encode() in names:
         return
     if obstacle := _find_shell_obstacle(attempt_dir, is_first_stage):
-        processes.publish(attempt_dir, fork_point=ForkPoint(obstacle=obstacle))
-        _serve_agent()
+        _announce(attempt_dir, ForkPoint(obstacle=obstacle))
     else:
         _ForkPoint(plan, attempt_dir, local_rank, restart).watch()
 
@@ -83,7 +87,12 @@ def _find_shell_obstacle(attempt_dir: Path, is_first_stage: bool) -> str | None:
     return None
 
 
-def _serve_agent() -> None:
+def _announce(attempt_dir: Path, fork_point: ForkPoint) -> None:
+    """Tell the agent about the fork point of a process that is about to run the program's own code."""
+    with suppress(OSError):
+        processes.publish(attempt_dir, fork_point=fork_point)
+    if fork_point.obstacle and is_warming_up():
+        hold_worker("it cannot start in advance")
     with suppress(OSError):
         flight_recorder.start_dump_server(os.environ)
         fault_injection.install_handler(os.environ)
@@ -268,10 +277,13 @@ class _ForkPoint:
             yield from iterate(environ)
 
         def check_read(_environ: object, name: str | bytes) -> bool:
-            if os.fsdecode(name) not in fork_points.ATTEMPT_VARIABLES:
+            if os.fsdecode(name) not in changing:
                 return False
             return not (self._importer.is_loading and _find_caller() in self._scanners)
 
+        changing = fork_points.ATTEMPT_VARIABLES
+        if self._plan.is_spare:
+            changing |= fork_points.POSITION_VARIABLES
         environ_class: Any = type(os.environ)
         iterate = environ_class.__iter__
         self._replace(environ_class, "__iter__", note_scan)
@@ -345,12 +357,13 @@ class _ForkPoint:
             log(f"restarts will be cold, because {obstacle}")
             if self._request is None:
                 process.start_monitor()
-                self._announce(ForkPoint(obstacle=obstacle))
+                _announce(self._attempt_dir, ForkPoint(obstacle=obstacle))
             else:
                 self._start_worker(ForkPoint(obstacle=obstacle))
             return
         process.resign()
-        self._request = parent.serve(self._attempt_dir, self._imports_file.exists) or self._request
+        waits = self._request is None and is_warming_up()
+        self._request = parent.serve(self._attempt_dir, self._imports_file.exists, waits=waits) or self._request
         if self._request is not None:
             self._attempt_dir = Path(self._request.attempt_dir)
         if os.getpid() == self._pid:
@@ -358,7 +371,8 @@ class _ForkPoint:
             return
         self._worker_pid = os.getpid()
         self._start_worker(parent.fork_point)
-        if self._request is None and not self._importer.is_loading:
+        is_first_worker = self._request is None or self._request.is_first
+        if is_first_worker and not self._importer.is_loading:
             imports.record_late_imports(self._imports_file)
 
     def _remove_guards(self) -> None:
@@ -388,12 +402,7 @@ class _ForkPoint:
             self._enter_attempt(self._request)
         run_fork_callbacks()
         self._restart(self._attempt_dir, self._local_rank)
-        self._announce(fork_point)
-
-    def _announce(self, fork_point: ForkPoint) -> None:
-        with suppress(OSError):
-            processes.publish(self._attempt_dir, fork_point=fork_point)
-        _serve_agent()
+        _announce(self._attempt_dir, fork_point)
 
     def _record_command_files(self) -> None:
         """Record the scripts and configuration files that the shells and launchers above this process may have read."""
@@ -422,6 +431,8 @@ class _ForkPoint:
         """Give a later worker what a new process would have found."""
         is_launchers_address = all(os.environ.get(name) == value for name, value in self._rendezvous.items())
         forking.apply_variables(request)
+        if self._plan.is_spare and "CROSS_RANK" in os.environ:  # DeepSpeed's launcher has set it to the placeholder.
+            os.environ["CROSS_RANK"] = os.environ["NODE_RANK"]
         if is_launchers_address:
             # A launcher's store still holds the keys of the failed workers, so rank 0 hosts a new one.
             os.environ.update({name: request.variables[name][1] or "" for name in self._rendezvous})
@@ -452,12 +463,12 @@ def _has_cuda_driver(*_args: object) -> bool:
 
 
 def _await_store(host: str, port: int, rank: int, *_args: object, **_kwargs: object) -> None:
-    """Wait until rank 0 listens, because PyTorch pauses for up to a second after each refused connection."""
-    deadline = time.monotonic() + STORE_WAIT_SECONDS
-    while rank != 0 and time.monotonic() < deadline:
+    """Wait until rank 0 listens, because PyTorch pauses for longer after each refused connection."""
+    started_at = time.monotonic()
+    while rank != 0 and (waited_seconds := time.monotonic() - started_at) < STORE_WAIT_SECONDS:
         with suppress(OSError), socket.create_connection((host, port), timeout=1.0):
             return
-        time.sleep(0.02)
+        time.sleep(min(0.5, 0.02 + waited_seconds / 100))
 
 
 @functools.cache

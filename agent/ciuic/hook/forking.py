@@ -4,8 +4,8 @@ Lifecycle
 ---------
 1. `find_obstacle` checks that a copy of this process would be complete.
 2. `Parent.serve` returns only in the workers. The parent records how each of them ends, and passes signals on to it.
-3. If a worker that has trained fails, the parent stays, so the launcher and the shell above it notice nothing. The agent then
-   requests the next worker or kills them all. In any other case, the parent ends in the same way as its worker.
+3. If a worker that has trained fails or is stopped for a drain, the parent stays, so the launcher and the shell above it notice
+   nothing. The agent then requests the next worker or kills them all. Otherwise the parent ends in the same way as its worker.
 
 Invariants
 ----------
@@ -131,7 +131,7 @@ class Parent:
         self._agent_pid = agent_pid
         self._is_standby = name == fork_points.STANDBY
         self.fork_point = ForkPoint(os.getpid(), arguments=tuple(sys.argv))
-        """Each worker publishes this, so that the agent finds its parent."""
+        """Each worker publishes this, so that the agent finds its parent. A parent without a worker does so itself."""
         self._process_name = procfs.read_file(os.getpid(), "comm").strip()
         self._offsets = _read_file_offsets()
         self._children: dict[int, Path] = {}
@@ -146,10 +146,10 @@ class Parent:
         self._listener.listen()
         self._listener.setblocking(False)
 
-    def serve(self, attempt_dir: Path | None, is_interrupted: Callable[[], bool] = bool) -> Request | None:
-        """Fork a worker for `attempt_dir`, if one is given, and then one for each request. Only the workers return.
+    def serve(self, attempt_dir: Path, is_interrupted: Callable[[], bool] = bool, *, waits: bool) -> Request | None:
+        """Fork a worker for `attempt_dir` unless this parent `waits`, and then one for each request. Only the workers return.
 
-        The first worker returns None, and the others their request. If `is_interrupted()` is true when a request arrives,
+        That first worker returns None, and the others their request. If `is_interrupted()` is true when a request arrives,
         the parent itself accepts and returns it, and is an ordinary process again.
         """
         self._is_interrupted = is_interrupted
@@ -164,7 +164,9 @@ class Parent:
         # The processes that a killed worker leaves behind stay below its parent, where the agent looks for them.
         _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         try:
-            request = None if attempt_dir is not None and self._fork(attempt_dir) else self._wait_for_request()
+            if waits:  # This comes after the signals are blocked, because the agent may now send one.
+                processes.publish(attempt_dir, fork_point=self.fork_point)
+            request = None if not waits and self._fork(attempt_dir) else self._wait_for_request()
         except BaseException as error:  # noqa: BLE001 - the parent must never return to the script
             os.write(2, f"DeepSeekJob: the parent of this worker has failed with {error!r}\n".encode())
             _libc._exit(1)
@@ -175,8 +177,6 @@ class Parent:
         return request
 
     def _wait_for_request(self) -> Request:
-        if self._is_standby:  # It has no worker yet that could tell the agent that it is ready.
-            processes.publish(self._directory, fork_point=self.fork_point)
         while True:
             received = signal.sigtimedwait(signal.valid_signals(), POLL_SECONDS)
             if received is not None and received.si_signo not in (signal.SIGCHLD, fork_points.WAKE_SIGNAL):
@@ -247,7 +247,8 @@ class Parent:
                     self._exit_unless_needed(attempt_dir, ended.si_pid)
 
     def _exit_unless_needed(self, attempt_dir: Path, child: int) -> None:
-        if self._exit_code and not self._is_stopping and fork_points.has_trained(attempt_dir, child):
+        has_failed_in_training = self._exit_code and fork_points.has_trained(attempt_dir, child)
+        if not self._is_stopping and (has_failed_in_training or Fact.KEEPS_PARENTS.read(attempt_dir)):
             return
         # A launcher would kill the workers that are still saving. The agent ends this wait within the grace period.
         while Fact.STOPPING.read(attempt_dir):
@@ -299,7 +300,7 @@ def stand_by(directory: Path) -> None:
     if obstacle := find_obstacle(inherited=(0, 1, 2)):
         processes.publish(directory, fork_point=ForkPoint(obstacle=obstacle))
         os._exit(0)
-    request = Parent(directory, fork_points.STANDBY, os.getppid()).serve(None)
+    request = Parent(directory, fork_points.STANDBY, os.getppid()).serve(directory, waits=True)
     assert request is not None
     apply_variables(request)
     # All ranks have the command line and the environment of the parent in /proc, so only a name tells them apart in `ps`.

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import launchers, processes, rank_env
+from ciuic.ipc import fork_points, launchers, processes, rank_env
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.exits import record_child_exit
 from ciuic.ipc.launchers import Topology
@@ -36,6 +36,28 @@ def read_topology() -> Topology | None:
 def is_per_node() -> bool:
     """Return whether this process belongs to a command that runs once per pod."""
     return launchers.OUTPUT_INODE in os.environ
+
+
+def is_warming_up() -> bool:
+    """Return whether this process belongs to a command that runs before its attempt, and is not a forked worker yet."""
+    return fork_points.WARM_UP_ENV in os.environ
+
+
+def place_worker() -> None:
+    """Give a worker its position in the job. In a warm-up, its torchrun has met no other pod and has counted from 0."""
+    topology = read_topology()
+    if topology is None or "GROUP_RANK" not in os.environ or "LOCAL_RANK" not in os.environ:
+        return
+    rank = topology.node_rank * topology.ranks_per_node + int(os.environ["LOCAL_RANK"])
+    position = {
+        "RANK": rank,
+        "ROLE_RANK": rank,
+        "GROUP_RANK": topology.node_rank,
+        "WORLD_SIZE": topology.world_size,
+        "ROLE_WORLD_SIZE": topology.world_size,
+        "GROUP_WORLD_SIZE": topology.nodes,
+    }
+    os.environ.update({name: str(value) for name, value in position.items()})
 
 
 def remove_node_position() -> None:
@@ -99,7 +121,16 @@ def install(directory: Path) -> None:
         configure_torchrun(topology, config)
         # With the wrong number of nodes, the rendezvous may never complete, so no worker could report this.
         _record_world_size(directory, topology, config.max_nodes * config.nproc_per_node)
+        if is_warming_up():
+            _make_standalone(config)
 
+    def wait_for_other_launchers(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return None if Fact.STARTS_ALONE.read(directory) else original(*args, **kwargs)
+
+    after_import(
+        "torch.distributed.elastic.agent.server.api",
+        lambda module: wrap(module.SimpleElasticAgent, "_exit_barrier", wait_for_other_launchers),
+    )
     after_import("torch.distributed.launcher.api", lambda module: before_call(module, "launch_agent", start_torchrun))
     after_import(
         "accelerate.commands.launch", lambda module: wrap(module, "_validate_launch_command", validate_accelerate)
@@ -116,8 +147,7 @@ def configure_torchrun(topology: Topology, config: Any) -> None:
         return
     if config.rdzv_endpoint.startswith("localhost") or config.max_nodes == 1:
         # A standalone launch would otherwise follow the PET_ variables and wait for nodes that cannot reach it.
-        config.min_nodes = config.max_nodes = 1
-        config.rdzv_backend, config.rdzv_endpoint = "c10d", "localhost:0"
+        _make_standalone(config)
     elif config.rdzv_backend != "static" and config.min_nodes <= topology.nodes <= config.max_nodes:
         log(
             f"using static rendezvous instead of {config.rdzv_backend}, so that this pod keeps its ranks after a restart"
@@ -126,6 +156,11 @@ def configure_torchrun(topology: Topology, config: Any) -> None:
         config.min_nodes = config.max_nodes = topology.nodes
         config.rdzv_backend, config.rdzv_endpoint = "static", f"{host}:{topology.master_port}"
         config.rdzv_configs["rank"] = topology.node_rank
+
+
+def _make_standalone(config: Any) -> None:
+    config.min_nodes = config.max_nodes = 1
+    config.rdzv_backend, config.rdzv_endpoint = "c10d", "localhost:0"
 
 
 def print_torchrun_exception(original: Callable[..., Any], kind: type, error: BaseException, traceback: object) -> None:

@@ -59,7 +59,7 @@ def initialize(directory: Path, create: Callable[[Path, Position | None], Regist
 def restart(directory: Path) -> None:
     """Give a worker from the fork point a new registration, in the directory of its attempt."""
     global _create
-    _create = partial(Registration, directory, _current._position)
+    _create = partial(Registration, directory, _read_position() or _current._position)
     _reset()
 
 

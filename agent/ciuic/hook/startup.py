@@ -51,11 +51,16 @@ LAUNCHERS = {
 """Maps the name of a Python program or module to the launcher that it belongs to."""
 
 
-@guarded
 def install() -> None:
-    """Install the hook in this process, if it belongs to an attempt. Further calls have no effect."""
-    if ATTEMPT_DIR in os.environ:
+    """Install the hook in this process, if it belongs to an attempt. Further calls have no effect.
+
+    Errors are raised only during a warm-up, in which the script must not run without the hook.
+    """
+    if launcher_support.is_warming_up():
+        launcher_support.place_worker()
         _install(Path(os.environ[ATTEMPT_DIR]))
+    elif ATTEMPT_DIR in os.environ:
+        guarded(_install)(Path(os.environ[ATTEMPT_DIR]))
 
 
 def find_program(arguments: Sequence[str]) -> str | None:

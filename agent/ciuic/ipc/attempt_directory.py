@@ -67,6 +67,10 @@ class Fact(enum.Enum):
     """A running stage reports all saves of the pod, so the other roles of a Ray job report none."""
     STOPPING = "stopping"
     """The agent is waiting for the workers to stop gracefully."""
+    KEEPS_PARENTS = "keeps-parents"
+    """The attempt is ending, and the parents must outlive their workers however these exit."""
+    STARTS_ALONE = "starts-alone"
+    """The launchers of other pods may have been replaced, so this pod's launcher must not wait for them."""
 
     def record(self, directory: Path, value: object = True) -> None:
         with suppress(OSError):

@@ -18,6 +18,8 @@ STANDBY_ENV = "CIUIC_STANDBY_DIR"
 """If the built-in trainer finds a parent directory in this variable, it becomes the parent of all ranks of the pod."""
 STANDBY = "standby"
 """The name of that parent's files. Any other parent's files are named after its local rank."""
+WARM_UP_ENV = "CIUIC_WARM_UP"
+"""With this variable, a custom command runs before its attempt. No worker may pass its fork point without a `Request`."""
 PROCESS_NAME = "fork-parent"
 WAKE_SIGNAL = signal.SIGIO
 MAX_MESSAGE_BYTES = 1 << 20
@@ -26,13 +28,17 @@ ATTEMPT_VARIABLES = frozenset(
     {
         *(rank_env.ATTEMPT, rank_env.RANK_ENV, rank_env.PROGRESS_FILE),
         *(checkpoint_directory.RESUME_ENV, checkpoint_directory.RESUME_STEP_ENV),
-        *(flight_recorder.ENV, fault_injection.ENV, "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT"),
+        *(flight_recorder.ENV, fault_injection.ENV, *RENDEZVOUS_VARIABLES, "TORCHELASTIC_RESTART_COUNT"),
     }
 )
 """The variables that change between attempts, so that a parent must not read them.
 
 The attempt's directory is not among them, because its first path stays a link to the current one.
 """
+POSITION_VARIABLES = frozenset(
+    {"RANK", "GROUP_RANK", "ROLE_RANK", "NODE_RANK", "PET_NODE_RANK", "CROSS_RANK", rank_env.RUN_ID}
+)
+"""A parent in a spare pod must not read these either, because they have placeholder values."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +51,7 @@ class ForkPlan:
     command: tuple[str, ...] = ()
     volatile_paths: tuple[str, ...] = ()
     """The files and directories that change between attempts, such as the checkpoint directory."""
+    is_spare: bool = False
 
 
 @dataclass(frozen=True)
@@ -56,6 +63,8 @@ class Request:
     """The old and the new value of each variable that has changed since the command started. None means unset."""
     old_resume_args: Sequence[str] = ()
     resume_args: Sequence[str] = ()
+    is_first: bool = False
+    """Whether the parent has had no worker yet."""
 
 
 def describe_file(path: str) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -20,7 +21,7 @@ from ciuic_agent.ranks import ray_cluster
 from ciuic_agent.ranks.activity import ActivityTracker
 from ciuic_agent.ranks.hidden_failures import PerRankProcesses, ProgramExits
 from ciuic_agent.ranks.known_errors import recognize_megatron_exit
-from ciuic_agent.ranks.launch import Launcher, RankSpec
+from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.parents import CommandParents, ForkedRanks, Standby
 from ciuic_agent.ranks.per_node import LauncherProcesses, WorkerDiscovery
@@ -57,6 +58,8 @@ logger = logging.getLogger(__name__)
 
 COMMAND_LOCATION = "the job's command"
 """Names the files that are read to start the ranks, if their volume blocks."""
+Start = Callable[[], None]
+"""A function that starts processes, and may block."""
 
 
 class RankGroup:
@@ -80,7 +83,7 @@ class RankGroup:
         if config.command and config.prefork and config.startup_hook:
             self.parents = CommandParents(launcher, config, survivors, wake)
         self._kept: RankProcesses | None = None
-        """The command of an earlier attempt, if its parents have been kept."""
+        """The command of an earlier attempt, if its parents have been kept, or that of a warm-up."""
         self._discovery: WorkerDiscovery | None = None
         self.launch: Launch | None = None
         self.ray: RayCluster | None = None
@@ -121,9 +124,18 @@ class RankGroup:
     def keep_parents(self) -> None:
         """Spare the parents of a custom command when its ranks are killed, if they allow a warm restart."""
         if self.parents is not None and not self.is_starting:
-            records = filter(None, (reader.read() for reader in self._own_readers.values()))
-            is_trained = any(has_stepped(record, self._metrics_tracker.restored_step) for record in records)
-            self.parents.keep(list(self.processes.members.values()), has_stepped=is_trained)
+            self.parents.keep(list(self.processes.members.values()), has_stepped=self._has_stepped())
+
+    def _has_stepped(self) -> bool:
+        records = filter(None, (reader.read() for reader in self._own_readers.values()))
+        return any(has_stepped(record, self._metrics_tracker.restored_step) for record in records)
+
+    def terminate(self) -> None:
+        """Ask the ranks to stop. A command whose parents are kept does not notice it."""
+        if self.parents is not None and self._survivors.parents:
+            self.parents.terminate_workers(list(self.processes.members.values()))
+        else:
+            self.processes.terminate()
 
     async def check_parents(self) -> None:
         """Start the built-in trainer's parent if it has died, or give up a command whose code or inputs have changed."""
@@ -139,12 +151,36 @@ class RankGroup:
             self.parents.release(change)
 
     def is_importing(self, now: float) -> bool:
-        return self._standby is not None and self._standby.is_importing(now)
+        source = self.parents or self._standby
+        return source is not None and source.is_importing(now)
 
     def describe_fork_point(self) -> ForkPoint | None:
-        """Return whether the next start can be warm, or None if the job does not fork its ranks."""
-        source = self.parents or self._standby
-        return None if source is None else ForkPoint(obstacle=source.obstacle)
+        """Return whether the next start can be warm, or None if that is unknown or the job does not fork its ranks."""
+        if self.parents is not None:
+            return self.parents.describe(list(self.processes.members.values()), has_stepped=self._has_stepped())
+        return None if self._standby is None else ForkPoint(obstacle=self._standby.obstacle)
+
+    def warm_up(self, directive: Directive) -> Coroutine[None, None, None]:
+        """Return the work that starts the command in advance, which the caller must run. A failure only becomes an obstacle."""
+        parents = self.parents
+        assert parents is not None
+
+        async def start_command() -> None:
+            try:
+                await asyncio.get_running_loop().run_in_executor(self._thread, _run_watched, start)
+            except (OSError, RuntimeError) as error:
+                parents.release(f"The command could not be started in advance: {error}.")
+            parents.watch_warm_up(command)
+
+        try:
+            specs = parents.prepare_warm_up(directive)
+        except OSError as error:
+            parents.release(f"The command could not be started in advance: {error}.")
+            return asyncio.sleep(0)
+        logger.info("starting the command in advance, up to its fork points")
+        command, start = self._create_processes(directive, specs, self._launcher.get_attempt_dir(WARM_UP_ATTEMPT))
+        self._kept = command
+        return start_command()
 
     def start(self, directive: Directive) -> Coroutine[None, None, None]:
         """Create the local ranks, and return the work that starts their processes, which the caller must run.
@@ -161,63 +197,77 @@ class RankGroup:
         self.log.begin_attempt()
         self._readers = self._own_readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
         directory = self._launcher.get_attempt_dir(directive.attempt)
-        kept = self._kept
         if directive.keeps_mode:
             Fact.KEEPS_MODE.record(directory)
         if self._launcher.command:
             self._discovery = WorkerDiscovery(directory, directive.per_node, self._launcher.nodes, time.monotonic())
-            exits = ProgramExits(directory, len(specs))
-        if self.parents is not None and self._discovery is not None and directive.is_warm:
-            try:
-                self.parents.prepare_warm_start(directive)
-            except OSError:
-                self.parents.release("The warm start has failed.")
-                raise
-            self.processes = kept or self.processes
-            if isinstance(kept, LauncherProcesses):
-                kept.continue_with(self._discovery, exits)
-            elif isinstance(kept, PerRankProcesses):
-                kept.continue_with(exits)
-            self.is_starting = True
-            return self._start_in_thread(partial(self.parents.fork_workers, specs), placeholders={})
-        if kept is not None:
-            kept.close_pipes()
-        if self.parents is not None:
-            self.parents.prepare_cold_start(directive, specs)
-        if self._discovery is not None and directive.per_node:
-            self.processes = LauncherProcesses(self._discovery, exits, self._survivors, self._wake)
+        if self.parents is not None and directive.is_warm:
+            start, placeholders = self._prepare_warm_start(self.parents, directive, specs), {}
+        else:
+            if self.parents is not None:
+                self.parents.prepare_cold_start(directive, specs)
+            self.processes, start = self._create_processes(directive, specs, directory)
+            self.processes.members = {rank.number: RankProcess(rank=rank.number, pid=None) for rank in specs}
+            placeholders = dict(self.processes.members)
+        self.is_starting = True
+        return self._start_in_thread(start, placeholders)
+
+    def _prepare_warm_start(self, parents: CommandParents, directive: Directive, specs: Sequence[RankSpec]) -> Start:
+        """Take over the command that was kept or has warmed up."""
+        try:
+            parents.prepare_warm_start(directive)
+        except OSError:
+            parents.release("The warm start has failed.")
+            raise
+        assert self._kept is not None and self._discovery is not None
+        self.processes = self._kept
+        self.processes.continue_with([rank.number for rank in specs])
+        exits = ProgramExits(self._discovery.attempt_dir, len(specs))
+        if isinstance(self.processes, LauncherProcesses):
+            self.processes.observe_attempt(self._discovery, exits)
+        elif isinstance(self.processes, PerRankProcesses):
+            self.processes.observe_attempt(exits)
+        return partial(parents.fork_workers, specs)
+
+    def _create_processes(
+        self, directive: Directive, specs: Sequence[RankSpec], directory: Path
+    ) -> tuple[RankProcesses, Start]:
+        """Return the supervisor for a new set of processes, and the function that starts them."""
+        if self._kept is not None:
+            self._kept.close_pipes()
+        exits = ProgramExits(directory, len(specs))
+        processes: RankProcesses
+        if self._launcher.command and directive.per_node:
+            discovery = self._discovery or WorkerDiscovery(directory, True, self._launcher.nodes, time.monotonic())
+            processes = LauncherProcesses(discovery, exits, self._survivors, self._wake)
             spec = self._launcher.build_node_spec(specs[0])
             if directive.starts_ray:
                 spec = ray_cluster.build_node_spec(spec, directive, self._launcher.address, directory)
-            start = partial(self.processes.start_launcher, spec, [*self._readers], self._match_line)
+            return processes, partial(processes.start_launcher, spec, [rank.number for rank in specs], self._match_line)
+        if self._launcher.command:
+            processes = PerRankProcesses(exits, self._survivors)
+        elif self._standby is not None:
+            processes = ForkedRanks(self._survivors, directory, self._wake)
         else:
-            if self._launcher.command:
-                self.processes = PerRankProcesses(exits, self._survivors)
-            elif self._standby is not None:
-                self.processes = ForkedRanks(self._survivors, directory, self._wake)
-            start = partial(self._start_each, specs, self._launcher.get_listener_fd(directive.rendezvous))
-        self.processes.members = {rank.number: RankProcess(rank=rank.number, pid=None) for rank in specs}
-        self.is_starting = True
-        return self._start_in_thread(start, placeholders=dict(self.processes.members))
+            processes = RankProcesses(survivors=self._survivors)
+        listener_fd = self._launcher.get_listener_fd(directive.rendezvous)
+        return processes, partial(self._start_each, processes, specs, directory, listener_fd)
 
-    def _start_each(self, specs: Sequence[RankSpec], listener_fd: int | None) -> None:
-        directory = self._launcher.get_attempt_dir(self._attempt)
+    def _start_each(
+        self, processes: RankProcesses, specs: Sequence[RankSpec], directory: Path, listener_fd: int | None
+    ) -> None:
         for rank in specs:
             fork = partial(self._standby.fork, rank, directory) if self._standby is not None else None
             inherited_fd = listener_fd if rank.number == 0 else None
             process = start_rank(
                 rank.number, rank.command, rank.environ, fork, inherited_fd, self._match_line, self._wake
             )
-            self.processes.members[rank.number] = process
+            processes.members[rank.number] = process
             fault_injection.write_pid_file(rank.environ, process.pid)
 
-    async def _start_in_thread(self, start: Callable[[], None], placeholders: dict[int, RankProcess]) -> None:
-        def start_watched() -> None:
-            with watch_volume(COMMAND_LOCATION):
-                start()
-
+    async def _start_in_thread(self, start: Start, placeholders: dict[int, RankProcess]) -> None:
         try:
-            await asyncio.get_running_loop().run_in_executor(self._thread, start_watched)
+            await asyncio.get_running_loop().run_in_executor(self._thread, _run_watched, start)
         finally:
             members = self.processes.members
             self.processes.members = {
@@ -373,6 +423,11 @@ class RankGroup:
             )
             for rank in self.processes.members.values()
         ]
+
+
+def _run_watched(start: Start) -> None:
+    with watch_volume(COMMAND_LOCATION):
+        start()
 
 
 def _uses_rdma_device() -> bool | None:

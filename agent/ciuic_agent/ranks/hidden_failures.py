@@ -142,11 +142,9 @@ class PerRankProcesses(RankProcesses):
         self._killed: set[int] = set()
         """The ranks whose command was killed because it continued after its worker had failed."""
 
-    def continue_with(self, exits: ProgramExits) -> None:
+    def observe_attempt(self, exits: ProgramExits) -> None:
         """Supervise the same commands in a new attempt."""
         self._exits = exits
-        for rank in self.members.values():
-            rank.reset()
 
     def terminate(self) -> None:
         self._exits.is_stopping = True

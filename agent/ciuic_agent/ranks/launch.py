@@ -19,7 +19,7 @@ import psutil
 
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
-from ciuic.ipc.checkpoint_directory import RESUME_ENV
+from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, RESUME_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
@@ -27,6 +27,7 @@ from ciuic.system import cgroup_memory, numa
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.interpreter import activate_packages, build_python_path, find_trainer_python
 from ciuic_agent.ranks import shell
+from ciuic_api.names import SPARE
 from ciuic_api.training.snapshot_layout import MIN_BUFFERS, SnapshotSpace, choose_snapshot_layout
 from ciuic_api.wire.agent_config import DISK_PATH, REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
@@ -39,6 +40,8 @@ logger = logging.getLogger(__name__)
 
 RENDEZVOUS_PORTS = range(20000, 30000)
 """Rendezvous ports are chosen below the NodePort range (from 30000) and Linux's ephemeral range (from 32768)."""
+WARM_UP_ATTEMPT = 0
+"""Real attempts are numbered from 1."""
 MAX_PORT_TRIES = 100
 LISTEN_BACKLOG = 65535
 """The listen backlog for ranks that connect before rank 0 is ready. The kernel may lower it."""
@@ -231,7 +234,20 @@ class Launcher:
             self._listener.close()
             self._listener = None
 
-    def prepare_ranks(self, directive: Directive) -> list[RankSpec]:
+    def prepare_warm_up(self, directive: Directive) -> list[RankSpec]:
+        """Return the ranks with which a custom command runs before its attempt. They have placeholders for what is unknown."""
+        slot = self.nodes - 1 if directive.slot == SPARE else directive.slot
+        placeholder = Directive(attempt=WARM_UP_ATTEMPT, run=False, slot=slot, rendezvous=f"{self.address}:1")
+        directory = self.get_attempt_dir(WARM_UP_ATTEMPT)
+        if directory.is_symlink():
+            directory.unlink()
+        shutil.rmtree(directory, ignore_errors=True)
+        variables = {fork_points.WARM_UP_ENV: "1"}
+        if self._config.checkpoint_directory is not None:
+            variables[DIRECTORY_ENV] = self._config.checkpoint_directory
+        return self.prepare_ranks(placeholder, variables)
+
+    def prepare_ranks(self, directive: Directive, variables: Mapping[str, str] | None = None) -> list[RankSpec]:
         """Write the files that the ranks read, and return the command and environment of each local rank."""
         directory = self.get_attempt_dir(directive.attempt)
         directory.mkdir(parents=True, exist_ok=True)
@@ -242,7 +258,7 @@ class Launcher:
         links = (link for link in directive.lineage if link.attempt == directive.attempt)
         link = next(links, Attempt(attempt=directive.attempt))
         address, _, port = directive.rendezvous.rpartition(":")
-        base = self.build_environ() | self.checkpoint_environ
+        base = self.build_environ() | self.checkpoint_environ | dict(variables or {})
         base.setdefault(rank_env.RUN_ID, link.run_id or derive_run_id(self._config.job_uid))
         store = None
         if training is not None and self._config.store is not None:

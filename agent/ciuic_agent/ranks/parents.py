@@ -11,6 +11,9 @@ Lifecycle of a custom command
 4. The operator starts warm only if every pod can, because launchers and shells in different pods depend on each other. Then
    `fork_workers` continues the command. Otherwise `release` kills what was kept, and the command runs again.
 
+A command that can start alone (see `ciuic_api.launchers`) also stays warm when a pod is replaced. Its parents outlive a drain,
+and a spare or a new pod *warms up*: it runs the command in advance, and the parents wait at their fork points as in step 2.
+
 The built-in trainer has one `Standby` parent per pod. It starts with the agent, so that a spare pod has done its imports too.
 
 Invariants
@@ -33,24 +36,25 @@ from pathlib import Path
 import msgspec
 
 from ciuic.ipc import fork_points, launchers, processes
-from ciuic.ipc.attempt_directory import write_instruction
+from ciuic.ipc.attempt_directory import Fact, write_instruction
 from ciuic.ipc.checkpoint_directory import Observations
 from ciuic.ipc.files import read_file
 from ciuic.ipc.fork_points import ForkPlan, Request
 from ciuic.ipc.processes import ProcessRecord, Stage
 from ciuic.system import procfs
 from ciuic_agent.ranks.exit_codes import ExitNotifier, find_exit
-from ciuic_agent.ranks.launch import Launcher, RankSpec
+from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, send_signal, signal_group
-from ciuic_api.launchers import runs_script_directly
+from ciuic_api.launchers import can_start_alone, runs_script_directly
+from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.messages import Directive, ForkPoint
 from ciuic_store.redaction import redact
 
 logger = logging.getLogger(__name__)
 
 IMPORT_TIMEOUT_SECONDS = 300.0
-"""The standby parent is killed if its imports take longer. Ranks then start by exec, where the watchdog detects a hang."""
+"""Parents that start in advance are killed if their imports take longer. The watchdog detects a hang in a cold start."""
 RESPONSE_TIMEOUT_SECONDS = 10.0
 RELEASE_TIMEOUT_SECONDS = 60.0
 SINGLE_THREAD_ENV = dict.fromkeys(
@@ -187,6 +191,10 @@ class CommandParents:
         self._kept_pids: set[int] = set()
         """All processes of the command that have outlived its last attempt."""
         self._release_deadline: float | None = None
+        self._has_run = False
+        """Whether this agent has started workers."""
+        self._warm_up_attempt: int | None = None
+        self._warm_up_deadline = 0.0
         self.obstacle: str | None = "The command has not run in this pod yet."
         """The reason why the next start must be cold, or None while the parents are kept for it."""
 
@@ -195,51 +203,114 @@ class CommandParents:
         workers = processes.read_workers(self._attempt_dir)
         return [workers.get(local_rank, ProcessRecord()) for local_rank in range(self._config.ranks_per_node)]
 
-    # --- While the workers run ---
-
-    def prepare_cold_start(self, directive: Directive, specs: Sequence[RankSpec]) -> None:
+    def _prepare_command(self, directive: Directive, attempt: int, specs: Sequence[RankSpec]) -> None:
         """Tell the workers of a new command to look for their fork points. Raises OSError if that cannot be written."""
         if self._origin is not None and self._origin.attempt_dir.is_symlink():
             self._origin.attempt_dir.unlink()
         self._directory.mkdir(exist_ok=True)
         for path in self._directory.iterdir():
             path.unlink()
-        self._attempt_dir = self._launcher.get_attempt_dir(directive.attempt)
+        self._attempt_dir = self._launcher.get_attempt_dir(attempt)
         environs = [spec.environ for spec in specs]
         self._origin = _Origin(directive, self._attempt_dir, environs, self._launcher.expand_resume_args(environs[0]))
-        self._is_decided = not directive.may_fork
         if directive.may_fork:
             volatile = tuple(filter(None, [self._config.checkpoint_directory]))
-            plan = ForkPlan(str(self._directory), os.getpid(), self._config.command, volatile)
+            plan = ForkPlan(str(self._directory), os.getpid(), self._config.command, volatile, directive.slot == SPARE)
             write_instruction(self._attempt_dir, plan)
-        else:
-            self.obstacle = "The previous attempt ran without parents."
+
+    def describe(self, ranks: Sequence[RankProcess], *, has_stepped: bool) -> ForkPoint | None:
+        """Return whether the next start can be warm. For running workers, a missing step makes that unknown."""
+        if self._is_decided:
+            return ForkPoint(obstacle=self.obstacle)
+        if not has_stepped:
+            return None
+        return ForkPoint(obstacle=self._find_obstacle(self._read_workers(), ranks, has_stepped))
+
+    # --- A warm-up ---
+
+    def should_warm_up(self, directive: Directive) -> bool:
+        """Return whether to start the command in advance. A warm-up that has failed is repeated once in each attempt."""
+        if self._has_run or self._kept_pids or self.obstacle is None or self._warm_up_attempt == directive.attempt:
+            return False
+        return directive.keeps_warm and not directive.run
+
+    def prepare_warm_up(self, directive: Directive) -> list[RankSpec]:
+        """Return the ranks whose command the caller must start and pass to `watch_warm_up`. Raises OSError."""
+        self._warm_up_attempt, self._warm_up_deadline = directive.attempt, time.monotonic() + IMPORT_TIMEOUT_SECONDS
+        self.obstacle, self._survivors.is_warming_up = None, True
+        specs = self._launcher.prepare_warm_up(directive)
+        self._prepare_command(directive, WARM_UP_ATTEMPT, specs)
+        return specs
+
+    def watch_warm_up(self, command: RankProcesses) -> None:
+        self._kept_pids = {rank.pid for rank in command.list_tracked() if rank.pid is not None}
+        if not self._kept_pids:
+            self.release("The command could not be started in advance.")
+
+    def is_importing(self, now: float) -> bool:
+        """Return whether a warm-up is under way. It ends once all parents wait at their fork points, or one cannot."""
+        if not self._survivors.is_warming_up:
+            return False
+        claims = processes.select_claims(processes.read_records(self._attempt_dir))
+        reached = [record.fork_point for _, record in sorted(claims.items()) if record.fork_point is not None]
+        obstacles = [fork_point.obstacle for fork_point in reached if fork_point.obstacle]
+        if obstacles:
+            self.release(f"The command could not start in advance, because {redact(obstacles[0])}.")
+        elif not all(map(procfs.is_running, self._kept_pids)):
+            self.release("The command has ended when it was started in advance.")
+        elif now > self._warm_up_deadline:
+            self.release(f"The command's imports took longer than {IMPORT_TIMEOUT_SECONDS:.0f} s.")
+        elif self._kept_pids and len(reached) == self._config.ranks_per_node:
+            logger.info("the command has done its imports and waits at its fork points")
+            self._survivors.parents = tuple(fork_point.parent_pid for fork_point in reached)
+            self._survivors.is_warming_up = False
+            self._kept_pids.update(procfs.list_descendants(*self._kept_pids))
+        return self._survivors.is_warming_up
+
+    # --- While the workers run ---
+
+    def prepare_cold_start(self, directive: Directive, specs: Sequence[RankSpec]) -> None:
+        """Begin to follow a command that starts with its attempt. Raises OSError if its instruction cannot be written."""
+        self._has_run, self._is_decided = True, not directive.may_fork
+        self.obstacle = "The previous attempt ran without parents."
+        self._prepare_command(directive, directive.attempt, specs)
 
     def detect_failures(self, ranks: Sequence[RankProcess], now: float) -> None:
         """Record the exits that parents hide from the command, which would otherwise end."""
+        is_kept = bool(Fact.KEEPS_PARENTS.read(self._attempt_dir))
         for rank, record in zip(ranks, self._read_workers(), strict=False):
             if record.fork_point is None or record.worker.stage is not Stage.TRAINING:
                 continue
-            if rank.has_parent or rank.terminated or not procfs.is_running(record.fork_point.parent_pid):
+            if rank.has_parent or not procfs.is_running(record.fork_point.parent_pid):
+                continue
+            if rank.terminated and not is_kept:
                 continue
             ended = find_exit(self._attempt_dir, record.pid, now)
             if ended is None:
                 self._notifier.watch(record.pid)
-            elif ended.code:
+            elif ended.code or is_kept:
                 rank.has_parent = True
                 if rank.reaped_code is None:
                     rank.record_exit(ended.code, ended.seen_at)
 
+    def terminate_workers(self, ranks: Sequence[RankProcess]) -> None:
+        """Send SIGTERM once to each worker of the kept parents, and not to the command."""
+        for rank, record in zip(ranks, self._read_workers(), strict=False):
+            if rank.reaped_code is None and not rank.terminated and record.pid:
+                rank.terminated = True
+                send_signal(record.pid, signal.SIGTERM)
+
     # --- Between attempts ---
 
     def keep(self, ranks: Sequence[RankProcess], *, has_stepped: bool) -> None:
-        """Let the parents survive the end of the attempt if a warm restart is possible. Call this before each kill."""
+        """Let the parents survive the end of the attempt if a warm restart is possible. Call this before each signal."""
         if not self._is_decided:
             self._is_decided = True
             workers = self._read_workers()
             self.obstacle = self._find_obstacle(workers, ranks, has_stepped)
             if self.obstacle is None:
                 self._survivors.parents = tuple(record.fork_point.parent_pid for record in workers if record.fork_point)
+                Fact.KEEPS_PARENTS.record(self._attempt_dir)
         elif not all(map(procfs.is_running, self._survivors.parents)):
             self.release("The parent of a worker has exited.")
 
@@ -294,13 +365,14 @@ class CommandParents:
 
     def release(self, cause: str) -> None:
         """Give up the kept command. `poll_released` then kills it."""
+        if self.obstacle is None or not self._is_decided:
+            self.obstacle = cause
         self._is_decided = True
-        if self.obstacle is None:
-            self.obstacle, self._survivors.parents = cause, ()
+        self._survivors.parents, self._survivors.is_warming_up = (), False
 
     def poll_released(self, now: float) -> bool:
         """Kill the processes that were kept in vain, and return whether the next command may start."""
-        if self._survivors.parents or not self._kept_pids:
+        if self.obstacle is None or not self._kept_pids:
             return True
         remaining = self._kept_pids.intersection(procfs.list_descendants(os.getpid()))
         remaining.update(procfs.list_descendants(*remaining) if remaining else ())
@@ -322,7 +394,8 @@ class CommandParents:
         if origin is None or not self._survivors.parents:
             raise OSError(self.obstacle)
         before = origin.directive
-        if (directive.slot, directive.nodes, directive.per_node) != (before.slot, before.nodes, before.per_node):
+        has_other_slot = before.slot not in (SPARE, directive.slot)
+        if has_other_slot or (directive.nodes, directive.per_node) != (before.nodes, before.per_node):
             raise OSError("the pod has other ranks than before")
         for path in launchers.list_command_files(source, self._kept_pids):
             path.replace(target / path.name)
@@ -332,6 +405,8 @@ class CommandParents:
             origin.attempt_dir.rename(target / origin.attempt_dir.name)
         origin.attempt_dir.symlink_to(target)
         self._attempt_dir = target
+        if can_start_alone(self._config.command, per_node=directive.per_node):
+            Fact.STARTS_ALONE.record(target)
 
     def fork_workers(self, specs: Sequence[RankSpec]) -> None:
         """Ask each parent for a worker. Raises OSError if one does not respond, or if the restore has changed the code."""
@@ -343,7 +418,8 @@ class CommandParents:
             for local_rank, (pid, spec) in enumerate(zip(pids, specs, strict=False)):
                 variables = compare_variables(origin.environs[local_rank], spec.environ)
                 resume_args = self._launcher.expand_resume_args(spec.environ)
-                request = Request(str(self._attempt_dir), variables, origin.resume_args, resume_args)
+                request = Request(str(self._attempt_dir), variables, origin.resume_args, resume_args, not self._has_run)
                 request_worker(self._directory, local_rank, pid, request)
         finally:
             self._survivors.parents, self._kept_pids, self._is_decided = (), set(), False
+            self._has_run = True

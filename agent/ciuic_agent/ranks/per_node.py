@@ -188,13 +188,13 @@ class LauncherProcesses(RankProcesses):
             rank.launcher = self._launcher
         self.members = members
 
-    def continue_with(self, discovery: WorkerDiscovery, exits: ProgramExits) -> None:
+    def observe_attempt(self, discovery: WorkerDiscovery, exits: ProgramExits) -> None:
         """Supervise the same launcher in a new attempt."""
         self._discovery, self.exits, self._workers, self._is_stopping = discovery, exits, {}, False
         for rank in self.members.values():
-            rank.reset()
             rank.pid = None
         if self._launcher is not None:
+            self._launcher.rank = min(self.members)
             self._launcher.lines.clear()
 
     @property

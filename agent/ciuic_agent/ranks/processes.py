@@ -92,7 +92,7 @@ class RankProcess:
     def reset(self) -> None:
         """Prepare for the next worker of the same command, which writes to the same pipe."""
         self.reaped_code = self.exit_code = self.exited_at = self.aborted_at = None
-        self.has_parent, self.started_at = False, time.monotonic()
+        self.has_parent, self.terminated, self.started_at = False, False, time.monotonic()
         self.lines.clear()
 
     def is_aborting(self, now: float) -> bool:
@@ -153,16 +153,16 @@ def start_forwarding(process: RankProcess, reader: int, on_line: LineCallback, o
     # The iterator outlives an error in the thread, because closing the pipe would kill the rank with SIGPIPE.
     lines = process.output.read_lines(
         lambda text: on_line(process.rank, render_line(text), b"\r" in text),
-        partial(_log_unfinished_line, process.rank),
+        partial(_log_unfinished_line, process),
     )
     Worker(f"rank {process.rank}", partial(_forward_output, lines, process, on_line, on_eof)).start()
 
 
-def _log_unfinished_line(rank: int, line: bytes) -> None:
+def _log_unfinished_line(rank: RankProcess, line: bytes) -> None:
     # Nested progress bars move the cursor, which would overwrite other lines of a log.
     text = redact_unfinished(CURSOR_MOVEMENT.sub("", render_line(line))).rstrip()
     if text:
-        write_line(f"[rank {rank}] {text}{UNFINISHED_SUFFIX}".encode())
+        write_line(f"[rank {rank.rank}] {text}{UNFINISHED_SUFFIX}".encode())
 
 
 def _fork_or_exec(
@@ -187,7 +187,6 @@ def _fork_or_exec(
 def _forward_output(
     lines: Iterator[bytes], rank: RankProcess, on_line: LineCallback, on_eof: Callable[[], None]
 ) -> None:
-    prefix = f"[rank {rank.rank}] ".encode()
     for line in lines:
         text = render_line(line)
         # NCCL logs many lines while it shuts down, which would displace the error that caused the exit.
@@ -195,7 +194,7 @@ def _forward_output(
             rank.lines.append(redact(text))
         if rank.aborted_at is None and announces_abort(text, rank.rank, time.time()):
             rank.aborted_at = time.monotonic()
-        write_line(prefix + line)
+        write_line(b"[rank %d] %b" % (rank.rank, line))
         on_line(rank.rank, text, True)
     on_eof()
 
@@ -208,6 +207,8 @@ class Survivors:
     """The parent of the built-in trainer's ranks, until it has been reaped."""
     parents: tuple[int, ...] = ()
     """The parents of a custom command's workers. While there are any, only their descendants are killed."""
+    is_warming_up: bool = False
+    """Whether a custom command is on its way to its fork points. It has no workers yet, so nothing is killed."""
 
 
 @dataclass
@@ -221,6 +222,13 @@ class RankProcesses:
     def list_tracked(self) -> list[RankProcess]:
         """Return the processes that must exit before the attempt is over in this pod."""
         return list(self.members.values())
+
+    def continue_with(self, ranks: Sequence[int]) -> None:
+        """Prepare for the next workers of the same command. The command of a spare gets its real ranks here."""
+        self.members = dict(zip(ranks, self.members.values(), strict=True))
+        for number, rank in self.members.items():
+            rank.rank = number
+            rank.reset()
 
     def close_pipes(self) -> None:
         """Release the output pipes that the agent holds open for workers."""
@@ -267,6 +275,8 @@ class RankProcesses:
 
     def list_leftovers(self) -> list[int]:
         """Return the PIDs of the agent's descendants, except running ranks and the survivors."""
+        if self.survivors.is_warming_up:
+            return []
         if self.survivors.parents:
             return procfs.list_descendants(*self.survivors.parents)
         known = {rank.running_pid for rank in self.list_tracked()} | {self.survivors.standby}

@@ -26,7 +26,7 @@ class Start(Schema):
     kind: StartKind
     """Warm if the ranks were forked from parents that had done their imports, and Cold if they started from the beginning."""
     cause: Annotated[str | None, Truncated(START_CAUSE_MAX)] = None
-    """The reason for a cold start."""
+    """The reason for a cold start, or for the delay of a warm one."""
 
 
 class ResumeOutcome(enum.StrEnum):

@@ -691,9 +691,9 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     handoff_slot: Int64 | None = None
     """The slot whose final snapshot this pod began to copy as a spare. `local_checkpoints` then belong to that slot."""
     importing: bool = False
-    """Whether the parent of the built-in trainer's ranks is still importing modules, which would delay their start."""
+    """Whether the parents of the next ranks are still importing modules, which would delay their start."""
     fork_point: ForkPoint | None = None
-    """This is reported while the pod is quiesced, unless it never forks its ranks."""
+    """This is absent if the pod never forks its ranks, and while it is unknown whether running ranks allow it."""
     replication_failing_seconds: Seconds = 0.0
     """How long every transfer of a new replica has failed."""
     run: RunState | None = None
@@ -839,6 +839,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the command runs once in the pod and starts the ranks itself."""
     is_warm: bool = False
     """Whether a custom command continues from its fork points. Otherwise it is killed and run again."""
+    keeps_warm: bool = False
+    """Whether a pod that has not run the custom command starts it up to its fork points, and a stop keeps the parents."""
     may_fork: bool = True
     """Whether the workers of a custom command may leave parents at their fork points."""
     keeps_mode: bool = False

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from ciuic.system import procfs
-from ciuic_api.wire.messages import AgentState, Report
+from ciuic_api.names import SPARE
+from ciuic_api.wire.messages import AgentState, ForkPoint, Report
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, quiesce
 from tests.support import WORKLOADS
@@ -89,12 +90,14 @@ NewPod = Callable[..., Pod]
 
 @pytest.fixture
 def new_pod(agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path) -> NewPod:
-    def make(script: str | None, *, per_node: bool = False, imports: str = "", **config: Any) -> Pod:
-        files = {"worker.py": WORKER, "torchrun": (WORKLOADS / "launcher.py").read_text(), "run.sh": script or ""}
+    def make(script: str | tuple[str, ...] | None, *, per_node: bool = False, imports: str = "", **config: Any) -> Pod:
+        """Create a pod that runs a shell script, a command, or else the trainer."""
+        command = ("bash", "run.sh") if isinstance(script, str) else script
+        files = {"worker.py": WORKER, "torchrun": (WORKLOADS / "launcher.py").read_text(), "run.sh": str(script)}
         for name, text in (files | {"ciuic_trainer.py": TRAINER, "imports.py": imports}).items():
             (tmp_path / "pod-0").mkdir(exist_ok=True)
             (tmp_path / "pod-0" / name).write_text(text)
-        work: dict[str, Any] = {"command": ("bash", "run.sh")} if script else {"command": (), "training": {}}
+        work: dict[str, Any] = {"command": command} if command else {"command": (), "training": {}}
         return Pod(agent_server, new_agent(ranks_per_node=2, prefork=True, **work, **config), per_node)
 
     return make
@@ -177,6 +180,74 @@ async def test_workers_see_their_launcher_and_have_no_parents_if_forbidden(new_p
     await pod.restart(may_be_warm=False, may_fork=False)
     assert not pod.agent.parents()
     assert await pod.restart() == "The previous attempt ran without parents."
+
+
+def get_direct_command(per_node: bool) -> tuple[str, ...]:
+    return (sys.executable, "torchrun", "worker.py") if per_node else (sys.executable, "worker.py")
+
+
+async def warm_up(pod: Pod) -> Report:
+    """Make the pod a spare, and wait until its warm-up has ended."""
+    pod.attempt += 1
+    await quiesce(pod.server, pod.agent, pod.attempt, slot=SPARE, per_node=pod.per_node, keeps_warm=True)
+    return await pod.wait_for(lambda report: report.preflight and not report.importing)
+
+
+@pytest.mark.parametrize("per_node", [True, False], ids=["launcher", "per-rank"])
+async def test_spare_runs_no_own_code_until_it_has_a_slot_and_stays_warm_in_a_drain(
+    new_pod: NewPod, per_node: bool
+) -> None:
+    pod = new_pod(get_direct_command(per_node), per_node=per_node, nodes=2)
+    worker = pod.agent.directory / "worker.py"
+    worker.write_text(f"open('ran', 'w').close()\n{WORKER}")
+    for _ in range(2):  # The parents also wait through the restarts of other pods.
+        assert (await warm_up(pod)).fork_point == ForkPoint()
+    parents = pod.agent.parents()
+    assert len(parents) == 2 and not (pod.agent.directory / "ran").exists()
+    assert pod.agent.log.count("in advance") == 1
+
+    assert await pod.restart() is None  # The spare has assumed slot 1, and gets slot 0.
+    for rank in (0, 1):
+        await pod.find_pids(rank)
+        pod.run_in_worker(rank, f"while not signals: time.sleep(0.01)\nsys.exit({rank} * len(signals))")
+    await pod.direct(stop=True, keeps_warm=True)
+    assert [rank.exit_code for rank in (await pod.wait_for(has_exited)).ranks] == [0, 1]
+    assert await pod.restart() is None
+    assert pod.agent.parents() == parents
+
+
+@pytest.mark.parametrize(
+    ("imports", "obstacle"),
+    [("import opens_socket", "a socket or a pipe was already open"), ("import missing_module", "has ended")],
+    ids=["no fork point", "failed import"],
+)
+async def test_spare_without_a_fork_point_runs_no_own_code_and_starts_cold(
+    new_pod: NewPod, imports: str, obstacle: str
+) -> None:
+    pod = new_pod(get_direct_command(per_node=True), per_node=True)
+    packages = pod.agent.directory / "site-packages"
+    packages.mkdir()
+    (packages / "opens_socket.py").write_text("import socket\nlistener = socket.socket()")
+    worker = pod.agent.directory / "worker.py"
+    worker.write_text(f"import sys\nsys.path.append({str(packages)!r})\n{imports}\nopen('ran', 'w').close()")
+    fork_point = (await warm_up(pod)).fork_point
+    assert fork_point is not None and obstacle in str(fork_point.obstacle)
+    await eventually("the command is killed", lambda: not pod.agent.children())
+    assert not (pod.agent.directory / "ran").exists()
+    worker.write_text(WORKER)
+    await pod.restart(may_be_warm=False)
+
+
+async def test_spare_forks_before_a_package_reads_the_rank(new_pod: NewPod) -> None:
+    pod = new_pod(get_direct_command(per_node=True), per_node=True, nodes=2)
+    packages = pod.agent.directory / "site-packages"
+    packages.mkdir()
+    (packages / "reads_rank.py").write_text("import os\nRANK = os.environ['RANK']")
+    header = f"import sys\nsys.path.append({str(packages)!r})\nimport reads_rank\nprint('imported as', reads_rank.RANK)"
+    (pod.agent.directory / "worker.py").write_text(header + WORKER)
+    await warm_up(pod)
+    assert await pod.restart() is None
+    await pod.agent.wait_for_log("[rank 1] imported as 1")
 
 
 async def test_trainer_ranks_share_a_parent_that_is_replaced_when_it_dies(new_pod: NewPod) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.names import LABEL_SLOT
 from tests.component.operator.test_launching import Launch, launch
 from tests.support.waiting import eventually
 
@@ -42,21 +43,25 @@ while not is_finished:
 """
 
 
-def start(launch: Launch, tmp_path: Path, fault: str = "") -> None:
+def start(launch: Launch, tmp_path: Path, fault: str = "", launcher: str = "torchrun") -> None:
     directory = tmp_path / "out"
     directory.mkdir()
     Path(launch.worker).write_text(WORKER.replace("FAULT", fault).replace("ROOT", str(tmp_path)))
     launch.job.labels = {"ciuic.io/watchdog": "true"}
     checkpoint = {"directory": str(directory), "resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]}
-    launch.job.apply(command=["torchrun", launch.worker], checkpoint=checkpoint)
+    launch.job.apply(command=[*launcher.split(), launch.worker], checkpoint=checkpoint)
 
 
-async def kill_worker(launch: Launch, attempt: int) -> None:
+async def wait_for_save(launch: Launch, attempt: int) -> None:
     def has_saved() -> bool:
         saved = launch.job.status().get("checkpoints", {}).get("lastCheckpoint", {})
         return bool(saved.get("attempt") == attempt and saved["step"] > 20)
 
     await eventually("a checkpoint", has_saved, pause=0.2)
+
+
+async def kill_worker(launch: Launch, attempt: int) -> None:
+    await wait_for_save(launch, attempt)
     os.kill(list_workers(launch, attempt)[0][0], signal.SIGKILL)
 
 
@@ -109,3 +114,45 @@ async def test_failed_warm_restart_is_repeated_cold_and_not_counted(launch: Laun
         1,
     )
     assert {worker[2] for worker in list_workers(launch, 3)} == {status["resume"]["checkpoint"]["step"]}
+
+
+def find_pod(launch: Launch, slot: str) -> str:
+    pods = launch.job.pods().items()
+    return next(name for name, pod in pods if pod["metadata"]["labels"][LABEL_SLOT] == slot)
+
+
+def list_parents(launch: Launch, pod: str) -> set[int]:
+    return set(launch.pods.agents[pod].parents())
+
+
+@pytest.mark.parametrize(
+    "launcher",
+    ["torchrun", "python", "accelerate launch", "deepspeed --no_local_rank"],
+    ids=lambda text: text.split()[0],
+)
+async def test_survivors_and_spares_stay_warm_when_pods_are_replaced(
+    launch: Launch, tmp_path: Path, launcher: str
+) -> None:
+    launch.pods.has_own_addresses = True
+    start(launch, tmp_path, launcher=launcher)
+    await wait_for_save(launch, 1)
+    survivors = list_parents(launch, find_pod(launch, "1"))
+    launch.pods.lose(find_pod(launch, "0"))  # A new pod takes over the rendezvous.
+    await wait_for_save(launch, 2)
+    assert survivors < {worker[1] for worker in list_workers(launch, 2)}
+
+    launch.job.kubectl("patch", "deepseekjob", "tiny", "--type=merge", '-p={"spec": {"watchdog": {"spares": 1}}}')
+    await eventually("a spare", lambda: len(launch.pods.agents) == 3)
+    spare = find_pod(launch, "spare")
+    await launch.pods.agents[spare].wait_for_log("waits at its fork points")
+    assert "worker" not in launch.pods.agents[spare].log
+    waiting = list_parents(launch, spare)
+    launch.job.kubectl("delete", "pod", find_pod(launch, "0"), "--wait=false")  # The spare had expected another slot.
+    await wait_for_save(launch, 3)
+    assert {worker[1] for worker in list_workers(launch, 3)} == survivors | waiting
+    assert re.search(r"^\[rank 0\] worker 3 ", launch.pods.agents[spare].log, re.MULTILINE)
+
+    (tmp_path / "finish").touch()  # No launcher may wait for one that has been replaced.
+    status = await launch.job.wait_for_status("the job completes", state="Complete", attempt=3)
+    assert [entry["start"]["kind"] for entry in status["failureHistory"]] == ["Warm", "Warm"]
+    assert "exit barrier" not in launch.pods.log()

@@ -20,6 +20,8 @@ def _install_hook(directory):  # type: (str) -> None
         startup.install()
     except Exception as error:  # noqa: BLE001 - the script must run even if the hook cannot
         sys.stderr.write("DeepSeekJob: the startup hook could not start: " + repr(error) + "\n")
+        if "CIUIC_WARM_UP" in os.environ:  # Nothing else would stop the script before its own code.
+            os._exit(1)
     finally:
         sys.path[:] = original_path
 

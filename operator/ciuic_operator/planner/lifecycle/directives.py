@@ -45,7 +45,7 @@ from ciuic_operator.planner.preflight.gate import get_selected_interface
 from ciuic_operator.planner.recovery.divergence import find_step_to_pin
 from ciuic_operator.planner.recovery.escalation import find_containers_to_restart
 from ciuic_operator.planner.recovery.load_fallback import has_abandoned_resumes, order_pins
-from ciuic_operator.planner.recovery.warm_restart import has_run_out_of_memory, is_warm
+from ciuic_operator.planner.recovery.warm_restart import has_run_out_of_memory, is_warm, should_keep_warm
 from ciuic_operator.planner.stop import (
     POLICIES,
     final_upload_seconds,
@@ -110,6 +110,8 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
         slot=SPARE,
         nodes=common.nodes,
         finish=common.finish,
+        per_node=common.per_node,
+        keeps_warm=common.keeps_warm,
         preflight_mode=common.preflight_mode,
     )
     by_pod |= {pod.uid: spare_directive for pod in world.spares}
@@ -208,6 +210,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
         rendezvous=rendezvous,
         per_node=status.launch_mode is LaunchMode.PER_NODE or starts_ray,
         is_warm=is_warm(status),
+        keeps_warm=should_keep_warm(world),
         injects_resume=(checkpoint is None or checkpoint.automatic_resume) and not has_abandoned_resumes(status),
         rolls_back=job.watchdog_config.on_divergence is not DivergenceAction.WARN,
         may_fork=not has_run_out_of_memory(status),

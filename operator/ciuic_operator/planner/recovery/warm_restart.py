@@ -2,19 +2,23 @@
 
 See docs/design/scripts.md.
 
-A custom command restarts warm in all pods or in none, because its launchers and shells depend on each other. A fork can never
-be proven to equal a new process, so no warm attempt alone fails a job: it is repeated cold, and that does not count.
+A custom command restarts warm in all pods or in none, because its launchers and shells depend on each other. If it can start
+alone, a new pod or a spare joins a warm restart by running it in advance. A fork can never be proven to equal a new process, so
+no warm attempt alone fails a job: it is repeated cold, and that does not count.
 
 The built-in trainer forks every attempt from the same state, including the first, so its pods decide by themselves.
 """
 
 from dataclasses import replace
 
+from ciuic_api.launchers import LaunchMode, can_start_alone
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY, Scope
 from ciuic_api.spec.job import Prefork, StartupHook
-from ciuic_api.status.job import JobStatus
+from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.status.resume import START_CAUSE_MAX, Start, StartKind
+from ciuic_api.status.waits import StopCause
+from ciuic_api.wire.messages import ForkPoint
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.status import follows_failure, update_last_failure, update_status
@@ -36,6 +40,7 @@ def choose_start(world: World, status: JobStatus) -> JobStatus:
         _find_setting(world, status) or (_find_doubt(world, status) if is_recovery else None) or _find_obstacle(world)
     )
     kind = StartKind.COLD if cause else StartKind.WARM
+    cause = cause or _find_delay(world)
     start = Start(attempt=status.attempt, kind=kind, cause=cause and cause[:START_CAUSE_MAX])
     return update_status(update_last_failure(status, start=start) if is_recovery else status, start=start)
 
@@ -74,11 +79,33 @@ def _find_obstacle(world: World) -> str | None:
     for slot, report in sorted(world.reports.items()):
         if report.fork_point is None:
             return "The job's ranks are not forked."
-        if report.importing:
-            return f"Pod {slot} has not finished its imports yet."
         if report.fork_point.obstacle is not None:
             return f"Pod {slot}: {report.fork_point.obstacle}" if world.job.nodes > 1 else report.fork_point.obstacle
     return None
+
+
+def _find_delay(world: World) -> str | None:
+    for slot, report in sorted(world.reports.items()):
+        if report.importing:
+            return f"Pod {slot} had not finished its imports yet."
+    return None
+
+
+def should_keep_warm(world: World) -> bool:
+    """Return whether a drain keeps the command's parents, and spares and new pods run the command in advance.
+
+    Only the fork point keeps such a command from running the user's code, so a pod must have shown that it has one.
+    """
+    command, status = world.job.spec.command, world.job.status
+    if command is None or status.state in INACTIVE_STATES or _find_setting(world, status) is not None:
+        return False
+    if status.stop is not None and status.stop.cause not in (StopCause.DRAIN, StopCause.REPLACEMENT):
+        return False
+    if status.launch_mode not in (LaunchMode.PER_NODE, LaunchMode.PER_RANK):
+        return False
+    if not can_start_alone(command, per_node=status.launch_mode is LaunchMode.PER_NODE):
+        return False
+    return any(report.fork_point == ForkPoint() for report in world.reports.values())
 
 
 def has_run_out_of_memory(status: JobStatus) -> bool:

@@ -74,6 +74,7 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
         report.is_collecting,
         report.handoff_slot,
         report.importing,
+        report.fork_point,
         report.run,
         report.restore_failed,
         report.preflight,

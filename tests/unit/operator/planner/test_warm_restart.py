@@ -2,13 +2,15 @@
 
 import pytest
 
+from ciuic_api.launchers import LaunchMode
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.resume import Start, StartKind
 from ciuic_api.wire.messages import ForkPoint
 from ciuic_operator import planner
 from ciuic_operator.model.status import update_last_failure
-from tests.support.builders import PODS, job, quiesced_report, world
+from tests.support.builders import PODS, job, quiesced_report, status, training_report, world
+from tests.unit.operator.planner.test_flagged_nodes import SPARE_POD
 from tests.unit.operator.planner.test_resume import READ, SAVED, Script, at_step
 
 READY = ForkPoint()
@@ -75,6 +77,25 @@ def test_workers_have_no_parents_after_running_out_of_memory(script: Script, sig
     reports = {slot: quiesced_report(slot, script.status.attempt) for slot in (0, 1)}
     plan = planner.plan(world(job(script.status, command=["python", "train.py"]), PODS, reports))
     assert {directive.may_fork for directive in plan.directives.values()} == {may_fork}
+
+
+@pytest.mark.parametrize(
+    ("command", "fork_point", "keeps_warm"),
+    [
+        (["torchrun", "train.py"], READY, True),
+        (["torchrun", "train.py"], None, False),
+        (["torchrun", "train.py"], ForkPoint(obstacle="It has no fork point."), False),
+        (["bash", "run.sh"], READY, False),
+    ],
+)
+def test_spare_runs_only_a_direct_command_that_has_shown_its_fork_point(
+    command: list[str], fork_point: ForkPoint | None, keeps_warm: bool
+) -> None:
+    current = status(launch_mode=LaunchMode.PER_NODE)
+    reports = {slot: training_report(slot, fork_point=fork_point) for slot in (0, 1)}
+    plan = planner.plan(world(job(current, command=command, watchdog={"spares": 1}), (*PODS, SPARE_POD), reports))
+    directive = plan.directives[SPARE_POD.uid]
+    assert (directive.keeps_warm, directive.per_node) == (keeps_warm, True)
 
 
 def test_last_attempt_before_a_crash_loop_is_cold(script: Script) -> None:
