@@ -27,17 +27,17 @@ from benchmarks.ranks import WORLD, training, wait
 from ciuic_agent.checkpoints import snapshots
 from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.heartbeat import PeerMonitor
+from ciuic_agent.peers.parts import PartReader
 from ciuic_agent.peers.replicator import Replicator
-from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
+from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.snapshots.memory_tier import MemoryTier
 from tests.support import benchmark_report, corpus
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.builders import agent_config
@@ -106,7 +106,7 @@ def timed(action: Callable[[], object]) -> float:
     return time.monotonic() - started_at
 
 
-def upload(run: CheckpointRepository, tier: MemoryTier, rank: int, checkpoint: CheckpointId) -> None:
+def upload(run: CheckpointRepository, tier: BufferTier, rank: int, checkpoint: CheckpointId) -> None:
     """Read, verify and upload a shard in the same way as the agent."""
     pinned, header = tier.pin(checkpoint)
     with pinned:
@@ -123,7 +123,7 @@ def upload(run: CheckpointRepository, tier: MemoryTier, rank: int, checkpoint: C
 
 
 @contextmanager
-def peer_server(directory: Path) -> Iterator[tuple[Listener, MemoryTier]]:
+def peer_server(directory: Path) -> Iterator[tuple[Listener, BufferTier]]:
     """Run a peer server and yield its listener and the memory tier that it serves."""
     config = agent_config(nodes=WORLD, memory_peers=1)
     launch = Launcher(config, {}, directory / "memory", directory / "scratch")
@@ -163,14 +163,15 @@ def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId)
         assert run.commit(checkpoint, (Attempt(attempt=1),), WORLD) == []
         with peer_server(job.directory / "peer") as (listener, peer_tier):
             snapshots.fetch_checkpoint({0: peer_tier}, checkpoint, run, lambda: True)
-            read_from_peer = partial(read_shard, listener, TOKEN, checkpoint, lambda: True)
+            peer = PartReader(checkpoint, {0: listener}, TOKEN, lambda: True)
             for _ in range(ROUNDS):
-                for name, how in (("S3", None), ("peer", read_from_peer)):
-                    tier = MemoryTier(job.directory / "fetched", 0, WORLD)
+                for name, how in (("S3", None), ("peer", peer)):
+                    tier = BufferTier(job.directory / "fetched", 0, WORLD)
                     samples[name].append(
                         timed(partial(snapshots.fetch_checkpoint, {0: tier}, checkpoint, run, lambda: True, how))
                     )
                     shutil.rmtree(job.directory / "fetched")
+                peer.close()
     finally:
         s3.stop()
     return samples

@@ -17,12 +17,12 @@ from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.heartbeat import PeerMonitor
+from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.replicator import Replicator
-from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_store.snapshots.memory_tier import MemoryTier
+from ciuic_store.buffer_tier import BufferTier
 from tests.support.builders import agent_config
 from tests.support.processes.runs import FIRST, new_run
 from tests.support.processes.s3_server import S3Server
@@ -85,9 +85,9 @@ class Pod:
         replicator.apply_directive(Directive(attempt=1, run=False, slot=0, token="token"))
         server = PeerMonitor(heartbeat.create_identity(), "127.0.0.1", replicator)
         await server.start()
-        read = partial(read_shard, server.listener, "token", CHECKPOINT, lambda: True)
+        assert server.listener is not None
         replicas = build_tiers(self.directory / "replicas")
-        await self.measure("peer", partial(fetch_checkpoint, replicas, CHECKPOINT, None, lambda: True, read))
+        await self.measure("peer", partial(copy_parts, replicas, server.listener, "token", CHECKPOINT, lambda: True))
         await server.stop()
 
     async def use_rclone(self) -> None:
@@ -116,8 +116,8 @@ class Pod:
         await self.measure("download", partial(run_concurrently, download, self.tiers))
 
 
-def build_tiers(directory: Path) -> dict[int, MemoryTier]:
-    return {rank: MemoryTier(directory / f"rank-{rank:05d}", rank, SHARDS, max_buffers=1) for rank in range(SHARDS)}
+def build_tiers(directory: Path) -> dict[int, BufferTier]:
+    return {rank: BufferTier(directory / f"rank-{rank:05d}", rank, SHARDS, max_buffers=1) for rank in range(SHARDS)}
 
 
 if __name__ == "__main__":

@@ -10,17 +10,16 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import cast
 
 from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import Orders
-from ciuic_agent.automatic_saves.source import AutomaticSaveSource
+from ciuic_agent.automatic_saves.source import ScriptSource
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.outputs import OutputUploader
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
-from ciuic_agent.checkpoints.snapshots import PeerReader, SnapshotSource, TierLayout, Tiers
+from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import CheckpointSource, Ending, UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.directories.requests import SaveRequester
@@ -28,7 +27,6 @@ from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.handoff import HandoffReceiver
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
-from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.names import SPARE
@@ -38,12 +36,12 @@ from ciuic_api.wire.messages import (
     AgentState,
     CheckpointUse,
     Directive,
-    Tier,
     UploadState,
 )
 from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.tiers import TierLayout
 
 SCAN_INTERVAL_SECONDS = 2.0
 """Slot 0 scans the run at this interval while an attempt is waiting to start."""
@@ -98,8 +96,8 @@ class CheckpointCoordinator:
             snapshots = SnapshotSource(
                 pod.get_tiers,
                 self.store,
-                get_replica_tiers=lambda: cast("Tiers", self.replicator.replica_tiers),
-                locate_peer=self._locate_peer,
+                get_replica_tiers=lambda: self.replicator.replica_tiers,
+                locate_peer=lambda directive: self.peers.get_listener(self.replicator.get_holder_slot(directive)),
             )
             return snapshots, pod.launcher
         # Even without automatic saves, the store may have an automatic save from before they were turned off.
@@ -109,7 +107,7 @@ class CheckpointCoordinator:
         def handle_saved() -> None:
             loop.call_soon_threadsafe(self.handle_checkpoint_written)
 
-        files = AutomaticSaveSource(
+        files = ScriptSource(
             pod.config,
             self.store,
             storage,
@@ -118,13 +116,6 @@ class CheckpointCoordinator:
             on_saved=handle_saved,
         )
         return files, storage
-
-    def _locate_peer(self, directive: Directive, is_needed: Callable[[], bool]) -> PeerReader | None:
-        restore = directive.restore
-        if restore is None or restore.tier != Tier.PEER or not self._pod.config.memory_peers:
-            return None
-        peer = self.peers.get_listener(self.replicator.get_holder_slot(directive))
-        return functools.partial(read_shard, peer, directive.token, restore.checkpoint, is_needed)
 
     def apply_directive(self, directive: Directive, *, changed: bool) -> None:
         """Pass a directive to the workers. A repeated directive also matters: it renews the permission to delete."""

@@ -5,12 +5,12 @@ import uuid
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ciuic_agent.checkpoints.snapshots import Tiers
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.supervisor import SupervisorState
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive
+from ciuic_store.buffer_tier import BufferTier
 
 
 @dataclass(kw_only=True)
@@ -33,7 +33,7 @@ class PodState:
         """True once the agent has received SIGTERM."""
         return self.local.terminated_at is not None
 
-    def get_tiers(self) -> Tiers:
+    def get_tiers(self) -> dict[int, BufferTier]:
         """Return the memory tier of each local rank. A pod without a slot or without checkpoints has none."""
         if self.config.capabilities.has_checkpoint_directory:
             return {}

@@ -26,28 +26,21 @@ from ciuic.ipc.save_requests import RECORD_FILE
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.archive import ArchiveReader, FileChangedError, FileTree, Part, read_index
-from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.shards import ShardReader, Span
-from ciuic_store.snapshots.checksum import MAX_THREADS, combine_crc32s
+from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
+from ciuic_store.shards import ShardReader, Span, list_blocks
+from ciuic_store.snapshots.checksum import MAX_THREADS
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
+from ciuic_store.tiers import PartSummary, Shard
 
 PARTIAL_PREFIX = "partial-"
 MAX_PARTS = 2
 """The previous part is kept, because the newest one may not have reached its peer when a pod is lost."""
 
 
-class PartHeader(NamedTuple):
+class _Header(NamedTuple):
     checkpoint: CheckpointId
     persist: bool
     upload_finished: bool
-
-
-class PartSummary(msgspec.Struct, frozen=True):
-    """The size and the block checksums of a part's archive, and whether it must be uploaded."""
-
-    size_bytes: int
-    crc32s: tuple[int, ...]
-    persist: bool
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -56,23 +49,23 @@ class _Record(msgspec.Struct, frozen=True):
 
 
 class FileTier:
-    """Only `add`, `receive`, `verify`, `move` and `sweep` take time. Reading a missing part raises SnapshotNotFoundError."""
+    """A `PartTier`. Of its other methods, `add`, `verify`, `move` and `sweep` take time."""
 
-    def __init__(self, directories: Sequence[Path], slot: int, find_room: Callable[[int], Path]) -> None:
+    def __init__(self, directories: Sequence[Path], slot: int, nodes: int, find_room: Callable[[int], Path]) -> None:
         """`find_room` returns the one of `directories` that has room for a number of bytes, or raises MemoryTierFull."""
         self._directories = directories
         self._find_room = find_room
         self.slot = slot
+        self._nodes = nodes
         self.part_bytes: int | None = None
         """The size of the last part that was offered to this tier, even if it did not fit."""
 
     # --- Reading ---
 
-    def list_snapshots(self) -> list[PartHeader]:
-        """Return the complete parts, newest first."""
+    def list_snapshots(self) -> list[_Header]:
         headers = []
         for checkpoint, path in self._find_parts().items():
-            headers.append(PartHeader(checkpoint, (path / "persist").exists(), (path / "uploaded").exists()))
+            headers.append(_Header(checkpoint, (path / "persist").exists(), (path / "uploaded").exists()))
         return sorted(headers, reverse=True)
 
     def get_files_dir(self, checkpoint: CheckpointId) -> Path:
@@ -80,22 +73,33 @@ class FileTier:
 
     def summarize(self, checkpoint: CheckpointId) -> PartSummary:
         record, archive = self._open(checkpoint)
-        return PartSummary(archive.size_bytes, record.crc32s, (self._locate(checkpoint) / "persist").exists())
+        shard = ShardRecord(
+            rank=self.slot,
+            world_size=self._nodes,
+            checkpoint=checkpoint,
+            size_bytes=archive.size_bytes,
+            crc32s=record.crc32s,
+            is_automatic=True,
+        )
+        return PartSummary(shard, (self._locate(checkpoint) / "persist").exists())
 
     def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
-        """Return bytes of a part's archive, which the caller must verify."""
         _, archive = self._open(checkpoint)
         try:
             return archive.read_range(range(archive.size_bytes)[part.start : part.stop])
         except FileChangedError as error:
             raise SnapshotNotFoundError(f"the file {error} of checkpoint {checkpoint} has changed") from error
 
-    def open_archive(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> ArchiveReader:
-        """Return a part's archive for an upload, which verifies it."""
-        record, _ = self._open(checkpoint)
-        archive = _view_files(record.part, self.get_files_dir(checkpoint), is_needed)
-        archive.crc32 = combine_crc32s(zip(record.crc32s, map(len, _list_blocks(archive)), strict=False))
-        return archive
+    @contextmanager
+    def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Shard]:
+        try:
+            shard = self.summarize(checkpoint).record
+            archive = _view_files(self._open(checkpoint)[0].part, self.get_files_dir(checkpoint), is_needed)
+        except SnapshotNotFoundError:
+            self.finish_upload(checkpoint)  # A part with an unreadable record would stay pending.
+            raise
+        archive.crc32 = shard.crc32
+        yield Shard(shard, archive)
 
     def verify(self, checkpoint: CheckpointId) -> None:
         """Raise DamagedCheckpointError unless the files of a part are intact."""
@@ -144,13 +148,13 @@ class FileTier:
         try:
             partial.mkdir()
             Path(part.root).rename(partial / "files")
-            self.keep_newest()
+            for header in self.list_snapshots()[MAX_PARTS - 1 :]:
+                self.discard(header.checkpoint)
             _commit(partial, record, directory)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
 
     def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
-        """Copy the part that is shard `rank` of a reader. Raises the reader's errors, MemoryTierFull or OSError."""
         index, shard = read_index(reader, rank), reader.manifest.shards[rank]
         tree = FileTree({f"/{name}": version for name, version in index.part.files.items()})
         has_plain_files = not index.part.carried and not any(tree.is_directory(f"/{name}") for name in index.part.files)
@@ -198,7 +202,6 @@ class FileTier:
             (self._locate(checkpoint) / "persist").touch()
 
     def finish_upload(self, checkpoint: CheckpointId) -> None:
-        """Record that an upload has finished or was canceled."""
         with suppress(SnapshotNotFoundError, FileNotFoundError):
             (self._locate(checkpoint) / "uploaded").touch()
 
@@ -209,11 +212,6 @@ class FileTier:
         for directory in self._directories:
             (directory / str(checkpoint) / RECORD_FILE).unlink(missing_ok=True)
         return True
-
-    def keep_newest(self) -> None:
-        """Discard the older parts, to make way for a new one."""
-        for header in self.list_snapshots()[MAX_PARTS - 1 :]:
-            self.discard(header.checkpoint)
 
     def sweep(self) -> None:
         for path in self._list_entries():
@@ -248,11 +246,6 @@ def _view_files(part: Part, root: Path, is_needed: Callable[[], bool] = lambda: 
     return ArchiveReader(part, lambda name: (root / name, part.files[name]), is_needed)
 
 
-def _list_blocks(archive: ArchiveReader) -> list[range]:
-    whole = range(archive.size_bytes)
-    return [whole[start : start + BLOCK_BYTES] for start in whole[::BLOCK_BYTES]]
-
-
 def _compute_checksums(archive: ArchiveReader) -> tuple[int, ...]:
     with ThreadPoolExecutor(min(MAX_THREADS, count_usable_cpus()), "checksum") as threads:
-        return tuple(threads.map(lambda block: zlib.crc32(archive.read_range(block)), _list_blocks(archive)))
+        return tuple(threads.map(lambda block: zlib.crc32(archive.read_range(block)), list_blocks(archive.size_bytes)))

@@ -6,6 +6,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic_store.snapshots.checksum import combine_crc32s
 from ciuic_store.snapshots.shard_format import ShardFormatError, parse_header
 
 MANIFEST_VERSION = 1
@@ -35,6 +36,11 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The older checkpoints that must be retained with this one, because its archive refers to their files."""
     is_automatic: bool = False
     """Whether the shard belongs to an automatic save, which the script has not made in its own directory."""
+
+    @property
+    def crc32(self) -> int:
+        """The checksum of the whole shard."""
+        return combine_crc32s((crc32, len(self.block_range(number))) for number, crc32 in enumerate(self.crc32s))
 
     def block_range(self, number: int) -> range:
         """Return the byte range of the given block within the shard."""

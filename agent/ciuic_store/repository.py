@@ -65,6 +65,7 @@ from ciuic_store.backends.base import (
 from ciuic_store.backends.transfers import FileReader, as_range_reader
 from ciuic_store.claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
 from ciuic_store.manifest import (
+    BLOCK_BYTES,
     DamagedCheckpointError,
     Manifest,
     ShardRecord,
@@ -357,7 +358,7 @@ class CheckpointRepository:
         except StoreUnreachableError:  # The upload may have succeeded even though its response was lost.
             if (key, record.size_bytes) not in [(entry.key, entry.size_bytes) for entry in self._store.list(key)]:
                 raise
-        record = msgspec.structs.replace(record, crc32s=reader.finish())
+        record = msgspec.structs.replace(record, block_size_bytes=BLOCK_BYTES, crc32s=reader.finish())
         call_with_retries(partial(self._store.put, f"{key}.json", msgspec.json.encode(record)))
 
     def put_file(self, name: str, content: Path | bytes, is_needed: Callable[[], bool] = lambda: True) -> str:

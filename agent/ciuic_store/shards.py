@@ -185,6 +185,10 @@ class ShardReader:
         return (len(data), zlib.crc32(data)) == (len(record.block_range(block.number)), record.crc32s[block.number])
 
 
+def list_blocks(size_bytes: int) -> list[range]:
+    return [range(start, min(start + BLOCK_BYTES, size_bytes)) for start in range(0, size_bytes, BLOCK_BYTES)]
+
+
 def _locate_blocks(
     piece: SourceRange, headers: Mapping[int, ShardHeader], manifest: Manifest
 ) -> Iterator[tuple[_Block, slice]]:
@@ -212,8 +216,7 @@ class ChecksumReader(RangeReader):
         super().__init__(source.size_bytes, source.is_needed)
         self._source = source
         self._expected = source.crc32
-        starts = range(0, self.size_bytes, BLOCK_BYTES)
-        self._blocks = [range(start, min(start + BLOCK_BYTES, self.size_bytes)) for start in starts]
+        self._blocks = list_blocks(self.size_bytes)
         self._checksums: dict[int, int] = {}
 
     def read_range(self, part: range) -> memoryview:

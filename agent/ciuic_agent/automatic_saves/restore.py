@@ -12,17 +12,19 @@ from pathlib import Path
 
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.checkpoints.snapshots import list_snapshots
 from ciuic_agent.directories import restore
 from ciuic_agent.directories.restore import Downloader, RestoredAutomaticSave, RestorePlan
 from ciuic_agent.peers.parts import Holders, PartReader
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive, Listener, Restore, Tier
 from ciuic_store.backends.base import StoreUnreachableError
-from ciuic_store.file_tier import FileTier
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.tiers import PartTier, list_snapshots
 
 logger = logging.getLogger(__name__)
+
+BUSY_PEER_SECONDS = 20.0
+"""All pods may need the files of one, which refuses connections beyond a limit. A read is repeated for this long."""
 
 
 def restore_automatic_save(
@@ -40,10 +42,11 @@ def restore_automatic_save(
     checkpoint, own = wanted.checkpoint, storage.get_tiers(slot)[slot]
     holders = _locate_parts(wanted, storage, slot)
     storage.delete_restored()
-    with closing(PartReader(checkpoint, holders, directive.token, downloader.is_needed)) as parts:
+    parts = PartReader(checkpoint, holders, directive.token, downloader.is_needed, retry_seconds=BUSY_PEER_SECONDS)
+    with closing(parts):
         is_in_pods = all(holder.tier is not Tier.STORE for holder in wanted.holders)
         if is_in_pods:
-            downloader.readers[checkpoint] = parts.open()
+            downloader.readers[checkpoint] = parts.open(holders)
         indexes = downloader.read_indexes(checkpoint)
         if not all(index.part.is_automatic and index.part.checkpoint == checkpoint for index in indexes):
             raise DamagedCheckpointError("its parts belong to different saves")
@@ -72,7 +75,7 @@ def restore_automatic_save(
 
 
 def _locate_parts(wanted: Restore, storage: AutomaticSaveStorage, own_slot: int) -> Holders:
-    holders: dict[int, FileTier | Listener | None] = {slot: item.listener for slot, item in enumerate(wanted.holders)}
+    holders: dict[int, PartTier | Listener | None] = {slot: item.listener for slot, item in enumerate(wanted.holders)}
     for tiers in (storage.get_replica_tiers((own_slot - 1) % storage.nodes), storage.get_tiers(own_slot)):
         if wanted.checkpoint in list_snapshots(tiers):
             holders.update(tiers)

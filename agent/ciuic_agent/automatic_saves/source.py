@@ -1,4 +1,4 @@
-"""The checkpoint source that adds automatic saves to a script's own. See docs/design/scripts.md.
+"""The checkpoint source of a script: automatic saves in tiers, and its own saves in its directories. See docs/design/scripts.md.
 
 An automatic save is a snapshot with one shard per pod. Replication, selection, the upload before a stop and the handoff to a spare
 therefore work as for the snapshots of the built-in trainer.
@@ -35,12 +35,9 @@ from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
 from ciuic.ipc.save_requests import AutomaticSave
 from ciuic_agent.automatic_saves.restore import restore_automatic_save
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.checkpoints.snapshots import discard_off_lineage, list_snapshots
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
     Ending,
-    Shard,
-    SourceDamagedError,
     SourceOutputs,
     Upload,
     UploadContext,
@@ -50,7 +47,7 @@ from ciuic_agent.directories.processes import ProcessObserver
 from ciuic_agent.directories.requests import SaveRequester, read_savers
 from ciuic_agent.directories.restore import Downloader, RestoredAutomaticSave
 from ciuic_agent.directories.resume import limit_digests
-from ciuic_agent.directories.source import DirectorySource
+from ciuic_agent.directories.source import DirectoryCheckpoints
 from ciuic_agent.ranks.ray_cluster import has_ray_node
 from ciuic_agent.threads import Worker
 from ciuic_api.names import SPARE
@@ -59,15 +56,16 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
 from ciuic_store.archive import FileChangedError, Part, list_versions
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
-from ciuic_store.backends.transfers import TransferCanceledError
-from ciuic_store.file_tier import FileTier, PartHeader
-from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
+from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import MemoryTierError
+from ciuic_store.tiers import Shard, Tiers, discard_parts, list_snapshots
 
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.25
+OWN_SAVE = -1
+"""The number of the upload of a save that the script has made itself."""
 MAX_REMEMBERED_STEPS = 1024
 OWN_SAVE_WAIT_SECONDS = 5.0
 """A pod that has a newer save waits this long for the others to find it, before it uploads an older automatic one."""
@@ -97,7 +95,7 @@ class _Attempt:
     is_final: bool = False
 
 
-class AutomaticSaveSource(CheckpointSource):
+class ScriptSource(CheckpointSource):
     has_bounded_backlog = False
 
     def __init__(
@@ -111,15 +109,14 @@ class AutomaticSaveSource(CheckpointSource):
         on_saved: Callable[[], None],
     ) -> None:
         """Create the source. `on_saved` is called in a worker thread when there is a new part for the peer."""
+        super().__init__(self._find_tiers, self._find_replica_tiers)
         self._config = config
         self._repository = repository
         self._storage = storage
         self._requester = requester
         self._get_slot = get_slot
         self._on_saved = on_saved
-        self._own = DirectorySource(config, repository, has_automatic_save=self._has_automatic_save)
-        self._upload_tiers: Mapping[int, FileTier] = {}
-        """The tiers from which the current context uploads. The mapping is replaced and never modified."""
+        self._own = DirectoryCheckpoints(config, repository, has_automatic_save=self._has_automatic_save)
         self._lock = threading.Lock()
         """Guards the files that the ranks have written. The event loop never takes it."""
         self._attempt: _Attempt | None = None
@@ -133,11 +130,11 @@ class AutomaticSaveSource(CheckpointSource):
         self._own.start(on_work)
         self._worker.start()
 
-    def _get_tiers(self) -> dict[int, FileTier]:
+    def _find_tiers(self) -> Tiers:
         slot = self._get_slot()
         return {} if slot == SPARE else self._storage.get_tiers(slot)
 
-    def _get_replica_tiers(self) -> dict[int, FileTier]:
+    def _find_replica_tiers(self) -> Tiers:
         slot = self._get_slot()
         if slot == SPARE or not self._config.memory_peers:
             return {}
@@ -241,9 +238,8 @@ class AutomaticSaveSource(CheckpointSource):
 
     def _drop_collisions(self) -> None:
         own = set(self._own.list_local())
-        for tier in (*self._get_tiers().values(), *self._get_replica_tiers().values()):
-            for checkpoint in own.intersection(header.checkpoint for header in tier.list_snapshots()):
-                tier.discard(checkpoint)
+        for tiers in (self._get_tiers(), self._get_replica_tiers()):
+            discard_parts(tiers, lambda checkpoint: checkpoint not in own)
 
     def _finish_attempt(self) -> None:
         """Take the last save of the previous attempt."""
@@ -274,9 +270,6 @@ class AutomaticSaveSource(CheckpointSource):
         self._drop_collisions()
         return self.list_local()
 
-    def discard_off_lineage(self, directive: Directive) -> None:
-        discard_off_lineage(self._get_tiers(), directive)
-
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
         self._finish_attempt()
         self._storage.delete_incoming()
@@ -286,10 +279,9 @@ class AutomaticSaveSource(CheckpointSource):
             self._attempt = self._prepare_automatic_save(directive, wanted.checkpoint, wanted.base, is_needed)
             return
         self._storage.delete_restored()
-        self._own.prepare(directive, is_needed)
-        self._attempt = _Attempt(
-            directive.attempt, directive.slot, -1, wanted.checkpoint if wanted else None, PathSigner(directive.path_key)
-        )
+        checkpoint = wanted.checkpoint if wanted else None
+        self._own.prepare(directive, checkpoint, is_needed)
+        self._attempt = _Attempt(directive.attempt, directive.slot, -1, checkpoint, PathSigner(directive.path_key))
 
     def _prepare_automatic_save(
         self, directive: Directive, checkpoint: CheckpointId, base: CheckpointId | None, is_needed: Callable[[], bool]
@@ -310,7 +302,7 @@ class AutomaticSaveSource(CheckpointSource):
         try:
             if base is None and part.base is not None:
                 raise DamagedCheckpointError("it is neither in the store nor in every pod")
-            self._own.prepare_directories(directive, base, is_needed, automatic)
+            self._own.prepare(directive, base, is_needed, automatic)
         except (DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError) as error:
             if needs_base:
                 raise
@@ -322,7 +314,7 @@ class AutomaticSaveSource(CheckpointSource):
             attempt.finding = Finding(
                 cause=cause, remedy="If the script needs them, restart the job once they are available."
             )
-            self._own.prepare_directories(directive, None, is_needed, replace(automatic, keeps_directories=True))
+            self._own.prepare(directive, None, is_needed, replace(automatic, keeps_directories=True))
         return attempt
 
     def _restore(self, directive: Directive, is_needed: Callable[[], bool]) -> RestoredAutomaticSave:
@@ -357,7 +349,7 @@ class AutomaticSaveSource(CheckpointSource):
             return use
         return msgspec.structs.replace(use, findings=(*use.findings, attempt.finding))
 
-    # --- Uploads: number 0 is the script's own save, and number k + 1 the automatic save of slot k ---
+    # --- Uploads ---
 
     def count_shards(self, nodes: int, ranks_per_node: int) -> int:
         return nodes
@@ -366,19 +358,11 @@ class AutomaticSaveSource(CheckpointSource):
         return 1
 
     def follow(self, context: UploadContext) -> set[CheckpointId]:
-        self._upload_tiers = self._get_tiers() if context.attempt else {}
-        uploaded = {header.checkpoint for _, header in self._list_headers() if header.upload_finished}
-        return self._own.follow(context) | uploaded
-
-    def _list_headers(self) -> list[tuple[FileTier, PartHeader]]:
-        return [(tier, header) for tier in self._upload_tiers.values() for header in tier.list_snapshots()]
+        return super().follow(context) | self._own.list_uploaded()
 
     def list_pending(self) -> list[Upload]:
-        pending = []
-        for tier, header in self._list_headers():
-            if header.persist and not header.upload_finished:
-                pending.append(Upload(header.checkpoint, tier.slot + 1))
-        return [*self._own.list_pending(), *sorted(pending, reverse=True)]
+        own = [Upload(checkpoint, OWN_SAVE) for checkpoint in self._own.list_pending()]
+        return own + super().list_pending()
 
     def request_upload(self, checkpoint: CheckpointId) -> bool:
         """The operator repeats its request, which it may have made before it knew of the script's final save."""
@@ -389,25 +373,11 @@ class AutomaticSaveSource(CheckpointSource):
                 self._deferred_upload = checkpoint, time.monotonic()
             if time.monotonic() - self._deferred_upload[1] < OWN_SAVE_WAIT_SECONDS:
                 return False
-        tiers = [
-            tier for tier, header in self._list_headers() if header.checkpoint == checkpoint and not header.persist
-        ]
-        for tier in tiers:
-            tier.request_upload(checkpoint)
-        return bool(tiers)
-
-    def add_replicas(self, checkpoint: CheckpointId) -> set[int]:
-        replicas = self._get_replica_tiers()
-        for tier in replicas.values():
-            for header in tier.list_snapshots():
-                if header.persist and header.checkpoint != checkpoint:
-                    tier.finish_upload(header.checkpoint)
-        self._upload_tiers = {**replicas, **self._upload_tiers}
-        return set(replicas)
+        return super().request_upload(checkpoint)
 
     def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
-        newest = [header for tier in self._upload_tiers.values() for header in tier.list_snapshots()[:1]]
-        return self._own.may_have_unsaved_checkpoint(context) or not all(header.persist for header in newest)
+        """Slot 0 may also be about to announce a checkpoint that this pod cannot recognize by itself."""
+        return context.slot > 0 or super().may_have_unsaved_checkpoint(context)
 
     def is_settled(self) -> bool:
         attempt = self._attempt
@@ -417,35 +387,16 @@ class AutomaticSaveSource(CheckpointSource):
     def open_upload(
         self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
     ) -> Iterator[Sequence[Shard]]:
-        if upload.number == 0:
-            with self._own.open_upload(upload, context, is_needed) as shards:
+        if upload.number == OWN_SAVE:
+            with self._own.open_upload(upload.checkpoint, context, is_needed) as shards:
                 yield shards
             return
-        checkpoint, tier = upload.checkpoint, self._upload_tiers.get(upload.number - 1)
-        if tier is None:
-            yield ()
-            return
-        self._uploading = checkpoint
+        self._uploading = upload.checkpoint
         try:
-            archive = tier.open_archive(checkpoint, is_needed)
-            record = ShardRecord(
-                rank=tier.slot,
-                world_size=self._config.nodes,
-                checkpoint=checkpoint,
-                size_bytes=archive.size_bytes,
-                crc32s=(),
-                is_automatic=True,
-            )
-            yield [Shard(record, archive)]
-        except TransferCanceledError:
-            tier.finish_upload(checkpoint)
-            raise
-        except (MemoryTierError, FileChangedError) as error:
-            tier.finish_upload(checkpoint)
-            raise SourceDamagedError(f"the automatic save {checkpoint.step} was replaced or is damaged") from error
+            with super().open_upload(upload, context, is_needed) as shards:
+                yield shards
         finally:
             self._uploading = None
-        tier.finish_upload(checkpoint)
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         self._own.abandon(checkpoint)

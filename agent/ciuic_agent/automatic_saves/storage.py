@@ -68,7 +68,7 @@ class AutomaticSaveStorage:
         name = f"{prefix}{slot}"
         if name not in self._tiers:
             directories = [root / name for root in self._roots.values()]
-            self._tiers.setdefault(name, FileTier(directories, slot, partial(self._find_room, name)))
+            self._tiers.setdefault(name, FileTier(directories, slot, self.nodes, partial(self._find_room, name)))
         return self._tiers[name]
 
     def delete_other_tiers(self, slot: int) -> None:

@@ -1,9 +1,9 @@
-"""The interface between the agent and the place in the pod where a job's checkpoints appear.
+"""The checkpoints in a pod, as the uploader and the coordinator see them.
 
-A job's ranks write either snapshots to the memory tier (`snapshots.py`) or files to a directory (`directories/`). A script
-that writes files may also make automatic saves (`automatic_saves/`). A `CheckpointSource` hides the difference. The source
-knows what this pod has and how to read and restore it. The uploader knows the store, and the coordinator knows the
-operator's directives. Neither asks which source it has.
+A source keeps parts of checkpoints in tiers (`ciuic_store.tiers`), and lists and uploads them in the same way for every job.
+Its two kinds differ in how the ranks save and load: the built-in trainer uses the tiers itself (`snapshots.py`), and a script uses
+files (`automatic_saves/source.py`). The uploader knows the store, and the coordinator knows the operator's directives. Neither
+asks which source it has.
 
 Lifecycle. An agent has one source for its whole life. Each attempt uses it in this order:
 
@@ -23,18 +23,24 @@ Invariants:
 """
 
 import enum
+import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import CheckpointUse, Directive, RetentionPolicy
-from ciuic_store.backends.transfers import RangeReader
-from ciuic_store.manifest import ShardRecord
+from ciuic_store.archive import FileChangedError
+from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.snapshots.memory_tier import ShardCorrupt, SnapshotNotFoundError
+from ciuic_store.tiers import PartHeader, Shard, Tiers, discard_parts, list_snapshots
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,14 +93,7 @@ class Upload(NamedTuple):
 
     checkpoint: CheckpointId
     number: int
-    """Distinguishes the pieces of one checkpoint. Only the source interprets it."""
-
-
-class Shard(NamedTuple):
-    """One object for the store. `body` is valid only while its upload is open."""
-
-    record: ShardRecord
-    body: RangeReader
+    """The number of its tier, or a negative one for a piece that the source keeps elsewhere."""
 
 
 class SourceOutputs(NamedTuple):
@@ -127,23 +126,32 @@ class CheckpointSource(ABC):
     has_bounded_backlog: bool
     """Whether the job skips saves while uploads are pending, so that the uploader is certain to catch up."""
 
+    def __init__(self, get_tiers: Callable[[], Tiers], get_replica_tiers: Callable[[], Tiers]) -> None:
+        """Create the source. The tiers are passed as functions, because they depend on the pod's slot and the job's size."""
+        self._get_tiers = get_tiers
+        self._get_replica_tiers = get_replica_tiers
+        self._upload_tiers: Tiers = {}
+        """The tiers from which the current context uploads. The mapping is replaced and never modified."""
+
     def start(self, on_work: Callable[[], None]) -> None:
         """Start any background work. `on_work` may be called from any thread when there is something new to upload."""
         return
 
     # --- Attempts: methods for the event loop ---
 
-    @abstractmethod
     def list_local(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints of which this pod has its own part, newest first, without verifying them."""
+        return list_snapshots(self._get_tiers())
 
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
         """Return the automatic saves of which this pod has its own part or a replica."""
         return ()
 
     def discard_off_lineage(self, directive: Directive) -> None:
-        """Forget the checkpoints of abandoned branches. A source for which this can block does it in `prepare`."""
-        return
+        """Forget the checkpoints of abandoned branches. The uploader later discards any that it has pinned."""
+        is_kept = partial(is_on_lineage, tip=directive.attempt, attempts=directive.lineage)
+        for checkpoint in discard_parts(self._get_tiers(), is_kept):
+            logger.info("discarded snapshot %s, which is not on the current lineage", checkpoint)
 
     def is_prepared(self, attempt: int) -> bool:
         """Return False if the attempt needs a call of `prepare` even if it has no checkpoint to restore."""
@@ -192,29 +200,67 @@ class CheckpointSource(ABC):
     def count_shards(self, nodes: int, ranks_per_node: int) -> int:
         """Return the number of shards in a checkpoint of a job of this size."""
 
-    @abstractmethod
     def count_uploads(self) -> int:
         """Return the number of uploads that make up this pod's part of a checkpoint."""
+        return len(self._upload_tiers)
 
-    @abstractmethod
     def follow(self, context: UploadContext) -> set[CheckpointId]:
-        """Drop the uploads that a new context does not need, and return the checkpoints that were already uploaded."""
+        """Cancel the uploads that a new context does not need, and return the checkpoints that were already uploaded.
 
-    @abstractmethod
+        It does not need the ones off the lineage or, if the restored checkpoint is itself waiting for upload, any older one.
+        """
+        self._upload_tiers = self._get_tiers() if context.attempt else {}
+        uploaded = {
+            header.checkpoint for _, header in self._list_headers() if header.persist and header.upload_finished
+        }
+        pending, restored = self._list_pending_parts(), context.restored
+        is_restored_pending = any(upload.checkpoint == restored for upload in pending)
+        for checkpoint, number in pending:
+            is_superseded = restored is not None and is_restored_pending and checkpoint < restored
+            if is_superseded or not context.is_on_lineage(checkpoint):
+                self._upload_tiers[number].finish_upload(checkpoint)
+        return uploaded
+
     def list_pending(self) -> list[Upload]:
         """Return the uploads that have not finished, most urgent first. The upload thread calls this too."""
+        return self._list_pending_parts()
+
+    def _list_pending_parts(self) -> list[Upload]:
+        pending = []
+        for number, header in self._list_headers():
+            if header.persist and not header.upload_finished:
+                pending.append(Upload(header.checkpoint, number))
+        return sorted(pending, reverse=True)
+
+    def _list_headers(self) -> list[tuple[int, PartHeader]]:
+        return [(number, header) for number, tier in self._upload_tiers.items() for header in tier.list_snapshots()]
 
     def request_upload(self, checkpoint: CheckpointId) -> bool:
         """Make a checkpoint pending that was meant to stay in the pod. Returns whether that changed anything."""
-        return False
+        is_new = False
+        for number, header in self._list_headers():
+            if header.checkpoint == checkpoint and not header.persist:
+                self._upload_tiers[number].request_upload(checkpoint)
+                is_new = True
+        return is_new
 
     def add_replicas(self, checkpoint: CheckpointId) -> set[int]:
         """Also upload the replicas of a lost pod until the next `follow`, and return the numbers of their shards."""
-        return set()
+        replicas = self._get_replica_tiers()
+        for tier in replicas.values():
+            for header in tier.list_snapshots():
+                if header.persist and not header.upload_finished and header.checkpoint != checkpoint:
+                    tier.finish_upload(header.checkpoint)
+        self._upload_tiers = {**replicas, **self._upload_tiers}
+        return set(replicas)
 
-    @abstractmethod
     def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
-        """Return whether a checkpoint may still become pending although the ranks have exited."""
+        """Return whether a checkpoint may still become pending although the ranks have exited.
+
+        The operator may request the upload of the newest part if that is only meant for the pods.
+        """
+        per_tier = [tier.list_snapshots() for tier in self._upload_tiers.values()]
+        return any(headers and not headers[0].persist for headers in per_tier)
 
     def is_settled(self) -> bool:
         """Return whether `list_pending` covers everything that the ranks have written."""
@@ -222,15 +268,34 @@ class CheckpointSource(ABC):
 
     # --- Uploads: blocking methods ---
 
-    @abstractmethod
+    @contextmanager
     def open_upload(
         self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
-    ) -> AbstractContextManager[Sequence[Shard]]:
+    ) -> Iterator[Sequence[Shard]]:
         """Provide the shards of a pending upload and protect them from the job. There are none if it has just vanished.
 
         The upload stops being pending if the block ends normally, with TransferCanceledError, or with an error in the
         data, which is raised as SourceDamagedError. After any other exception, it can be retried.
         """
+        checkpoint, number = upload
+        with ExitStack() as stack:
+            try:
+                tier = self._upload_tiers[number]
+                shard = stack.enter_context(tier.open_shard(checkpoint, is_needed))
+            except (KeyError, SnapshotNotFoundError):  # The job was resized, or the part was overwritten.
+                shard = None
+            if shard is None:
+                yield ()
+                return
+            try:
+                yield [shard]
+            except TransferCanceledError:
+                tier.finish_upload(checkpoint)
+                raise
+            except (ShardCorrupt, FileChangedError) as error:
+                tier.finish_upload(checkpoint)
+                raise SourceDamagedError(f"its part {number} was replaced or fails its checksum") from error
+            tier.finish_upload(checkpoint)
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         """Note that a checkpoint will never be committed."""

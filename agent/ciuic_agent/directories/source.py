@@ -1,4 +1,4 @@
-"""The checkpoint source for a script that saves files to a directory.
+"""The checkpoints that a script saves to its own directories. `ScriptSource` calls the methods that it shares with this class.
 
 Lifecycle of an attempt:
 
@@ -31,12 +31,9 @@ from ciuic.ipc.checkpoint_directory import (
     build_resume_variables,
 )
 from ciuic_agent.checkpoints.source import (
-    CheckpointSource,
     Ending,
-    Shard,
     SourceDamagedError,
     SourceOutputs,
-    Upload,
     UploadContext,
 )
 from ciuic_agent.directories import deletions, restore
@@ -63,6 +60,7 @@ from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.tiers import Shard
 from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
@@ -77,9 +75,7 @@ MIN_REFERENCE_BYTES = 16 * 1024**2
 """A smaller file is uploaded again, instead of keeping an older checkpoint in the store for it."""
 
 
-class DirectorySource(CheckpointSource):
-    has_bounded_backlog = False
-
+class DirectoryCheckpoints:
     def __init__(
         self,
         config: AgentConfig,
@@ -252,10 +248,7 @@ class DirectorySource(CheckpointSource):
             volume = volume or Volume(Path(resolved), self._config, directive.run_start)
             self._volumes = [*(item for item in self._volumes if item is not volume), volume]
 
-    def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
-        self.prepare_directories(directive, directive.restore.checkpoint if directive.restore else None, is_needed)
-
-    def prepare_directories(
+    def prepare(
         self,
         directive: Directive,
         checkpoint: CheckpointId | None,
@@ -403,23 +396,13 @@ class DirectorySource(CheckpointSource):
 
     # --- Uploads ---
 
-    def count_shards(self, nodes: int, ranks_per_node: int) -> int:
-        return nodes
-
-    def count_uploads(self) -> int:
-        return 1
-
-    def follow(self, context: UploadContext) -> set[CheckpointId]:
+    def list_uploaded(self) -> set[CheckpointId]:
         return set(self._inventory.complete) - set(self._inventory.pending)
 
-    def list_pending(self) -> list[Upload]:
+    def list_pending(self) -> list[CheckpointId]:
         preferred = (self._inventory.preferred, self._announcer.incoming.uploading)
         ordered = sorted(self._inventory.pending, key=lambda checkpoint: (checkpoint in preferred, checkpoint))
-        return [Upload(checkpoint, 0) for checkpoint in reversed(ordered)]
-
-    def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
-        """Slot 0 may be about to announce a checkpoint that this pod cannot recognize by itself."""
-        return context.slot > 0
+        return ordered[::-1]
 
     def is_settled(self) -> bool:
         watcher = self._watcher
@@ -431,9 +414,9 @@ class DirectorySource(CheckpointSource):
 
     @contextmanager
     def open_upload(
-        self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
+        self, checkpoint: CheckpointId, context: UploadContext, is_needed: Callable[[], bool]
     ) -> Iterator[Sequence[Shard]]:
-        checkpoint = self._inventory.uploading = upload.checkpoint
+        self._inventory.uploading = checkpoint
         staged = self._inventory.pending.get(checkpoint)
         if staged is None:
             yield ()
@@ -502,5 +485,5 @@ class DirectorySource(CheckpointSource):
     def get_outputs(self) -> SourceOutputs:
         watcher = self._last_started
         if watcher is None:
-            return super().get_outputs()
+            return SourceOutputs({}, frozenset())
         return SourceOutputs(watcher.outputs, frozenset(volume.root for volume in watcher.volumes))

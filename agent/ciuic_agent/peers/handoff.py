@@ -5,17 +5,14 @@ import functools
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import cast
 
-from ciuic_agent.checkpoints import snapshots
-from ciuic_agent.peers.parts import copy_part
-from ciuic_agent.peers.transfer import read_shard
+from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.names import SPARE
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff
-from ciuic_store.file_tier import FileTier
+from ciuic_store.tiers import TierLayout
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +22,7 @@ RETRY_SECONDS = 1.0
 class HandoffReceiver:
     """Receives another pod's snapshot, and frees its memory if this pod does not get that pod's slot after all."""
 
-    def __init__(self, layout: snapshots.TierLayout, on_change: Callable[[], None]) -> None:
+    def __init__(self, layout: TierLayout, on_change: Callable[[], None]) -> None:
         self._layout = layout
         self._on_change = on_change
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="handoff")
@@ -76,14 +73,7 @@ class HandoffReceiver:
             return self._directive is not None and self._directive.handoff == handoff
 
         checkpoint, tiers = handoff.checkpoint, self._layout.get_tiers(handoff.slot)
-
-        def fetch() -> None:
-            if isinstance(files := tiers.get(handoff.slot), FileTier):
-                copy_part(files, handoff.source, token, checkpoint, is_needed)
-            else:
-                read = functools.partial(read_shard, handoff.source, token, checkpoint, is_needed)
-                snapshots.fetch_checkpoint(cast("snapshots.Tiers", tiers), checkpoint, None, is_needed, read)
-
+        fetch = functools.partial(copy_parts, tiers, handoff.source, token, checkpoint, is_needed)
         error = await run_in_thread(self._thread, fetch)
         if error is None:
             self.received = (checkpoint,)

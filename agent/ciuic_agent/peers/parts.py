@@ -1,8 +1,8 @@
-"""Reads the parts of an automatic save from this pod and from others, in the same way as the shards of a stored checkpoint."""
+"""Reads the parts of a checkpoint from this pod and from others, in the same way as the shards of a stored one."""
 
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import cache
 from http.client import HTTPException, HTTPSConnection
@@ -16,23 +16,31 @@ from ciuic_api.wire.messages import Listener
 from ciuic_store.archive import INDEX_PREFIX_BYTES
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError, TransferPool
-from ciuic_store.file_tier import FileTier, PartSummary
-from ciuic_store.manifest import DamagedCheckpointError, Manifest, ShardRecord
+from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
+from ciuic_store.tiers import PartSummary, PartTier, Tiers, list_missing
 
 CONNECTIONS = 4
-BUSY_PEER_SECONDS = 20.0
-"""All pods may need the files of one, which refuses connections beyond a limit. A read is repeated for this long."""
 
-Holders = Mapping[int, FileTier | Listener | None]
-"""The local tier or the pod that has each slot's part. None stands for a pod whose address is not known yet."""
+Holders = Mapping[int, PartTier | Listener | None]
+"""The local tier or the pod that has each part. None stands for a pod whose address is not known yet."""
 
 
 class PartReader:
-    """Presents the parts of one save as objects whose key is the slot. It is thread-safe, and can be used after `close`."""
+    """Presents the parts of one checkpoint as objects whose key is their number. It is thread-safe, even after `close`."""
 
-    def __init__(self, checkpoint: CheckpointId, holders: Holders, token: str, is_needed: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        checkpoint: CheckpointId,
+        holders: Holders,
+        token: str,
+        is_needed: Callable[[], bool],
+        *,
+        retry_seconds: float = 0.0,
+    ) -> None:
+        """A read from a pod that does not respond is repeated for `retry_seconds`."""
+        self._retry_seconds = retry_seconds
         self._checkpoint = checkpoint
         self._holders = holders
         self._token = token
@@ -42,18 +50,19 @@ class PartReader:
         self._index_prefixes: dict[int, bytes] = {}
         self.summaries: dict[int, PartSummary] = {}
 
-    def open(self) -> ShardReader:
-        """Return a reader with one shard for each holder. Raises StoreUnreachableError or DamagedCheckpointError."""
-        slots, checkpoint = list(self._holders), self._checkpoint
-        self.summaries = dict(zip(slots, run_concurrently(self._summarize, slots), strict=True))
-        shards = tuple(
-            ShardRecord(
-                rank=rank, world_size=len(slots), checkpoint=checkpoint, size_bytes=part.size_bytes, crc32s=part.crc32s
-            )
-            for rank, part in enumerate(self.summaries.values())
-        )
-        manifest = Manifest(checkpoint=checkpoint, world_size=len(slots), compatibility_key="", shards=shards)
-        return ShardReader(self, manifest, lambda rank: str(slots[rank]), self._is_needed, place="the pods")
+    def open(self, numbers: Iterable[int]) -> ShardReader:
+        """Return a reader with one shard for each of these parts. Raises StoreUnreachableError or DamagedCheckpointError."""
+        keys, checkpoint = list(numbers), self._checkpoint
+        self.summaries.update(zip(keys, run_concurrently(self._summarize, keys), strict=True))
+        shards = tuple(self.summaries[number].record for number in keys)
+        manifest = Manifest(checkpoint=checkpoint, world_size=len(keys), compatibility_key="", shards=shards)
+        return ShardReader(self, manifest, lambda rank: str(keys[rank]), self._is_needed, place="the pods")
+
+    def copy(self, number: int, tier: PartTier, before_write: Callable[[], None] = lambda: None) -> None:
+        """Copy a part into a tier. `before_write` is called once its holder has answered. See `PartTier.receive`."""
+        reader = self.open([number])
+        before_write()
+        tier.receive(reader, 0, persist=self.summaries[number].persist)
 
     def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
         with closing(_get_pool().map(lambda item: self._read(int(item[0]), item[1]), parts)) as results:
@@ -62,45 +71,48 @@ class PartReader:
     def close(self) -> None:
         self._close_idle(0)
 
-    def _summarize(self, slot: int) -> PartSummary:
-        holder = self._holders[slot]
+    def _summarize(self, number: int) -> PartSummary:
+        holder = self._holders[number]
         try:
-            if isinstance(holder, FileTier):
+            if holder is not None and not isinstance(holder, Listener):
                 return holder.summarize(self._checkpoint)
-            # The index is needed next, and this saves a second connection to each pod.
-            summary, self._index_prefixes[slot] = self._request(holder, slot, [None, range(INDEX_PREFIX_BYTES)])
+            # The index of an archive is needed next, and this saves a second connection to each pod.
+            summary, self._index_prefixes[number] = self._request(holder, number, [None, range(INDEX_PREFIX_BYTES)])
             return msgspec.json.decode(summary, type=PartSummary)
         except (SnapshotNotFoundError, msgspec.DecodeError) as error:
             raise DamagedCheckpointError(str(error)) from error
 
-    def _read(self, slot: int, part: range) -> bytes:
-        holder, prefix = self._holders[slot], self._index_prefixes.pop(slot, b"")
+    def _read(self, number: int, part: range) -> bytes:
+        holder, prefix = self._holders[number], self._index_prefixes.pop(number, b"")
         if part.stop <= len(prefix):
             return prefix[part.start : part.stop]
-        if not isinstance(holder, FileTier):
-            return self._request(holder, slot, [part])[0]
+        if holder is None or isinstance(holder, Listener):
+            return self._request(holder, number, [part])[0]
         try:
             return bytes(holder.read_range(self._checkpoint, part))
         except SnapshotNotFoundError as error:
             raise DamagedCheckpointError(str(error)) from error
 
-    def _request(self, listener: Listener | None, slot: int, parts: Sequence[range | None]) -> list[bytes]:
+    def _request(self, listener: Listener | None, number: int, parts: Sequence[range | None]) -> list[bytes]:
         """Ask a pod for byte ranges, or with None for the summary, over one connection."""
-        deadline, bodies = time.monotonic() + BUSY_PEER_SECONDS, list[bytes]()
+        deadline, bodies = time.monotonic() + self._retry_seconds, list[bytes]()
         connection = self._take_idle(listener)
         while len(bodies) < len(parts):
             if not self._is_needed():
                 raise TransferCanceledError
+            is_new = connection is None or connection.sock is None
             try:
-                if connection is None or connection.sock is None:
+                if connection is None or is_new:
                     connection = transfer.connect(listener)
-                response = transfer.request(connection, self._token, self._checkpoint, slot, parts[len(bodies)])
+                response = transfer.request(connection, self._token, self._checkpoint, number, parts[len(bodies)])
                 bodies.append(response.read())
             except (StoreUnreachableError, OSError, HTTPException) as error:
                 if connection is not None:
                     connection.close()
+                if not is_new:  # The server closes a connection that has been idle.
+                    continue
                 if listener is None or time.monotonic() > deadline:
-                    raise StoreUnreachableError(f"the part of pod {slot} cannot be read: {error}") from error
+                    raise StoreUnreachableError(f"part {number} of the checkpoint cannot be read: {error}") from error
                 time.sleep(0.1)
         assert connection is not None
         with self._lock:
@@ -122,15 +134,19 @@ class PartReader:
                 self._idle.pop(0)[1].close()
 
 
-def copy_part(
-    tier: FileTier, listener: Listener, token: str, checkpoint: CheckpointId, is_needed: Callable[[], bool]
+def copy_parts(
+    tiers: Tiers,
+    listener: Listener,
+    token: str,
+    checkpoint: CheckpointId,
+    is_needed: Callable[[], bool],
+    before_write: Callable[[], None] = lambda: None,
 ) -> None:
-    """Copy a part from another pod, unless the tier has it. The errors are those of `FileTier.receive`."""
-    if any(header.checkpoint == checkpoint for header in tier.list_snapshots()):
-        return
-    with closing(PartReader(checkpoint, {tier.slot: listener}, token, is_needed)) as parts:
-        reader = parts.open()
-        tier.receive(reader, 0, persist=parts.summaries[tier.slot].persist)
+    """Copy the parts that the tiers lack from another pod. See `PartReader.copy`."""
+    with closing(PartReader(checkpoint, dict.fromkeys(tiers, listener), token, is_needed)) as parts:
+        run_concurrently(
+            lambda number: parts.copy(number, tiers[number], before_write), list_missing(tiers, checkpoint)
+        )
 
 
 @cache

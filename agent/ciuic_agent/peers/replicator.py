@@ -10,16 +10,13 @@ import hmac
 import logging
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 
 import msgspec
 
-from ciuic_agent.checkpoints import snapshots
-from ciuic_agent.peers.parts import copy_part
-from ciuic_agent.peers.transfer import AUTH_SCHEME, read_shard
-from ciuic_agent.threads import run_concurrently, run_in_thread
+from ciuic_agent.peers.parts import copy_parts
+from ciuic_agent.peers.transfer import AUTH_SCHEME
+from ciuic_agent.threads import run_in_thread
 from ciuic_api.names import SPARE
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
@@ -28,9 +25,10 @@ from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
-from ciuic_store.file_tier import FileTier
+from ciuic_store.buffer_tier import BuffersBusyError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierError, Reservation
+from ciuic_store.snapshots.memory_tier import MemoryTierError
+from ciuic_store.tiers import PartTier, TierLayout, Tiers, discard_parts, list_snapshots
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +36,7 @@ logger = logging.getLogger(__name__)
 class Replicator:
     """Serves this pod's snapshots to peers and stores replicas of the previous slot's snapshots."""
 
-    def __init__(self, config: AgentConfig, layout: snapshots.TierLayout) -> None:
+    def __init__(self, config: AgentConfig, layout: TierLayout) -> None:
         self._enabled = config.memory_peers > 0
         self._layout = layout
         self._errors = OnceLogger(logger)
@@ -52,8 +50,8 @@ class Replicator:
         """The directive of the attempt whose snapshots are being replicated, or None between attempts."""
         self._token = ""
         """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
-        self._local_tiers: snapshots.AnyTiers = {}
-        self.replica_tiers: snapshots.AnyTiers = {}
+        self._local_tiers: Tiers = {}
+        self.replica_tiers: Tiers = {}
         """The memory tiers that hold replicas for the ranks of the previous slot."""
 
     def apply_directive(self, directive: Directive) -> None:
@@ -68,7 +66,7 @@ class Replicator:
     def begin_attempt(self, directive: Directive) -> None:
         """Start replicating the snapshots of a new attempt, and discard replicas that are not on its lineage."""
         if self._enabled:
-            snapshots.discard_off_lineage(self.replica_tiers, directive)
+            discard_parts(self.replica_tiers, lambda item: is_on_lineage(item, directive.attempt, directive.lineage))
             self._attempt = directive
 
     def end_attempt(self) -> None:
@@ -82,7 +80,7 @@ class Replicator:
 
     def list_replicas(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints for which this pod holds a replica of every shard of the previous slot."""
-        return snapshots.list_snapshots(self.replica_tiers)
+        return list_snapshots(self.replica_tiers)
 
     def get_holder_slot(self, directive: Directive) -> int:
         """Return the slot that holds the replicas of this pod's snapshots."""
@@ -103,10 +101,10 @@ class Replicator:
 
     def encode_offer(self) -> bytes:
         """Return a JSON list with the ID of the newest snapshot that a peer can replicate, or an empty list."""
-        offered = snapshots.list_snapshots(self._local_tiers) if self._attempt is not None else ()
+        offered = list_snapshots(self._local_tiers) if self._attempt is not None else ()
         return msgspec.json.encode(offered[:1])
 
-    def find_tier(self, rank: int) -> MemoryTier | FileTier | None:
+    def find_tier(self, rank: int) -> PartTier | None:
         """Return the memory tier with a rank's snapshots or replicas, or None if this pod has neither."""
         return self._local_tiers.get(rank) or self.replica_tiers.get(rank)
 
@@ -129,7 +127,7 @@ class Replicator:
 
     async def _replicate(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
         outcome = await run_in_thread(self._threads, lambda: self._store_replica(attempt, listener, checkpoint))
-        if outcome is None or isinstance(outcome, TransferCanceledError):
+        if outcome is None or isinstance(outcome, (TransferCanceledError, BuffersBusyError)):
             self._failing_since = None
             return
         if self._failing_since is None and self._attempt is attempt:
@@ -142,36 +140,13 @@ class Replicator:
         def is_needed() -> bool:
             return self._attempt is attempt
 
+        def make_room() -> None:
+            """Keep only the newest complete replica. The new parts would otherwise overwrite it instead of a partial one."""
+            with self._lock:
+                if not is_needed():
+                    raise TransferCanceledError
+                discard_parts(tiers, kept.__contains__)
+
         tiers = self.replica_tiers
-        # Discard partially replicated checkpoints, or the new shards would overwrite the only complete replica.
-        useful = {*snapshots.list_snapshots(tiers), checkpoint}
-        for tier in tiers.values():
-            for snapshot in tier.list_snapshots():
-                if snapshot.checkpoint not in useful:
-                    tier.discard(snapshot.checkpoint)
-
-        def store_shard(rank: int) -> None:
-            tier = tiers[rank]
-            if any(snapshot.checkpoint == checkpoint for snapshot in tier.list_snapshots()):
-                return
-            if isinstance(tier, FileTier):
-                with self._lock:
-                    if is_needed():
-                        tier.keep_newest()
-                copy_part(tier, listener, attempt.token, checkpoint, is_needed)
-                return
-            (size_bytes, chunks), persist = read_shard(listener, attempt.token, checkpoint, is_needed, rank)
-            with closing(chunks):
-                tier.prepare(size_bytes, len(tiers))
-                reservation = self._reserve(tier, size_bytes, is_needed)
-                tier.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
-
-        run_concurrently(store_shard, tiers)
-
-    def _reserve(self, tier: MemoryTier, size_bytes: int, is_needed: Callable[[], bool]) -> Reservation:
-        with self._lock:
-            reservation = tier.reserve(persist=True) if is_needed() else None
-            if reservation is None:
-                raise TransferCanceledError
-            reservation.begin(size_bytes)
-        return reservation
+        kept = {*list_snapshots(tiers)[:1], checkpoint}
+        copy_parts(tiers, listener, attempt.token, checkpoint, is_needed, make_room)

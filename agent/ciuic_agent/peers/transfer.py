@@ -1,11 +1,9 @@
-"""The blocking HTTPS client and server that stream a shard from one pod's memory to another and verify its checksum."""
+"""The blocking HTTPS client and server through which a pod reads the parts of checkpoints in another."""
 
 import hashlib
 import json
 import socket
 import ssl
-import zlib
-from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
@@ -16,38 +14,17 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ciuic_agent.checkpoints.snapshots import PeerShard
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError
-from ciuic_store.backends.transfers import TransferCanceledError
-from ciuic_store.file_tier import FileTier
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.shards import ShardStream
-from ciuic_store.snapshots.memory_tier import MemoryTier, SnapshotNotFoundError
+from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
+from ciuic_store.tiers import PartTier
 
 PATH = "/v1/peer"
 AUTH_SCHEME = "Bearer"
-CHECKSUM_HEADER, PERSIST_HEADER = "X-Ciuic-Crc32", "X-Ciuic-Persist"
 SLICE_HEADER = "X-Ciuic-Slice"
 TIMEOUT_SECONDS = 10.0
-CHUNK_BYTES = 1024**2
-
-
-def read_shard(
-    listener: Listener | None, token: str, checkpoint: CheckpointId, is_needed: Callable[[], bool], rank: int
-) -> PeerShard:
-    """Open a stream of one rank's checkpoint shard from a peer's memory.
-
-    Opening or reading raises an error if the peer is unreachable, the shard is missing or corrupt, or `is_needed` returns
-    False. A certificate or token mismatch counts as unreachable: a restarted peer agent has a new certificate and no
-    token yet, but its replicas are still valid.
-    """
-    connection = connect(listener)
-    response = request(connection, token, checkpoint, rank)
-    size_bytes, crc = int(response.headers["Content-Length"]), int(response.headers[CHECKSUM_HEADER])
-    chunks = _stream_verified(connection, response, (size_bytes, crc), is_needed)
-    return PeerShard(ShardStream(size_bytes, chunks), response.headers[PERSIST_HEADER] == "1")
 
 
 def connect(listener: Listener | None) -> HTTPSConnection:
@@ -74,7 +51,11 @@ def connect(listener: Listener | None) -> HTTPSConnection:
 def request(
     connection: HTTPSConnection, token: str, checkpoint: CheckpointId, rank: int, part: range | None = None
 ) -> HTTPResponse:
-    """Ask for a snapshot, or for the summary or a byte range of an automatic save. An error closes the connection."""
+    """Ask for the summary or a byte range of a part. An error closes the connection.
+
+    A certificate or token mismatch counts as unreachable: a restarted agent has a new certificate and no token yet, but its
+    parts are still valid.
+    """
     headers = {"Authorization": f"{AUTH_SCHEME} {token}"}
     if part is not None:
         headers[SLICE_HEADER] = json.dumps([part.start, part.stop])
@@ -96,29 +77,6 @@ def request(
     return response
 
 
-def _stream_verified(
-    connection: HTTPSConnection, response: HTTPResponse, expected: tuple[int, int], is_needed: Callable[[], bool]
-) -> Generator[memoryview, None, None]:
-    """Yield the response in chunks, withholding the last one until the size and CRC-32 have been verified."""
-    size_bytes = crc = 0
-    last = memoryview(b"")
-    try:
-        while chunk := response.read(CHUNK_BYTES):
-            if not is_needed():
-                raise TransferCanceledError
-            yield last
-            size_bytes, crc, last = size_bytes + len(chunk), zlib.crc32(chunk, crc), memoryview(chunk)
-    except (OSError, HTTPException) as error:
-        raise StoreUnreachableError(f"the transfer from the peer was interrupted: {error}") from error
-    finally:
-        connection.close()
-    if (size_bytes, crc) != expected:
-        raise DamagedCheckpointError(
-            "the shard from the peer has a checksum mismatch: it was overwritten or is corrupt"
-        )
-    yield last
-
-
 def _create_unverified_context() -> ssl.SSLContext:
     """Return a TLS context without CA verification. The caller must check the certificate's fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -130,14 +88,12 @@ def _create_unverified_context() -> ssl.SSLContext:
 
 MAX_CONNECTIONS = 64
 """Any pod in the cluster can connect, so the number of threads is limited."""
-SEND_TIMEOUT_SECONDS = 300.0
-"""The receiver allocates its buffers after it has learned the shard's size, and does not read in the meantime."""
 
 
 class ShardHolder(Protocol):
     def is_authorized(self, authorization: str) -> bool: ...
 
-    def find_tier(self, rank: int) -> MemoryTier | FileTier | None: ...
+    def find_tier(self, rank: int) -> PartTier | None: ...
 
 
 class ShardServer(ThreadingTCPServer):
@@ -178,7 +134,6 @@ class _Handler(BaseHTTPRequestHandler):
         super().__init__(*arguments)
 
     def do_GET(self) -> None:
-        """Stream a snapshot or replica. The body ends early if its buffer is overwritten."""
         if not self._holder.is_authorized(self.headers.get("Authorization", "")):
             self.send_error(HTTPStatus.FORBIDDEN)
             return
@@ -189,22 +144,11 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_FOUND)
             return
         try:
-            if isinstance(tier, FileTier):
-                self._send_part(tier, checkpoint)
-                return
-            self.close_connection = True
-            with tier.open_unlocked(checkpoint, CHUNK_BYTES) as (snapshot, chunks):
-                self.send_response(HTTPStatus.OK)
-                self.send_header("Content-Length", str(snapshot.size_bytes))
-                self.send_header(CHECKSUM_HEADER, str(snapshot.crc32))
-                self.send_header(PERSIST_HEADER, str(int(snapshot.persist)))
-                self.end_headers()
-                self.connection.settimeout(SEND_TIMEOUT_SECONDS)
-                self.wfile.writelines(chunks)
+            self._send_part(tier, checkpoint)
         except SnapshotNotFoundError:
             self.send_error(HTTPStatus.NOT_FOUND)
 
-    def _send_part(self, tier: FileTier, checkpoint: CheckpointId) -> None:
+    def _send_part(self, tier: PartTier, checkpoint: CheckpointId) -> None:
         if SLICE_HEADER in self.headers:
             body = tier.read_range(checkpoint, range(*json.loads(self.headers[SLICE_HEADER])))
         else:

@@ -34,7 +34,8 @@ from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
-from ciuic_store.snapshots.memory_tier import REPLICAS, MemoryTier, delete_tiers
+from ciuic_store.buffer_tier import BufferTier
+from ciuic_store.snapshots.memory_tier import REPLICAS, delete_tiers
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +72,7 @@ def find_interface_name(address: str) -> str | None:
     )
 
 
-class TrainerTier(MemoryTier):
+class TrainerTier(BufferTier):
     """A tier of the built-in trainer, as the agent uses it for downloads and replicas.
 
     The trainer chooses the layout, but a download can come first. So the agent allocates only the buffers that it writes,
@@ -157,7 +158,7 @@ class Launcher:
     def _uses_startup_hook(self) -> bool:
         return self._config.startup_hook and bool(self.command)
 
-    def get_tiers(self, slot: int) -> dict[int, MemoryTier]:
+    def get_tiers(self, slot: int) -> dict[int, BufferTier]:
         """Return the memory tier of each rank in the slot, keyed by global rank."""
         return {number: self._open_tier(self.memory_dir, number) for number in self._list_ranks(slot)}
 
@@ -168,11 +169,11 @@ class Launcher:
             if directory.name not in retained:
                 delete_tiers(directory)
 
-    def get_replica_tiers(self, slot: int) -> dict[int, MemoryTier]:
+    def get_replica_tiers(self, slot: int) -> dict[int, BufferTier]:
         """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""
         return {number: self._open_tier(self.memory_dir / REPLICAS, number) for number in self._list_ranks(slot)}
 
-    def _open_tier(self, parent: Path, rank: int) -> MemoryTier:
+    def _open_tier(self, parent: Path, rank: int) -> BufferTier:
         return TrainerTier(parent / f"rank-{rank:05d}", rank, self)
 
     def find_snapshot_disk(self, shard_bytes: int) -> Path | None:

@@ -26,10 +26,11 @@ import struct
 import uuid
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
+from typing import Self
 
 from ciuic.protocol.records import CheckpointId
 from ciuic_store.snapshots.checksum import compute_crc32
@@ -114,7 +115,7 @@ class Buffer:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def __enter__(self) -> Buffer:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(
@@ -319,6 +320,7 @@ class MemoryTier:
         persist: bool,
         chunks: Iterable[memoryview],
         size_bytes: int,
+        expected_crc32: int | None = None,
     ) -> None:
         """Write `chunks`, which must total `size_bytes`, to a reserved buffer and commit it. Always releases the buffer."""
         with reservation:
@@ -330,6 +332,8 @@ class MemoryTier:
                 reservation.write(chunk, offset)
                 crc = zlib.crc32(chunk, crc)  # Checksum the source, so that readers detect a faulty copy.
                 offset += chunk.nbytes
+            if expected_crc32 not in (None, crc):
+                raise self._describe_corruption(checkpoint)
             if offset != size_bytes:
                 raise MemoryTierError(f"the snapshot has {offset} bytes, expected {size_bytes}")
             self.commit(reservation, checkpoint, persist=persist, size_bytes=size_bytes, crc32=crc)
@@ -363,24 +367,14 @@ class MemoryTier:
             buffer.close()
         raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
 
-    @contextmanager
-    def open_unlocked(
-        self, checkpoint: CheckpointId, piece_bytes: int
-    ) -> Iterator[tuple[SnapshotHeader, Iterator[bytes]]]:
-        """Open a checkpoint without blocking its writer, and yield its header and an iterator over its payload.
-
-        The iterator ends early if the buffer is overwritten. Raises SnapshotNotFoundError if the checkpoint is not in memory.
-        """
+    def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
+        """Read from a snapshot without blocking its writer, so the bytes may be torn. Raises SnapshotNotFoundError."""
         for path in self._paths:
-            try:
-                file = path.open("rb", buffering=0)
-            except FileNotFoundError:
-                continue
-            with file:
+            with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
                 header = _read_header(file.fileno())
                 if header is not None and header.checkpoint == checkpoint and self._matches_rank(header):
-                    yield header, _read_pieces(file.fileno(), header, piece_bytes)
-                    return
+                    part = range(header.size_bytes)[part.start : part.stop]
+                    return memoryview(os.pread(file.fileno(), len(part), HEADER_BYTES + part.start))
         raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
 
     def open_verified(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, memoryview]:
@@ -499,15 +493,6 @@ def _read_header(descriptor: int) -> SnapshotHeader | None:
 
 def _read_verdict(descriptor: int) -> bytes:
     return os.pread(descriptor, _VERDICT.size, _VERDICT_OFFSET)
-
-
-def _read_pieces(descriptor: int, header: SnapshotHeader, piece_bytes: int) -> Iterator[bytes]:
-    """Yield the payload until it is overwritten. The last piece may be torn, so the reader must verify the checksum."""
-    for start in range(0, header.size_bytes, piece_bytes):
-        current = _read_header(descriptor)
-        if current is None or current.checkpoint != header.checkpoint:
-            return
-        yield os.pread(descriptor, min(piece_bytes, header.size_bytes - start), HEADER_BYTES + start)
 
 
 def _allocate(descriptor: int, size_bytes: int) -> None:

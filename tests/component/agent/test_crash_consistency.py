@@ -27,9 +27,9 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
+from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import ShardRecord, merge_attempts
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.snapshots.memory_tier import MemoryTier
 from tests.support.builders import agent_config
 from tests.support.processes.agents import attempt_link, quiesce_directive
 from tests.support.processes.runs import owner
@@ -97,8 +97,8 @@ class Pods:
     def open_repository(self) -> CheckpointRepository:
         return CheckpointRepository(self.store, f"runs/{self.name}", compatibility_key="contract", job_uid="mine")
 
-    def tier(self, rank: int) -> MemoryTier:
-        return MemoryTier(self.memory / self.name / f"rank-{rank}", rank, len(SLOTS))
+    def tier(self, rank: int) -> BufferTier:
+        return BufferTier(self.memory / self.name / f"rank-{rank}", rank, len(SLOTS))
 
     def run_uploaders(self, *slots: int) -> None:
         """Start the uploader of each slot in turn and run it until no work is left."""

@@ -9,10 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
-from ciuic_agent.checkpoints import snapshots
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.snapshots.memory_tier import (
     GROWTH_BYTES,
@@ -21,6 +19,7 @@ from ciuic_store.snapshots.memory_tier import (
     MemoryTierFull,
     SnapshotNotFoundError,
 )
+from ciuic_store.tiers import list_snapshots
 from tests.support.processes.volumes import small_volume
 
 SHARD_BYTES = 1024**2
@@ -92,12 +91,12 @@ def test_previous_snapshot_survives_a_kill_during_any_write(volume: Path) -> Non
         if writer.exitcode == 0:
             break
         assert writer.exitcode == -signal.SIGKILL
-        stored = snapshots.list_snapshots({0: rank_tier})
+        stored = list_snapshots({0: rank_tier})
         assert stored[0].step == newer, f"killed at point {point}"
         for checkpoint in stored:
             rank_tier.open_verified(checkpoint)[0].close()
     assert point == 2 * (2 + CHUNKS + 2), "each chunk is a write, with two before them and two after them"
-    assert [checkpoint.step for checkpoint in snapshots.list_snapshots({0: rank_tier})] == [torn, newer]
+    assert [checkpoint.step for checkpoint in list_snapshots({0: rank_tier})] == [torn, newer]
 
 
 def test_snapshot_lookup_does_not_lock_other_buffers(tmp_path: Path) -> None:
@@ -122,16 +121,3 @@ def test_snapshot_lookup_does_not_lock_other_buffers(tmp_path: Path) -> None:
     reserved.close()
     stored = next(path.name for path in sorted(tmp_path.iterdir()) if path.read_bytes()[HEADER_BYTES:][:1] == b"\x08")
     assert locked and stored not in locked
-
-
-def test_an_unlocked_read_that_never_starts_closes_its_file(tmp_path: Path) -> None:
-    def count_open_buffers() -> int:
-        return sum(Path(file.path).is_relative_to(tmp_path) for file in psutil.Process().open_files())
-
-    buffers = tier(tmp_path, 0)
-    buffers.prepare(SHARD_BYTES, RANKS)
-    write(buffers, 1)
-    with pytest.raises(ConnectionResetError), buffers.open_unlocked(buffers.list_snapshots()[0].checkpoint, PAGE_BYTES):
-        assert count_open_buffers() == 1
-        raise ConnectionResetError
-    assert count_open_buffers() == 0

@@ -12,14 +12,16 @@ import pytest
 
 from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.heartbeat import PeerMonitor
+from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.replicator import Replicator
-from ciuic_agent.peers.transfer import read_shard
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer
 from ciuic_operator.planner.checkpoints.selection import StartDecision, select_tier
 from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.snapshots.memory_tier import HEADER_BYTES
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import SLOTS, Job
 from tests.support.builders import agent_config
@@ -187,22 +189,30 @@ async def test_replicas_of_uploaded_shards_stay_marked_for_upload(
     await server.stop()
 
 
-async def test_shards_are_streamed_without_the_event_loop(tmp_path: Path) -> None:
-    """The shard exceeds the socket buffers, and this test blocks the loop while it reads."""
+async def test_shard_is_kept_only_with_the_current_token_and_its_checksum(tmp_path: Path) -> None:
     launchers, _, server = await start_peers(tmp_path)
-    tier, checkpoint, shard = launchers[0].get_tiers(0)[0], CheckpointId(1, 1), bytes(16 * 1024**2)
+    tier, replica = launchers[0].get_tiers(0)[0], launchers[1].get_replica_tiers(0)[0]
+    checkpoint, shard = CheckpointId(1, 1), memoryview(b"shard" * 2**21)
     tier.prepare(1, 2)
-    tier.write(checkpoint, persist=False, chunks=[memoryview(shard)], size_bytes=len(shard))
-    content, _ = await asyncio.to_thread(read_shard, server.listener, "token", checkpoint, lambda: True, 0)
-    assert b"".join(content.chunks) == shard
-    await server.stop()
+    tier.write(checkpoint, persist=False, chunks=[shard], size_bytes=len(shard))
 
+    async def copy(token: str) -> None:
+        assert server.listener is not None
+        await asyncio.to_thread(copy_parts, {0: replica}, server.listener, token, checkpoint, lambda: True)
 
-async def test_shard_request_requires_the_current_token(tmp_path: Path) -> None:
-    _, _, server = await start_peers(tmp_path)
     for token in ("an earlier token", ""):
         with pytest.raises(StoreUnreachableError, match="rejected the token of this attempt"):
-            await asyncio.to_thread(read_shard, server.listener, token, CheckpointId(1, 1), lambda: True, 0)
+            await copy(token)
+    await copy("token")
+    assert replica.read_range(checkpoint, range(len(shard))) == shard
+
+    replica.discard(checkpoint)
+    with tier.list_buffer_files()[0].open("r+b") as file:
+        file.seek(HEADER_BYTES + len(shard) - 1)
+        file.write(b"!")
+    with pytest.raises(DamagedCheckpointError, match="overwritten or is corrupt"):
+        await copy("token")
+    assert not replica.list_snapshots()
     await server.stop()
 
 

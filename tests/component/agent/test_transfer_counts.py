@@ -147,7 +147,7 @@ def test_each_byte_is_fetched_and_checksummed_once_per_hop(job: Job, nodes: int,
     pod.save(names, PART_BYTES)
     job.check(fetched_parts=0, checksummed_parts=1, connections=0)
 
-    parts.copy_part(peer.tiers[1], job.listeners[1], "", SAVE, lambda: True)
+    parts.copy_parts({1: peer.tiers[1]}, job.listeners[1], "", SAVE, lambda: True)
     job.check(fetched_parts=1, checksummed_parts=1, connections=parts.CONNECTIONS, indexes=1)
 
     after_crash = pod.restore(job.listeners)
@@ -180,5 +180,5 @@ def test_part_that_is_overwritten_during_its_copy_is_not_kept(job: Job) -> None:
     path.write_bytes(bytes(OTHER_PART_BYTES))
     os.utime(path, ns=(modified_ns, modified_ns))
     with pytest.raises(DamagedCheckpointError, match="checksum"):
-        parts.copy_part(replica, job.listeners[1], "", SAVE, lambda: True)
+        parts.copy_parts({1: replica}, job.listeners[1], "", SAVE, lambda: True)
     assert not replica.list_snapshots()

@@ -15,10 +15,11 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.transfers import MemoryReader, RangeReader, TransferCanceledError, TransferPool
+from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
-from ciuic_store.snapshots.memory_tier import MemoryTier, ShardCorrupt
+from ciuic_store.snapshots.memory_tier import ShardCorrupt
 from tests.component.agent.test_uploader import (
     CHECKPOINT,
     DATA,
@@ -100,7 +101,7 @@ async def test_shards_move_concurrently_even_if_one_rank_is_late(
 
         monkeypatch.setattr(run, name, meet)
     tiers, fetched = (
-        {rank: MemoryTier(tmp_path / f"{name}{rank}", rank, WORLD) for rank in range(WORLD)} for name in "ab"
+        {rank: BufferTier(tmp_path / f"{name}{rank}", rank, WORLD) for rank in range(WORLD)} for name in "ab"
     )
     worker = start_source_uploader(run, SnapshotSource(lambda: tiers))
     for rank, tier in tiers.items():

@@ -29,9 +29,9 @@ from ciuic_store.backends.base import (
 )
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
+from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import file, save
@@ -44,7 +44,7 @@ DATA = b"a shard" * 1000
 
 
 def start_uploader(
-    run: CheckpointRepository, tier: MemoryTier, clock: Callable[[], float] = time.monotonic
+    run: CheckpointRepository, tier: BufferTier, clock: Callable[[], float] = time.monotonic
 ) -> Uploader:
     return start_source_uploader(run, SnapshotSource(lambda: {0: tier}), clock)
 
@@ -71,8 +71,8 @@ def start_source_uploader(
     return worker
 
 
-def make_filled_tier(directory: Path, data: bytes = DATA) -> MemoryTier:
-    tier = MemoryTier(directory / "rank-0", 0, WORLD)
+def make_filled_tier(directory: Path, data: bytes = DATA) -> BufferTier:
+    tier = BufferTier(directory / "rank-0", 0, WORLD)
     tier.prepare(len(data), 1)
     assert tier.write(CHECKPOINT, persist=True, chunks=[memoryview(data)], size_bytes=len(data))
     return tier
@@ -85,12 +85,12 @@ def upload_other_shard(run: CheckpointRepository, checkpoint: CheckpointId = CHE
     run.put_shard(record, MemoryReader(payload))
 
 
-def uploaded(tier: MemoryTier) -> Callable[[], bool]:
+def uploaded(tier: BufferTier) -> Callable[[], bool]:
     return lambda: all(snapshot.upload_finished for snapshot in tier.list_snapshots())
 
 
 async def test_peer_uploads_and_commits_the_replica_of_slot_0(run: CheckpointRepository, tmp_path: Path) -> None:
-    replica, own = (MemoryTier(tmp_path / str(rank), rank, WORLD) for rank in range(WORLD))
+    replica, own = (BufferTier(tmp_path / str(rank), rank, WORLD) for rank in range(WORLD))
     for tier in (replica, own):
         tier.prepare(len(DATA), 1)
         assert tier.write(CHECKPOINT, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA))
@@ -377,7 +377,7 @@ async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
 async def test_memory_only_snapshot_is_uploaded_on_request(
     run: CheckpointRepository, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    tier = MemoryTier(tmp_path / "rank-0", 0, WORLD)
+    tier = BufferTier(tmp_path / "rank-0", 0, WORLD)
     tier.prepare(len(DATA), 1)
     assert tier.write(CHECKPOINT, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     worker = start_uploader(run, tier)
@@ -421,7 +421,7 @@ async def test_rollback_is_not_recorded_without_checkpoints(
         return work_once(worker)
 
     monkeypatch.setattr(Uploader, "work_once", counted)
-    worker = start_uploader(run, MemoryTier(tmp_path / "rank-0", 0, WORLD))
+    worker = start_uploader(run, BufferTier(tmp_path / "rank-0", 0, WORLD))
     worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT), shard_count=WORLD))
     seen = len(passes)
     await eventually("a full iteration of the uploader", lambda: len(passes) > seen + 1)

@@ -17,7 +17,8 @@ import pytest
 from ciuic.ipc.messages import Sender
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.snapshots.memory_tier import HEADER_BYTES, MemoryTier
+from ciuic_store.buffer_tier import BufferTier
+from ciuic_store.snapshots.memory_tier import HEADER_BYTES
 from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support.processes.agents import start_directive
 from tests.support.processes.ranks import STALL_TIMEOUT_SECONDS, call, single_rank_env
@@ -49,8 +50,8 @@ class Rank:
         self.writer.write(pending, number, self.state)
 
 
-def tier(directory: Path) -> MemoryTier:
-    return MemoryTier(directory / "memory", 0, 1)
+def tier(directory: Path) -> BufferTier:
+    return BufferTier(directory / "memory", 0, 1)
 
 
 def list_snapshot_steps(directory: Path) -> list[int]:

@@ -24,7 +24,8 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.snapshots.memory_tier import MemoryTier, SnapshotHeader
+from ciuic_store.buffer_tier import BufferTier
+from ciuic_store.snapshots.memory_tier import SnapshotHeader
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.s3_server import S3Server
@@ -192,8 +193,8 @@ class Job:
     def tier_directory(self, rank: int) -> Path:
         return self.directory / "memory" / f"rank-{rank}"
 
-    def tier(self, rank: int) -> MemoryTier:
-        return MemoryTier(self.tier_directory(rank), rank, self.world_size)
+    def tier(self, rank: int) -> BufferTier:
+        return BufferTier(self.tier_directory(rank), rank, self.world_size)
 
     def list_snapshots(self, rank: int) -> list[SnapshotHeader]:
         return self.tier(rank).list_snapshots()

@@ -18,7 +18,7 @@ from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.directories import restore
 from ciuic_agent.directories.announcements import Announcement
 from ciuic_agent.directories.confinement import PathSigner
-from ciuic_agent.directories.source import DirectorySource
+from ciuic_agent.directories.source import DirectoryCheckpoints
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive
@@ -93,7 +93,7 @@ def configure(directory: Path | str) -> AgentConfig:
 
 
 def restore_in_new_pod(run: CheckpointRepository, directory: Path | str = "") -> None:
-    DirectorySource(configure(directory), run).prepare_directories(DIRECTIVE, CHECKPOINT, lambda: True)
+    DirectoryCheckpoints(configure(directory), run).prepare(DIRECTIVE, CHECKPOINT, lambda: True)
 
 
 @contextmanager
@@ -220,10 +220,10 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
         stages = (TrainingStage("1", "Test", expand(stage) if stage else None),)
         files = {expand(name): expand(link) for name, link in files.items()}
         run = commit(base, expand(root), files, "a guessed key", stages=stages, has_discovered_root=True)
-        source, downloader = DirectorySource(configure(output), run), restore.Downloader(run, lambda: True)
+        source, downloader = DirectoryCheckpoints(configure(output), run), restore.Downloader(run, lambda: True)
         with suppress(RestoreRefusedError, DamagedCheckpointError, ExportError, OSError):
             if use == "own":
-                source.prepare_directories(DIRECTIVE, CHECKPOINT, lambda: True)
+                source.prepare(DIRECTIVE, CHECKPOINT, lambda: True)
             elif use == "export":
                 write_files(list_saved_files(downloader.open(CHECKPOINT)), unpacked)
             else:

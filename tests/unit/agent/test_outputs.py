@@ -29,7 +29,7 @@ def uploader(tmp_path: Path) -> OutputUploader:
         write_file(tmp_path / name, "data")
     store = open_store(StoreConfig(bucket="", prefix="run", directory=str(tmp_path / "store")))
     repository = CheckpointRepository(store, "run", compatibility_key="", job_uid="job")
-    source = SnapshotSource(dict, repository, get_replica_tiers=dict, locate_peer=lambda *_: None)
+    source = SnapshotSource(dict, repository)
     result = OutputUploader(source, repository)
     result.workspace = Workspace(tmp_path / "workspace")
     result.handle_ranks_starting(1, 0)

@@ -3,15 +3,17 @@
 import random
 import zlib
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from ciuic_agent.checkpoints.snapshots import PeerShard, SnapshotSource
+from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Restore, Tier
+from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.shards import ShardStream
 from ciuic_store.snapshots import checksum, memory_tier
-from ciuic_store.snapshots.memory_tier import HEADER_BYTES, MemoryTier, ShardCorrupt
+from ciuic_store.snapshots.memory_tier import HEADER_BYTES, ShardCorrupt
 from ciuic_store.snapshots.resharding import Copy, plan_copies
 
 DATA = memoryview(random.Random(0).randbytes(1000))
@@ -19,8 +21,8 @@ OLDER, NEWER = CheckpointId(1, 1), CheckpointId(2, 1)
 
 
 @pytest.fixture
-def tier(tmp_path: Path) -> MemoryTier:
-    tier = MemoryTier(tmp_path, 0, 1, max_buffers=2)
+def tier(tmp_path: Path) -> BufferTier:
+    tier = BufferTier(tmp_path, 0, 1, max_buffers=2)
     tier.prepare(len(DATA), 1)
     for checkpoint in (OLDER, NEWER):
         tier.write(checkpoint, persist=False, chunks=[DATA], size_bytes=len(DATA))
@@ -40,7 +42,7 @@ def passes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
-def corrupt_newer(tier: MemoryTier) -> None:
+def corrupt_newer(tier: BufferTier) -> None:
     with tier.list_buffer_files()[1].open("r+b") as file:
         file.seek(HEADER_BYTES + 500)
         file.write(bytes([DATA[500] ^ 1]))
@@ -52,7 +54,7 @@ def test_checksum_of_chunks_equals_that_of_the_whole(monkeypatch: pytest.MonkeyP
     assert checksum.compute_crc32(DATA[:size_bytes]) == zlib.crc32(DATA[:size_bytes])
 
 
-def test_verdict_holds_for_one_attempt_and_is_shared(tier: MemoryTier, passes: list[int]) -> None:
+def test_verdict_holds_for_one_attempt_and_is_shared(tier: BufferTier, passes: list[int]) -> None:
     for _ in ("agent", "rank"):
         tier.verify(NEWER, attempt=2)
     assert passes == [len(DATA)]
@@ -65,13 +67,13 @@ def test_verdict_holds_for_one_attempt_and_is_shared(tier: MemoryTier, passes: l
     tier.verify(OLDER, attempt=4)
 
 
-def test_fetched_shard_replaces_the_corrupt_one_and_is_not_verified_again(tier: MemoryTier, passes: list[int]) -> None:
+def test_fetched_shard_replaces_the_corrupt_one_and_is_not_verified_again(tier: BufferTier, passes: list[int]) -> None:
     corrupt_newer(tier)
-    shard = PeerShard(ShardStream(len(DATA), (chunk for chunk in [DATA])), persist=False)
-    source = SnapshotSource(lambda: {0: tier}, locate_peer=lambda *_: lambda _rank: shard)
+    store = Mock(read_shard=lambda *_: ShardStream(len(DATA), (chunk for chunk in [DATA])))
+    source = SnapshotSource(lambda: {0: tier}, store)
     with pytest.raises(ShardCorrupt):
         source.verify_restored(NEWER, attempt=2)
-    directive = Directive(attempt=3, run=True, slot=0, restore=Restore(checkpoint=NEWER, tier=Tier.PEER))
+    directive = Directive(attempt=3, run=True, slot=0, restore=Restore(checkpoint=NEWER, tier=Tier.STORE))
     assert source.verify(directive) == (OLDER,)
     source.prepare(directive, lambda: True)
     source.verify_restored(NEWER, attempt=3)

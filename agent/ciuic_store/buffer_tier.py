@@ -1,0 +1,87 @@
+"""The snapshot buffers of one rank of the built-in trainer, as the `PartTier` that the agent uses."""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.transfers import MemoryReader
+from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint
+from ciuic_store.shards import ShardReader, ShardStream, list_blocks
+from ciuic_store.snapshots.memory_tier import (
+    MemoryTier,
+    MemoryTierError,
+    ShardCorrupt,
+    SnapshotHeader,
+    SnapshotNotFoundError,
+)
+from ciuic_store.tiers import PartSummary, Shard
+
+
+class BuffersBusyError(MemoryTierError):
+    """Every buffer is pinned or holds the newest snapshot."""
+
+
+class BufferTier(MemoryTier):
+    def summarize(self, checkpoint: CheckpointId) -> PartSummary:
+        for header in self.list_snapshots():
+            if header.checkpoint == checkpoint:
+                return PartSummary(_describe(header), header.persist)
+        raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
+
+    def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
+        """A snapshot has only one checksum, so it is verified as a whole while it is written."""
+        record = reader.manifest.shards[rank]
+        ranges = [(reader.key(rank), block) for block in list_blocks(record.size_bytes)]
+        with closing(reader.store.read_ranges(ranges, reader.is_needed)) as blocks:
+            content = ShardStream(record.size_bytes, (memoryview(block) for block in blocks))
+            try:
+                self.write_stream(record.checkpoint, content, persist=persist, crc32=record.crc32)
+            except ShardCorrupt as error:
+                raise DamagedCheckpointError(f"the shard from {reader.place} was overwritten or is corrupt") from error
+
+    def write_stream(
+        self, checkpoint: CheckpointId, content: ShardStream, *, persist: bool = False, crc32: int | None = None
+    ) -> None:
+        """Write a shard to a free buffer. Raises the errors of the stream, MemoryTierError or OSError."""
+        size_bytes, chunks = content
+        with closing(chunks):
+            self.prepare(size_bytes, ranks=1)
+            reservation = self.reserve(persist=True)
+            if reservation is None:
+                raise BuffersBusyError(f"all snapshot buffers of rank {self._rank} are in use")
+            self.write_reserved(
+                reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes, expected_crc32=crc32
+            )
+
+    @contextmanager
+    def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Shard]:
+        pinned, header = self.pin(checkpoint)
+        try:
+            payload = pinned.payload()
+            yield Shard(
+                _describe(header, read_best_checkpoint(payload)), MemoryReader(payload, is_needed, header.crc32)
+            )
+        finally:
+            pinned.close()
+            if not is_needed():
+                self.discard(checkpoint)  # It was pinned when the other off-lineage snapshots were discarded.
+
+    def request_upload(self, checkpoint: CheckpointId) -> None:
+        with suppress(SnapshotNotFoundError), self.pin(checkpoint)[0] as pinned:
+            pinned.request_upload()
+
+    def finish_upload(self, checkpoint: CheckpointId) -> None:
+        with suppress(SnapshotNotFoundError), self.pin(checkpoint)[0] as pinned:
+            pinned.finish_upload()
+
+
+def _describe(header: SnapshotHeader, best: CheckpointId | None = None) -> ShardRecord:
+    return ShardRecord(
+        rank=header.rank,
+        world_size=header.world_size,
+        checkpoint=header.checkpoint,
+        size_bytes=header.size_bytes,
+        block_size_bytes=max(1, header.size_bytes),
+        crc32s=(header.crc32,),
+        best=best,
+    )

@@ -1,0 +1,106 @@
+"""The interface of the places in a pod that keep parts of checkpoints.
+
+A part is what one rank of the built-in trainer, or one pod of a script, contributes to a checkpoint. In the store it is one shard.
+A tier keeps the newest parts of one rank or pod, in memory or on a local disk: `BufferTier` in the trainer's buffers, and
+`FileTier` as files. Uploads, replicas, handoffs and the server for peers use only this interface.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.transfers import RangeReader
+from ciuic_store.manifest import ShardRecord
+from ciuic_store.shards import ShardReader
+
+
+class PartHeader(Protocol):
+    @property
+    def checkpoint(self) -> CheckpointId: ...
+
+    @property
+    def persist(self) -> bool:
+        """Whether the part has been marked for upload."""
+
+    @property
+    def upload_finished(self) -> bool: ...
+
+
+class PartSummary(msgspec.Struct, frozen=True):
+    """What a peer must know to copy a part."""
+
+    record: ShardRecord
+    persist: bool
+
+
+class Shard(NamedTuple):
+    """One object for the store. `body` is valid only while its upload is open."""
+
+    record: ShardRecord
+    body: RangeReader
+
+
+class PartTier(Protocol):
+    """Only `receive` and reads take time. Reading a missing part raises SnapshotNotFoundError."""
+
+    def list_snapshots(self) -> Sequence[PartHeader]:
+        """Return the complete parts, newest first, without verifying them."""
+
+    def summarize(self, checkpoint: CheckpointId) -> PartSummary: ...
+
+    def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
+        """Return bytes of a part. They never block the writer of a newer part, so the caller must verify them."""
+
+    def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
+        """Copy and verify the part that is shard `rank` of a reader. Raises its errors, MemoryTierError or OSError."""
+
+    def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> AbstractContextManager[Shard]:
+        """Provide a part for its upload. Reading raises ShardCorrupt or FileChangedError unless it is intact."""
+
+    def request_upload(self, checkpoint: CheckpointId) -> None: ...
+
+    def finish_upload(self, checkpoint: CheckpointId) -> None:
+        """Record that an upload has finished or was canceled."""
+
+    def discard(self, checkpoint: CheckpointId) -> bool:
+        """Stop listing a part. Returns False if a reader has pinned it."""
+
+
+Tiers = Mapping[int, PartTier]
+"""The tiers of one pod, keyed by the number of their shard: a global rank, or the pod's slot."""
+
+
+class TierLayout(Protocol):
+    """The places of a pod's own parts and of its replicas."""
+
+    nodes: int
+
+    def get_tiers(self, slot: int) -> Tiers: ...
+
+    def get_replica_tiers(self, slot: int) -> Tiers: ...
+
+    def delete_other_tiers(self, slot: int) -> None: ...
+
+
+def list_snapshots(tiers: Tiers) -> tuple[CheckpointId, ...]:
+    """Return the checkpoints of which every tier has its part, newest first."""
+    per_tier = [{header.checkpoint for header in tier.list_snapshots()} for tier in tiers.values()]
+    return tuple(sorted(set.intersection(*per_tier), reverse=True)) if per_tier else ()
+
+
+def list_missing(tiers: Tiers, checkpoint: CheckpointId) -> list[int]:
+    """Return the numbers of the tiers that lack their part of a checkpoint."""
+    return [number for number, tier in tiers.items() if checkpoint not in list_snapshots({number: tier})]
+
+
+def discard_parts(tiers: Tiers, is_kept: Callable[[CheckpointId], bool]) -> list[CheckpointId]:
+    """Discard all other parts unless they are pinned, and return their checkpoints."""
+    discarded = set()
+    for tier in tiers.values():
+        for header in tier.list_snapshots():
+            if not is_kept(header.checkpoint) and tier.discard(header.checkpoint):
+                discarded.add(header.checkpoint)
+    return sorted(discarded)
