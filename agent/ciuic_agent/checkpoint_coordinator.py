@@ -66,7 +66,7 @@ class CheckpointCoordinator:
             Orders(overhead_fraction=pod.config.save_overhead_fraction, runs_user_hooks=pod.config.runs_user_hooks)
         )
         self._source, layout = self._create_source()
-        self.replicator = Replicator(pod.config, layout)
+        self.replicator = Replicator(pod.config, layout, is_paused=self._source.is_loading)
         self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(layout, on_change)
         self._directive_at = time.monotonic()
@@ -174,8 +174,6 @@ class CheckpointCoordinator:
         # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
         self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
         self._source.discard_off_lineage(directive)
-        if not self._pod.config.capabilities.has_checkpoint_directory:
-            self.replicator.begin_attempt(directive)
 
     def start_restore(self, directive: Directive) -> None:
         """Start loading the directive's checkpoint into the memory tier or the checkpoint directory in the background."""
@@ -184,9 +182,9 @@ class CheckpointCoordinator:
         def is_needed() -> bool:
             return self._pod.local.attempt == directive.attempt and not self._pod.is_terminating
 
-        fetch = functools.partial(self._source.prepare, directive, is_needed)
-        verify = functools.partial(self._source.verify_restored, attempt=directive.attempt)
-        self.restorer.start(checkpoint, fetch, is_needed, verify)
+        prepare = functools.partial(self._source.prepare, directive, is_needed)
+        complete = functools.partial(self._source.complete_restore, attempt=directive.attempt)
+        self.restorer.start(checkpoint, prepare, is_needed, complete)
 
     def list_local(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints of which this pod has its own part, without verifying them."""
@@ -222,8 +220,8 @@ class CheckpointCoordinator:
             self.requests.begin_attempt(attempt_dir)
             if self._pod.directive is not None:
                 self.requests.apply_directive(self._pod.directive)
-                # An earlier start would take the connections that the restore needs.
-                self.replicator.begin_attempt(self._pod.directive)
+        if self._pod.directive is not None:  # An earlier start would take the connections that the restore needs.
+            self.replicator.begin_attempt(self._pod.directive)
 
     def handle_rank_failed(self) -> None:
         if self._ranks_started_at is not None:

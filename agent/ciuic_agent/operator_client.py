@@ -68,11 +68,13 @@ class OperatorClient:
         token_path: Path,
         build_report: Callable[[], Report],
         on_directive: Callable[[Directive], None],
+        is_terminating: Callable[[], bool] = lambda: False,
     ) -> None:
         self._config = config
         self._token_path = token_path
         self._build_report = build_report
         self._on_directive = on_directive
+        self._is_terminating = is_terminating
         self._report_requested = asyncio.Event()
         self._may_send = asyncio.Event()
         """Set when an immediate report is requested or the operator has answered the last report."""
@@ -105,7 +107,7 @@ class OperatorClient:
             try:
                 await self._run_connection()
             except ConnectionRejectedError as rejection:
-                self._warnings.log(f"the operator rejected the connection, retrying: {rejection}")
+                self._log_refusal(f"the operator rejected the connection, retrying: {rejection}")
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 self._warnings.log(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
             duration_seconds = asyncio.get_running_loop().time() - started_at
@@ -131,7 +133,11 @@ class OperatorClient:
                 await race(self._send_reports(socket), self._receive_directives(socket))
             finally:
                 await socket.close()
-            self._warnings.log(f"the operator closed the connection (code {socket.close_code})")
+            self._log_refusal(f"the operator closed the connection (code {socket.close_code})")
+
+    def _log_refusal(self, message: str) -> None:
+        """The operator refuses a terminating pod once that has been replaced, while it may still be uploading."""
+        self._warnings.log(message, level=logging.DEBUG if self._is_terminating() else logging.WARNING)
 
     def _build_headers(self) -> dict[str, str]:
         token = self._token_path.read_text().strip() if self._token_path.exists() else ""

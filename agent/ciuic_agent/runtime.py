@@ -85,6 +85,9 @@ class Runtime:
         self.reporter = Reporter(self._pod, self._runner, self._checkpoints, self._resource_pressure)
         self._archiver = archiver
 
+    def is_terminating(self) -> bool:
+        return self._pod.is_terminating
+
     async def run(self, request_report: Callable[[], None], early_signals: Sequence[int] = ()) -> int:
         """Run until the supervisor decides to exit, and return the exit code.
 
@@ -204,7 +207,9 @@ async def serve(
     """Run the agent until it must exit, send a final report and return the exit code."""
     runtime = Runtime(setup, archiver)
     guard_loop_if_requested()
-    client = OperatorClient(setup.config, token_path, runtime.build_report, runtime.handle_directive)
+    client = OperatorClient(
+        setup.config, token_path, runtime.build_report, runtime.handle_directive, runtime.is_terminating
+    )
     connection = keep_running("operator connection", client.run)
     try:
         code = await runtime.run(client.request_report, early_signals)

@@ -42,6 +42,7 @@ from ciuic.protocol.records import Finding
 
 from . import injection
 from .patching import after_fork, guarded, log
+from .pending_files import pending_files
 from .state_digest import StateTracker
 
 PathLike = Union[str, "os.PathLike[str]"]
@@ -142,6 +143,7 @@ class CheckpointEvents:
         """
         if ATTEMPT_DIR not in os.environ or self.is_follower:
             return None
+        pending_files.wait_for_automatic_save()
         if reports_saves:
             Fact.REPORTING_STAGE.record(self._attempt_dir)
         resolved = None if directory is None else str(Path(directory).resolve())
@@ -282,6 +284,7 @@ class CheckpointEvents:
         stage = self._stage
         if stage is None:
             return
+        pending_files.wait_for_own_save()
         finished = [*self._list_begun_stages(), replace(stage, step=max(stage.offset, self._job_step))]
         write_json(self._get_stages_file(), finished[-records.MAX_STAGES :])
         if self._has_unsecured_save:
@@ -406,6 +409,7 @@ class CheckpointEvents:
         elif self._has_unsecured_save and not observations.open_saves and self._has_previous_save_ended():
             self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
             self._has_unsecured_save = False
+        pending_files.wait_for_own_save()  # This save may have to carry it, as the best one.
         self.read_state(content)
         with self._lock:
             open_saves = (*self._observations.open_saves, path)[-MAX_ENTRIES:]

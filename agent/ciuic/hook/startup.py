@@ -34,8 +34,10 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 
 from . import activity, adapters, fork_point, launcher_support, numa_binding, ray_support, registration, trackers
 from .divergence import divergence
+from .heartbeats import heartbeats
 from .installer import installer
 from .patching import after_import, before_call, guarded, wrap
+from .pending_files import pending_files
 from .step_timing import step_timer
 
 LAUNCHERS = {
@@ -161,6 +163,7 @@ def _install(directory: Path) -> None:
     _watch_progress_api()
     step_timer.is_enabled = not ray_support.is_member()  # An actor waits for its driver, which looks like loading data.
     activity.install()
+    pending_files.install(heartbeats.refresh)
     ray_support.install()
     installer.install(adapters.ADAPTERS)
     trackers.install(has_stable_rank=not ray_support.is_member())

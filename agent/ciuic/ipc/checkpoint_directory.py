@@ -145,6 +145,8 @@ class Briefing:
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
     digests: tuple[Digest, ...] = ()
+    pending_directories: tuple[str, ...] = ()
+    """The script's own checkpoints whose large files arrive in the background."""
 
 
 def mask_timestamps(path: str) -> str:

@@ -1,10 +1,12 @@
 """Gathers the files of an automatic save that this pod's ranks load, in a directory of the agent.
 
 The pod's own files are verified where they are, and linked. The others come from the pods that hold them, or from the store
-if a part is in no pod. A new pod keeps its own part, so that a second failure does not fetch it again.
+if a part is in no pod. A new pod keeps its own part, so that a second failure does not fetch it again. Only the indexes are
+read before the ranks start.
 """
 
 import logging
+import shutil
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -19,7 +21,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive, Listener, Restore, Tier
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.tiers import PartTier, list_snapshots
+from ciuic_store.tiers import PartTier, list_missing, list_snapshots
 
 logger = logging.getLogger(__name__)
 
@@ -27,14 +29,14 @@ BUSY_PEER_SECONDS = 20.0
 """All pods may need the files of one, which refuses connections beyond a limit. A read is repeated for this long."""
 
 
-def restore_automatic_save(
+def plan_restore(
     config: AgentConfig,
     storage: AutomaticSaveStorage,
     directive: Directive,
     downloader: Downloader,
     confine: Callable[[RestorePlan], RestorePlan],
 ) -> RestoredAutomaticSave:
-    """Restore the directive's checkpoint. Raises OSError and the errors of `CheckpointSource.prepare`."""
+    """Plan the directive's restore. This and `fetch` raise OSError and the errors of `CheckpointSource.prepare`."""
     wanted, slot = directive.restore, directive.slot
     assert wanted is not None
     if not wanted.holders:  # The operator has not seen this pod's report yet.
@@ -48,30 +50,37 @@ def restore_automatic_save(
         if is_in_pods:
             downloader.readers[checkpoint] = parts.open(holders)
         indexes = downloader.read_indexes(checkpoint)
-        if not all(index.part.is_automatic and index.part.checkpoint == checkpoint for index in indexes):
-            raise DamagedCheckpointError("its parts belong to different saves")
+    if not all(index.part.is_automatic and index.part.checkpoint == checkpoint for index in indexes):
+        raise DamagedCheckpointError("its parts belong to different saves")
+    is_here = holders.get(slot) is own
 
-        own_dir = None
-        if holders.get(slot) is own:
-            own.verify(checkpoint)
-            own_dir = own.get_files_dir(checkpoint)
-        elif is_in_pods:
-            own.receive(downloader.open(checkpoint), slot, persist=parts.summaries[slot].persist)
-            own_dir = own.get_files_dir(checkpoint)
+    sizes = restore.plan_automatic_save(config, downloader, checkpoint, slot, "/").files.values()
+    size_bytes = sum(file.version.size_bytes for file in sizes if file.is_needed)
+    root = storage.create_restored_dir(size_bytes, own.get_files_dir(checkpoint) if is_here else None)
+    if root is None:
+        raise DamagedCheckpointError(f"neither the memory nor the disk has room for its {format_bytes(size_bytes)}")
+    plan = confine(restore.plan_automatic_save(config, downloader, checkpoint, slot, str(root)))
 
-        sizes = restore.plan_automatic_save(config, downloader, checkpoint, slot, "/").files.values()
-        size_bytes = sum(file.version.size_bytes for file in sizes if file.is_needed)
-        root = storage.create_restored_dir(size_bytes, own_dir)
-        if root is None:
-            raise DamagedCheckpointError(f"neither the memory nor the disk has room for its {format_bytes(size_bytes)}")
-        plan = confine(restore.plan_automatic_save(config, downloader, checkpoint, slot, str(root)))
-        files = dict(plan.files)
-        for path, file in plan.files.items():
-            if file.is_own and own_dir is not None:
-                files[path] = replace(file, copy=own_dir / Path(path).relative_to(root))
-        restore.place_files(replace(plan, files=files), downloader)
-    logger.info("restored the automatic save %s to %s", checkpoint, root)
-    return RestoredAutomaticSave(plan, downloader)
+    def fetch() -> None:
+        shutil.rmtree(root, ignore_errors=True)  # An earlier try may have been interrupted.
+        root.mkdir()
+        with closing(parts):
+            if is_here:
+                own.verify(checkpoint)
+            elif is_in_pods and list_missing({slot: own}, checkpoint):
+                own.receive(downloader.open(checkpoint), slot, persist=parts.summaries[slot].persist)
+            _place_files(plan, own.get_files_dir(checkpoint) if is_here or is_in_pods else None, downloader)
+        logger.info("restored the automatic save %s to %s", checkpoint, root)
+
+    return RestoredAutomaticSave(plan, downloader, fetch)
+
+
+def _place_files(plan: RestorePlan, own_dir: Path | None, downloader: Downloader) -> None:
+    files = dict(plan.files)
+    for path, file in plan.files.items():
+        if file.is_own and own_dir is not None:
+            files[path] = replace(file, copy=own_dir / Path(path).relative_to(plan.root))
+    restore.place_files(replace(plan, files=files), downloader)
 
 
 def _locate_parts(wanted: Restore, storage: AutomaticSaveStorage, own_slot: int) -> Holders:

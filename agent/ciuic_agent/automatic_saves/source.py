@@ -8,7 +8,7 @@ Lifecycle of an automatic save:
 1. While `storage` has room, the orders name a directory. The ranks write to it, and report when all ranks have finished.
 2. A thread computes the checksums of this pod's files and renames them into its tier. Only then can the next save begin.
 3. The next pod copies the files. The store gets them only if the operator asks, because pods are about to be deleted.
-4. A restore gathers the files that the ranks load in a directory of the agent, where they stay until training has continued. The
+4. While the ranks start, a restore gathers the files that they load in a directory of the agent, until training has continued. The
    script's own directory is restored to the *base*, which is its newest own checkpoint before the automatic save.
 
 Invariants:
@@ -30,10 +30,10 @@ from pathlib import Path
 
 import msgspec
 
-from ciuic.ipc.attempt_directory import read_instruction
+from ciuic.ipc.attempt_directory import Fact, read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
 from ciuic.ipc.save_requests import AutomaticSave
-from ciuic_agent.automatic_saves.restore import restore_automatic_save
+from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -85,6 +85,8 @@ class _Attempt:
     """The script's own checkpoint that was restored, or that should have been."""
     signer: PathSigner
     finding: Finding | None = None
+    is_fetching: bool = False
+    """Whether the files of the restored automatic save have yet to be put in place."""
     has_restored_files: bool = False
     directory: Path | None = None
     """The directory with the ranks' records, once they have been started."""
@@ -169,7 +171,7 @@ class ScriptSource(CheckpointSource):
         if has_exited:
             self._storage.delete_incoming()
             return
-        if not self._config.save_overhead_fraction:
+        if not self._config.save_overhead_fraction or attempt.is_fetching:  # The part must stay where it is.
             return
         self._storage.yield_to_job()
         estimates = [state.estimated_bytes for state in states if state.estimated_bytes is not None]
@@ -177,7 +179,7 @@ class ScriptSource(CheckpointSource):
         if estimates and self._config.nodes > 1 and has_ray_node(directory):
             place = RAY_ON_SEVERAL_PODS
         elif estimates and self._uploading not in list_snapshots(self._get_tiers())[1:]:  # A save would replace it.
-            place = self._storage.choose_incoming_dir(max(0, sum(estimates)))
+            place = self._storage.choose_incoming_dir(max(0, sum(estimates)), has_own_save=bool(self._own.list_local()))
         self._requester.automatic_directory = place if isinstance(place, Path) else None
         self._requester.automatic_obstacle = place if isinstance(place, Finding) else attempt.error
 
@@ -296,7 +298,7 @@ class ScriptSource(CheckpointSource):
             checkpoint.step,
             base or part.base,
             PathSigner(directive.path_key),
-            has_restored_files=True,
+            is_fetching=True,
         )
         needs_base = any(stage.checkpoint is None for stage in automatic.plan.stages)  # It has the earlier stages.
         try:
@@ -320,10 +322,22 @@ class ScriptSource(CheckpointSource):
     def _restore(self, directive: Directive, is_needed: Callable[[], bool]) -> RestoredAutomaticSave:
         downloader = Downloader(self._repository, is_needed)
         confine = partial(self._own.confine, directive=directive, is_automatic=True)
-        try:
-            return restore_automatic_save(self._config, self._storage, directive, downloader, confine)
-        except OSError as error:
-            raise DamagedCheckpointError(f"its files cannot be written: {error}") from error
+        with _writing_files():
+            return plan_restore(self._config, self._storage, directive, downloader, confine)
+
+    def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
+        current = self._attempt
+        if current is None or not current.is_fetching or self._restored is None:
+            return
+        with _writing_files():
+            self._restored[1].fetch()
+        self._own.observe_resume()
+        current.is_fetching, current.has_restored_files = False, True
+        if current.directory is not None:
+            Fact.PENDING_AUTOMATIC_SAVE.clear(current.directory)
+
+    def is_loading(self) -> bool:
+        return self._own.is_loading()
 
     def is_prepared(self, attempt: int) -> bool:
         return self._own.is_prepared(attempt) and self._attempt is not None and self._attempt.number == attempt
@@ -331,7 +345,11 @@ class ScriptSource(CheckpointSource):
     def handle_ranks_starting(self, attempt_dir: Path) -> Mapping[str, str]:
         assert self._attempt is not None
         environ = self._own.handle_ranks_starting(attempt_dir)
+        # In this order, either this thread or the one of `complete_restore` clears the fact.
+        Fact.PENDING_AUTOMATIC_SAVE.record(attempt_dir)
         self._attempt.directory = attempt_dir
+        if not self._attempt.is_fetching:
+            Fact.PENDING_AUTOMATIC_SAVE.clear(attempt_dir)
         return environ
 
     def handle_rank_failed(self) -> None:
@@ -403,6 +421,15 @@ class ScriptSource(CheckpointSource):
 
     def get_outputs(self) -> SourceOutputs:
         return self._own.get_outputs()
+
+
+@contextmanager
+def _writing_files() -> Iterator[None]:
+    """Give up an automatic save, instead of failing the pod, if there is no place for its files."""
+    try:
+        yield
+    except OSError as error:
+        raise DamagedCheckpointError(f"its files cannot be written: {error}") from error
 
 
 def _list_stages(known: Sequence[TrainingStage], save: AutomaticSave, path: str) -> tuple[TrainingStage, ...]:

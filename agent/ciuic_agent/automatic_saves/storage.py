@@ -117,10 +117,11 @@ class AutomaticSaveStorage:
 
     # --- Space ---
 
-    def choose_incoming_dir(self, estimated_bytes: int) -> Path | Finding:
+    def choose_incoming_dir(self, estimated_bytes: int, *, has_own_save: bool = True) -> Path | Finding:
         """Return the directory for the next automatic save, or explain why there is none.
 
         The estimate applies until the job has saved. Until the peer has offered a part, it is taken to be as large as our own.
+        Until the script has made a save of its own, the job's peak lacks the memory for that, so one more part is reserved.
         """
         sizes = {}
         for name, tier in self._tiers.copy().items():
@@ -135,7 +136,8 @@ class AutomaticSaveStorage:
         with self._lock:
             for medium in Medium:
                 limits.append(self._gauge.measure(medium))
-                if needed_bytes < limits[-1].room_bytes:
+                reserved_bytes = own_bytes if medium is Medium.MEMORY and not has_own_save else 0
+                if needed_bytes + reserved_bytes < limits[-1].room_bytes:
                     self._medium = medium
                     return self._roots[medium] / "incoming"
         return explain_obstacle(needed_bytes, *limits)

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import Executor
+from functools import partial
 
 from ciuic_agent.checkpoints.source import InsufficientMemoryError, RestoreDelayedError, RestoreRefusedError
 from ciuic_agent.threads import run_in_thread
@@ -45,12 +46,15 @@ class Restorer:
         """The monotonic time of the first transient restore error, and the latest error message."""
         self._started_at = math.inf
 
+    @property
+    def _has_failed(self) -> bool:
+        return self.checkpoint_failure is not None or self.pod_failure is not None
+
     def get_delay(self, now: float) -> RestoreWait | None:
         """Return how long and why the restore has been delayed, or None if it is not delayed."""
         if self._delay is not None:
             return RestoreWait(seconds=now - self._delay[0], message=self._delay[1])
-        is_finished = (self.restored, self.checkpoint_failure, self.pod_failure) != (None, None, None)
-        if not is_finished and now - self._started_at > SLOW_RESTORE_SECONDS:
+        if not self._has_failed and now - self._started_at > SLOW_RESTORE_SECONDS:
             message = f"the checkpoint is still being loaded after {SLOW_RESTORE_SECONDS / 60:.0f} minutes"
             return RestoreWait(seconds=now - self._started_at, message=message)
         return None
@@ -63,31 +67,45 @@ class Restorer:
     def start(
         self,
         checkpoint: CheckpointId | None,
-        fetch: Callable[[], object],
+        prepare: Callable[[], object],
         is_needed: Callable[[], bool],
-        verify: Callable[[CheckpointId], None] = lambda checkpoint: None,
+        complete: Callable[[CheckpointId], None] = lambda checkpoint: None,
     ) -> None:
-        """Start or retry `fetch` in the background, unless a restore is already running.
+        """Start or retry `prepare` in the background, unless a restore is already running.
 
-        `checkpoint` is None if `fetch` only prepares a checkpoint directory for a start at step 0. `verify` follows a
-        successful `fetch`, and the start of the ranks does not wait for it.
+        `checkpoint` is None if `prepare` only readies a checkpoint directory for a start at step 0. `complete` follows a
+        successful `prepare`, and the start of the ranks does not wait for it.
         """
         if self._task is None or self._task.done():
             self._started_at = min(self._started_at, time.monotonic())
-            self._task = spawn(self._restore(checkpoint, fetch, is_needed, verify), name="restore")
+            self._task = spawn(self._restore(checkpoint, prepare, is_needed, complete), name="restore")
 
     async def _restore(
         self,
         checkpoint: CheckpointId | None,
-        fetch: Callable[[], object],
+        prepare: Callable[[], object],
         is_needed: Callable[[], bool],
-        verify: Callable[[CheckpointId], None],
+        complete: Callable[[CheckpointId], None],
     ) -> None:
-        outcome = await run_in_thread(self._threads, fetch)
+        is_prepared = await self._try(checkpoint, prepare, is_needed)
+        if is_prepared:
+            self.restored = checkpoint
+        self._on_change()
+        while is_prepared and checkpoint is not None and is_needed() and not self._has_failed:
+            is_complete = await self._try(checkpoint, partial(complete, checkpoint), is_needed)
+            self._on_change()
+            if is_complete:
+                return
+
+    async def _try(
+        self, checkpoint: CheckpointId | None, step: Callable[[], object], is_needed: Callable[[], bool]
+    ) -> bool:
+        """Run one step of a restore, record its delay or failure, and return whether it has succeeded."""
+        outcome = await run_in_thread(self._threads, step)
         if not is_needed():
-            return
+            return False
         if outcome is None:
-            self.restored, self._delay, self._started_at = checkpoint, None, math.inf
+            self._delay, self._started_at = None, math.inf
         elif isinstance(outcome, (StoreUnreachableError, StoreRejectedError, RestoreDelayedError)):
             # A transient error must not disqualify a valid checkpoint.
             subject = f"checkpoint {checkpoint.step}" if checkpoint is not None else "the checkpoint directory"
@@ -98,7 +116,10 @@ class Restorer:
             self._delay = since, message
             await asyncio.sleep(RETRY_SECONDS)
         elif checkpoint is not None and isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
-            self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(outcome)))
+            is_local_copy = isinstance(outcome, ShardCorrupt)
+            self.record_failure(
+                RestoreFailure(checkpoint=checkpoint, message=str(outcome), is_local_copy=is_local_copy)
+            )
         elif isinstance(outcome, InsufficientMemoryError):
             self._record_pod_failure("MemoryTierFull", str(outcome))
         elif isinstance(outcome, RestoreRefusedError):
@@ -113,21 +134,8 @@ class Restorer:
             action = f"load checkpoint {checkpoint}" if checkpoint else "prepare checkpoint.directory"
             message = f"the agent could not {action}: {type(outcome).__name__}: {outcome}"
             self._record_pod_failure("RestoreBroken", message, bug=outcome)
-        self._on_change()
-        if outcome is None and checkpoint is not None:
-            await self._verify(checkpoint, verify, is_needed)
+        return outcome is None
 
     def _record_pod_failure(self, reason: str, message: str, bug: Exception | None = None) -> None:
         logger.error("%s", message, exc_info=bug)
         self.pod_failure = AgentFailure(reason=reason, message=message, fingerprint=reason)
-
-    async def _verify(
-        self, checkpoint: CheckpointId, verify: Callable[[CheckpointId], None], is_needed: Callable[[], bool]
-    ) -> None:
-        outcome = await run_in_thread(self._threads, lambda: verify(checkpoint))
-        if isinstance(outcome, ShardCorrupt):
-            if is_needed():
-                self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(outcome), is_local_copy=True))
-        elif outcome is not None:
-            logger.error("verifying checkpoint %s failed, so the ranks verify it", checkpoint, exc_info=outcome)
-        self._on_change()

@@ -50,7 +50,7 @@ class SnapshotSource(CheckpointSource):
         self._verification = threading.Lock()
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
-        """Only headers are read, because the whole job waits for this. `verify_restored` checks the selected snapshot."""
+        """Only headers are read, because the whole job waits for this. `complete_restore` checks the selected snapshot."""
         with self._verification:  # The previous attempt's verification may be about to discard a snapshot.
             return self.list_local()
 
@@ -67,9 +67,10 @@ class SnapshotSource(CheckpointSource):
             with pinned:
                 pinned.record_verdict(directive.attempt, is_intact=True)
 
-    def verify_restored(self, checkpoint: CheckpointId, attempt: int) -> None:
+    def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
         def verify(tier: BufferTier) -> None:
-            with suppress(SnapshotNotFoundError):  # The rank has verified it, and has overwritten it since.
+            # The rank has verified it and has overwritten it since, or will report the error when it verifies it.
+            with suppress(SnapshotNotFoundError, OSError):
                 tier.verify(checkpoint, attempt)
 
         with self._verification:

@@ -10,7 +10,7 @@ Lifecycle. An agent has one source for its whole life. Each attempt uses it in t
 1. `verify`, once the old ranks are gone. The operator selects a checkpoint from the results of all pods.
 2. `follow` and `discard_off_lineage`, once that selection has fixed the attempt's lineage.
 3. `prepare`, until it succeeds or the attempt is superseded.
-4. `handle_ranks_starting`, and later `handle_ranks_exited`. `verify_restored` runs while the ranks initialize.
+4. `handle_ranks_starting`, and later `handle_ranks_exited`. `complete_restore` runs while the ranks initialize.
 
 Uploads are independent of these steps. They continue between attempts, so that a restart never waits for the store.
 
@@ -169,6 +169,10 @@ class CheckpointSource(ABC):
         """Note that nothing more is written in this attempt. This is called repeatedly."""
         return
 
+    def is_loading(self) -> bool:
+        """Return whether the ranks have yet to train from their checkpoint. Other transfers would delay them."""
+        return False
+
     def describe_use(self) -> CheckpointUse:
         """Return what the source has observed about whether the script saves and loads its checkpoints."""
         return CheckpointUse()
@@ -181,18 +185,18 @@ class CheckpointSource(ABC):
 
     @abstractmethod
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
-        """Put the directive's checkpoint, if any, where the ranks load it from. This is idempotent.
+        """Do the part of a restore, if any, that must precede the start of the ranks. This is idempotent.
 
         Raises DamagedCheckpointError if the checkpoint is unusable, and RestoreDelayedError, InsufficientMemoryError,
         StoreError or OSError otherwise. It ends early with an exception once `is_needed` returns False.
         """
 
-    def verify_restored(self, checkpoint: CheckpointId, attempt: int) -> None:
-        """Do the checks that `verify` and `prepare` have left out. The ranks wait for the result before they load anything.
+    @abstractmethod
+    def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
+        """Fetch and verify what `prepare` has left out. The ranks wait for the result before they load anything.
 
-        Raises ShardCorrupt if the pod's copy is corrupt, in which case the source no longer lists it.
+        Raises the errors of `prepare`, or ShardCorrupt if only the pod's copy is corrupt, which the source then no longer lists.
         """
-        return
 
     # --- Uploads: methods for the event loop ---
 

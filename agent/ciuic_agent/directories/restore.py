@@ -109,8 +109,27 @@ class RestorePlan:
         files = dict(self.files)
         for path, file in files.items():
             if not file.is_own and not file.is_carried and file.version.size_bytes > BLOCK_BYTES:
-                files[path] = replace(file, is_needed=False)
+                files[path] = replace(file, is_needed=False, is_remote=True)
         return replace(self, files=files)
+
+    def list_checkpoint_paths(self) -> tuple[str, ...]:
+        """Return the paths of the save and of the older ones that it keeps, unless they are the whole directory."""
+        paths = (self.name, *(str(Path(self.root, name)) for name in self.part.kept))
+        return tuple(path for path in paths if path != self.root)
+
+    def find_deferrable_files(self) -> dict[str, RestoredFile]:
+        """Return the large downloads that can follow the start of the ranks, if the checkpoint is not going to be loaded.
+
+        A checkpoint that is a single file cannot, because a script could not see that it exists.
+        """
+        if len(self.part.slots) > 1:  # The pods that share a volume would take each other's downloads for a save.
+            return {}
+        directories, deferrable = tuple(f"{path}/" for path in self.list_checkpoint_paths()), {}
+        for path, file in self.files.items():
+            is_large_download = file.is_needed and file.copy is None and file.version.size_bytes > BLOCK_BYTES
+            if is_large_download and path.startswith(directories) and not os.path.lexists(path):
+                deferrable[path] = file
+        return deferrable
 
     def list_other_roots(self) -> list[str]:
         """Return the directories of files that are neither below the root nor in the directory of a stage."""
@@ -156,10 +175,12 @@ class Downloader:
 
 @dataclass(frozen=True)
 class RestoredAutomaticSave:
-    """An automatic save that has been restored outside the script's directories."""
+    """An automatic save that is restored outside the script's directories."""
 
     plan: RestorePlan
     downloader: Downloader
+    fetch: Callable[[], None]
+    """Puts the files in place."""
     keeps_directories: bool = False
     """Whether the script's directories stay as they are, because its own checkpoint cannot be restored."""
 
@@ -213,7 +234,6 @@ def plan_download(
             if place.checkpoint != index.part.checkpoint and place.checkpoint not in required:
                 logger.warning("%s is not restored, because a fork has only the files of the save itself", path)
                 continue
-            is_bound = is_private(name) and not first.has_moving_workers
             is_foreign = has_same_topology and not is_own
             is_remote = is_foreign and not version.link and _can_fetch_later(config, first, name)
             file = RestoredFile(
@@ -222,7 +242,7 @@ def plan_download(
                 is_carried=name in index.part.carried,
                 copy=find_copy(path, version),
                 stored=place,
-                is_needed=not (is_remote or (is_foreign and is_bound)),
+                is_needed=not is_remote,
                 is_remote=is_remote,
             )
             preferred = files.setdefault(path, file)
@@ -245,6 +265,9 @@ def plan_download(
 
 
 def _can_fetch_later(config: AgentConfig, part: Part, name: str) -> bool:
+    """Return whether another pod's file can wait until a rank asks for it."""
+    if is_private(name) and not part.has_moving_workers:
+        return True
     if not config.startup_hook:
         return False
     # A name alone proves nothing: a fork without an adapter may look for the same files in another way.
@@ -278,8 +301,8 @@ def place_files(plan: RestorePlan, downloader: Downloader) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
     # A script may edit a small file, such as the trainer's state, which must not change the save.
     small = {path: file for path, file in needed.items() if file.copy and file.version.size_bytes < MIN_LINK_BYTES}
-    _create_files(small, downloader, may_link=False)
-    _create_files({path: file for path, file in needed.items() if path not in small}, downloader, may_link=True)
+    create_files(small, downloader, may_link=False)
+    create_files({path: file for path, file in needed.items() if path not in small}, downloader, may_link=True)
 
 
 def require_commit(repository: CheckpointRepository | None, checkpoint: CheckpointId, *, is_staged: bool) -> None:
@@ -299,6 +322,8 @@ class DirectoryPreparer:
     downloader: Downloader | None
     is_needed: Callable[[], bool]
     keeps_files: bool = False
+    deferred: frozenset[str] = frozenset()
+    """The files that are fetched later."""
 
     def prepare(self, volumes: Sequence[Volume]) -> None:
         """Prepare each volume, or wait for the pod that was elected to prepare a shared one."""
@@ -410,11 +435,14 @@ class DirectoryPreparer:
 
     def _write_files(self, volume: Volume, paths: Sequence[str]) -> None:
         files = self.plan.files if self.plan else {}
+        for path in self.deferred.intersection(paths):
+            Path(path).parent.mkdir(parents=True, exist_ok=True)
+        paths = [path for path in paths if path not in self.deferred]
         size_bytes = sum(files[path].version.size_bytes for path in paths)
         may_link = bool(paths) and not volume.has_room(size_bytes, size_bytes)
         written = {path: volume.create_temporary_path(self.directive.attempt) for path in paths}
         try:
-            _create_files({written[path]: files[path] for path in paths}, self.downloader, may_link=may_link)
+            create_files({written[path]: files[path] for path in paths}, self.downloader, may_link=may_link)
             replaced = [path for path, temporary in written.items() if not _was_appended_to(path, temporary)]
             # The links come first, because a path that leads through one is not a file of this directory.
             volume.move_aside(self.directive.attempt, _find_links_above(replaced, volume.root))
@@ -556,7 +584,7 @@ def _find_links_above(paths: Iterable[str], root: Path) -> set[str]:
     return links
 
 
-def _create_files(files: Mapping[Path, RestoredFile], downloader: Downloader | None, *, may_link: bool) -> None:
+def create_files(files: Mapping[Path, RestoredFile], downloader: Downloader | None, *, may_link: bool) -> None:
     """Create each file from its local copy, or else from its archive."""
     copies, downloads = {}, []
     for target, file in files.items():

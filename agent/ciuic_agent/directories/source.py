@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from ciuic.ipc.attempt_directory import write_instruction
+from ciuic.ipc.attempt_directory import Fact, write_instruction
 from ciuic.ipc.checkpoint_directory import (
     DIRECTORY_ENV,
     STATE_PREFIX,
@@ -46,6 +46,7 @@ from ciuic_agent.directories.restore import (
     Downloader,
     RangeServer,
     RestoredAutomaticSave,
+    RestoredFile,
     RestorePlan,
 )
 from ciuic_agent.directories.volume import StagedPart, Volume
@@ -56,7 +57,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
 from ciuic_store.archive import ArchiveReader, FileChangedError, Part, Reference, read_index
-from ciuic_store.backends.base import ObjectNotFoundError, StoreError
+from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
 from ciuic_store.repository import CheckpointRepository
@@ -69,6 +70,7 @@ POLL_SECONDS = (0.25, 5.0)
 """The range of the pause between scans. A directory that is slow to list is scanned less often."""
 REQUEST_POLL_SECONDS = 0.05
 DELETION_POLL_SECONDS = 2.0
+RETRY_SECONDS = 1.0
 COPY_SECONDS = 5.0
 """The ranks wait this long for a copy of a restored checkpoint that the store lacks. The rest is copied as they start."""
 MIN_REFERENCE_BYTES = 16 * 1024**2
@@ -99,6 +101,8 @@ class DirectoryCheckpoints:
         self._attempt_dir: Path | None = None
         self._unprotected: Iterator[None] = iter(())
         """Advancing this iterator copies one file of the restored checkpoint."""
+        self._deferred: Mapping[str, RestoredFile] = {}
+        """The files of the restored checkpoint that are fetched once the ranks train, or wait for them."""
         self._injects_resume = True
         self._resume_path = ""
         self._is_directory_new = False
@@ -157,7 +161,7 @@ class DirectoryCheckpoints:
                         pass
             except StoreError as error:
                 errors.log(f"a rank waits for a part of its checkpoint: {error}", key=type(error).__name__)
-                time.sleep(1.0)
+                time.sleep(RETRY_SECONDS)
             except TransferCanceledError:
                 self._attempt_dir = None
             time.sleep(REQUEST_POLL_SECONDS if server is not None else 1.0)
@@ -169,7 +173,8 @@ class DirectoryCheckpoints:
             if (watcher := self._watcher) is not None:
                 with suppress(OSError, StoreError, DamagedCheckpointError):  # Uploads and restores report these.
                     self._mirror_deletions(watcher)
-                    self._check_room_for_restore(watcher)
+                    if watcher.slot < 2:
+                        self._check_room_for_restore(watcher)
 
     def _mirror_deletions(self, watcher: AttemptWatcher) -> None:
         assert self._repository is not None
@@ -186,7 +191,10 @@ class DirectoryCheckpoints:
                         deletions.mirror_deletions(volume, deleted, committed)
 
     def _check_room_for_restore(self, watcher: AttemptWatcher) -> None:
-        """Plan a restore of the first save that is committed, and warn if the files of the other pods would not fit."""
+        """Plan a restore of the first save that is committed, and warn if the files of the other pods would not fit.
+
+        A plan needs the index of every pod, so only the first two make one. The other pods need what the second one does.
+        """
         checkpoint = next(iter(self._inventory.complete), None)
         if self._room_findings is not None or checkpoint is None or checkpoint in self._inventory.pending:
             return
@@ -262,8 +270,12 @@ class DirectoryCheckpoints:
         with watch_volume(self._describe_root()):
             plan = self.confine(self._plan_restore(checkpoint, downloader), directive) if checkpoint else None
             is_superseded = automatic is not None and len(automatic.plan.stages) == 1 and not config.resume_args
+            self._deferred = {}
             if plan is not None and is_superseded:
                 plan = plan.skip_foreign_state()
+                # A reader that the hook cannot see fails without these files, so only a pod's first attempt lacks them.
+                if self._last_started is None:
+                    self._deferred = plan.find_deferrable_files()
             roots = [config.checkpoint_directory]
             if plan is not None:
                 roots += [*(stage.directory for stage in plan.stages), *plan.list_other_roots(), plan.root]
@@ -274,6 +286,7 @@ class DirectoryCheckpoints:
                 downloader=downloader,
                 is_needed=is_needed,
                 keeps_files=automatic is not None and automatic.keeps_directories,
+                deferred=frozenset(self._deferred),
             )
             self._inventory.keep_abandoned(directive.keep.pins.abandoned)
             preparer.prepare(self._volumes)
@@ -348,6 +361,50 @@ class DirectoryCheckpoints:
                 return
             yield
 
+    def _fetch_deferred(self, watcher: AttemptWatcher, files: Mapping[str, RestoredFile], attempt_dir: Path) -> None:
+        while watcher.is_loading and not Fact.NEEDS_OWN_SAVE.read(attempt_dir):
+            time.sleep(REQUEST_POLL_SECONDS)
+        try:
+            while watcher is self._watcher:
+                with suppress(StoreUnreachableError):  # The uploader reports outages.
+                    self._download(watcher, files)
+                    return
+                if Fact.NEEDS_OWN_SAVE.read(attempt_dir):  # Training must not wait for the end of an outage.
+                    Fact.PENDING_OWN_SAVE.clear(attempt_dir)
+                time.sleep(RETRY_SECONDS)
+        except TransferCanceledError:
+            return
+        except (StoreError, DamagedCheckpointError, OSError) as error:
+            logger.warning("the script's last checkpoint lacks its large files in this pod: %s", error)
+        finally:
+            Fact.PENDING_OWN_SAVE.clear(attempt_dir)
+
+    def _download(self, watcher: AttemptWatcher, files: Mapping[str, RestoredFile]) -> None:
+        downloads = {}
+        for path in files:
+            volume = next(volume for volume in watcher.volumes if is_within(path, str(volume.root)))
+            downloads[path] = volume.create_temporary_path(watcher.number)
+        downloader = Downloader(self._repository, lambda: watcher is self._watcher)
+        try:
+            restore.create_files({downloads[path]: file for path, file in files.items()}, downloader, may_link=False)
+            with self._access_volume():
+                if watcher is not self._watcher:
+                    raise TransferCanceledError
+                for path, download in downloads.items():
+                    watcher.add_restored_file(path, download)
+            logger.info("fetched the large files of the script's last checkpoint")
+        finally:
+            for download in downloads.values():
+                download.unlink(missing_ok=True)
+
+    def observe_resume(self) -> None:
+        with self._access_volume():
+            if self._watcher is not None:
+                self._watcher.observe_resume()
+
+    def is_loading(self) -> bool:
+        return (watcher := self._watcher) is not None and watcher.is_loading
+
     def is_prepared(self, attempt: int) -> bool:
         return self._watcher is not None and self._watcher.number == attempt
 
@@ -360,6 +417,10 @@ class DirectoryCheckpoints:
                 self._config.job_uid, loaded.stages, tuple(remote), loaded.root if loaded.part.is_automatic else None
             )
         attempt_dir.mkdir(parents=True, exist_ok=True)
+        if plan is not None and self._deferred:
+            briefing = dataclasses.replace(briefing, pending_directories=plan.list_checkpoint_paths())
+            Fact.PENDING_OWN_SAVE.record(attempt_dir)
+            Worker("own checkpoint", partial(self._fetch_deferred, self._watcher, self._deferred, attempt_dir)).start()
         briefing = dataclasses.replace(
             briefing,
             injects_resume=self._injects_resume,

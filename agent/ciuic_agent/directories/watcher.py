@@ -45,7 +45,7 @@ from ciuic_agent.directories.volume import Volume
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, Directive, Finding, ScriptCheckpoint
-from ciuic_store.archive import Part, SeriesEvidence
+from ciuic_store.archive import Part, SeriesEvidence, read_version
 
 logger = logging.getLogger(__name__)
 
@@ -142,8 +142,20 @@ class AttemptWatcher:
             self._add_volume(volume)
         if plan is not None:
             self._continue_from(plan)
-        if loaded is not None:
-            self._resume = ResumeObserver(loaded, self.slot * config.ranks_per_node)
+        self.observe_resume()
+
+    def observe_resume(self) -> None:
+        """Begin to watch the reads of the checkpoint that the script must load. Call this again once its files are in place."""
+        if self._resume is not None:
+            self._resume.close()
+        if self.loaded is not None:
+            self._resume = ResumeObserver(self.loaded, self.slot * self._config.ranks_per_node)
+
+    def add_restored_file(self, path: str, download: Path) -> None:
+        """Move a file of the restored checkpoint into place, unless the script has written it or deleted its directory."""
+        if Path(path).parent.is_dir() and not os.path.lexists(path) and (version := read_version(download)):
+            download.rename(path)
+            self._tracker.add_existing({path: version})
 
     def _add_volume(self, volume: Volume, *, since_ns: int | None = None) -> None:
         """Watch a directory. Files that are newer than `since_ns` count as changes."""
@@ -204,6 +216,11 @@ class AttemptWatcher:
     @property
     def has_started(self) -> bool:
         return self._processes is not None
+
+    @property
+    def is_loading(self) -> bool:
+        has_continued = self.use.resume is not None and self.use.resume.has_continued
+        return self.loaded is not None and self._exit is None and not has_continued
 
     @property
     def succeeded(self) -> bool:

@@ -10,6 +10,7 @@ import hmac
 import logging
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
@@ -36,7 +37,9 @@ logger = logging.getLogger(__name__)
 class Replicator:
     """Serves this pod's snapshots to peers and stores replicas of the previous slot's snapshots."""
 
-    def __init__(self, config: AgentConfig, layout: TierLayout) -> None:
+    def __init__(self, config: AgentConfig, layout: TierLayout, is_paused: Callable[[], bool] = lambda: False) -> None:
+        """Create the replicator. It begins no copy while `is_paused` returns True."""
+        self._is_paused = is_paused
         self._enabled = config.memory_peers > 0
         self._layout = layout
         self._errors = OnceLogger(logger)
@@ -115,6 +118,7 @@ class Replicator:
         attempt = self._attempt
         if (
             attempt is None
+            or self._is_paused()
             or slot != self._get_source_slot(attempt)
             or (self._transfer is not None and not self._transfer.done())
         ):

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.snapshots.memory_tier import (
     GROWTH_BYTES,
     HEADER_BYTES,
@@ -35,8 +36,8 @@ def volume(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
         yield path
 
 
-def tier(volume: Path, rank: int) -> MemoryTier:
-    return MemoryTier(volume / f"rank-{rank}", rank, RANKS)
+def tier(volume: Path, rank: int) -> BufferTier:
+    return BufferTier(volume / f"rank-{rank}", rank, RANKS)
 
 
 @pytest.mark.parametrize(("volume", "buffers"), [(4, 2), (5, 2), (6, 3)], indirect=["volume"])

@@ -4,6 +4,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from ciuic_agent import operator_client
 from ciuic_agent.operator_client import OperatorClient
@@ -39,6 +41,24 @@ async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monke
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await agent_server.stop()
+
+
+@pytest.mark.parametrize(("is_terminating", "level"), [(False, "WARNING"), (True, "DEBUG")])
+async def test_refusal_is_no_warning_in_a_terminating_pod(
+    is_terminating: bool, level: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def refuse(_: web.BaseRequest) -> web.Response:
+        return web.Response(status=403, text="the pod was replaced")
+
+    caplog.set_level("DEBUG", operator_client.logger.name)
+    async with RawTestServer(refuse) as server:
+        config = agent_config(server_url=str(server.make_url("/")))
+        client = OperatorClient(config, Path("no token"), lambda: training_report(0), print, lambda: is_terminating)
+        task = asyncio.create_task(client.run())
+        await eventually("the refusal is logged", lambda: "403 the pod was replaced" in caplog.text)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+    assert [record.levelname for record in caplog.records if "was replaced" in record.message] == [level]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Counts the bytes, checksums and connections of an automatic save. The pods are simulated, and their servers are real."""
+"""Counts the bytes, checksums and connections of automatic saves and snapshots, with simulated pods and real servers."""
 
 import os
 import selectors
@@ -14,15 +14,17 @@ import pytest
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.automatic_saves import space
-from ciuic_agent.automatic_saves.restore import restore_automatic_save
+from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.directories.restore import Downloader
+from ciuic_agent.directories.restore import Downloader, RestoredAutomaticSave
 from ciuic_agent.peers import heartbeat, parts, transfer
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Holder, Listener, Restore, Tier
 from ciuic_store.archive import INDEX_PREFIX_BYTES, Part, list_versions
-from ciuic_store.file_tier import FileTier
+from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
+from ciuic_store.shards import ChecksumReader
+from ciuic_store.tiers import PartTier, Tiers, list_snapshots
 from tests.support.builders import agent_config
 
 SAVE = CheckpointId(10, 1)
@@ -44,9 +46,9 @@ class Pod:
     def __init__(self, directory: Path, slot: int, nodes: int) -> None:
         self.slot, self.config = slot, agent_config(nodes=nodes, ranks_per_node=1, memory_peers=1, startup_hook=True)
         self.storage = AutomaticSaveStorage(self.config, directory / "memory", directory / "disk")
-        self.tiers = self.storage.get_tiers(slot) | self.storage.get_replica_tiers((slot - 1) % nodes)
+        self.tiers: Tiers = self.storage.get_tiers(slot) | self.storage.get_replica_tiers((slot - 1) % nodes)
 
-    def find_tier(self, rank: int) -> FileTier | None:
+    def find_tier(self, rank: int) -> PartTier | None:
         return self.tiers.get(rank)
 
     def is_authorized(self, authorization: str) -> bool:
@@ -70,13 +72,19 @@ class Pod:
         )
         self.storage.add_part(part)
 
-    def restore(self, listeners: list[Listener]) -> list[Path]:
+    def plan(self, listeners: list[Listener]) -> RestoredAutomaticSave:
         holders = tuple(Holder(tier=Tier.MEMORY, listener=listener) for listener in listeners)
         wanted = Restore(checkpoint=SAVE, tier=Tier.MEMORY, holders=holders)
         directive = Directive(attempt=2, run=True, slot=self.slot, restore=wanted)
-        downloader = Downloader(None, lambda: True)
-        plan = restore_automatic_save(self.config, self.storage, directive, downloader, lambda plan: plan).plan
-        return [Path(plan.root, name) for name in list_versions(Path(plan.root))]
+        return plan_restore(self.config, self.storage, directive, Downloader(None, lambda: True), lambda plan: plan)
+
+    def restore(self, listeners: list[Listener]) -> list[Path]:
+        return fetch(self.plan(listeners))
+
+
+def fetch(save: RestoredAutomaticSave) -> list[Path]:
+    save.fetch()
+    return [Path(save.plan.root, name) for name in list_versions(Path(save.plan.root))]
 
 
 @dataclass
@@ -155,27 +163,67 @@ def test_each_byte_is_fetched_and_checksummed_once_per_hop(job: Job, nodes: int,
     assert [path.stat().st_nlink for path in after_crash] == [2] * len(names)
 
     new_pod, job.listeners[1] = Pod(tmp_path / "new", 1, nodes), job.listeners[2]
-    after_loss = new_pod.restore(job.listeners)
-    job.check(fetched_parts=1, checksummed_parts=1, connections=nodes + parts.CONNECTIONS, indexes=nodes)
+    before_ranks = new_pod.plan(job.listeners)
+    job.check(fetched_parts=0, checksummed_parts=0, connections=nodes, indexes=nodes)
+    after_loss = fetch(before_ranks)
+    job.check(fetched_parts=1, checksummed_parts=1, connections=parts.CONNECTIONS, indexes=1)
     assert list(map(Path.read_bytes, after_loss)) == list(map(Path.read_bytes, after_crash))
 
     new_pod.restore(job.listeners)
     job.check(fetched_parts=0, checksummed_parts=1, connections=nodes - 1, indexes=nodes)
 
 
+@pytest.mark.parametrize("nodes", [4, 128])
+def test_drain_moves_a_part_once_to_the_spare_and_once_to_the_store(job: Job, nodes: int, tmp_path: Path) -> None:
+    leaving, spare = job.pods[1], Pod(tmp_path / "spare", 1, nodes)
+    for pod in job.pods:
+        pod.save([LAYOUTS["ZeRO"]], PART_BYTES if pod is leaving else OTHER_PART_BYTES)
+    job.counts.clear()
+
+    for _ in ("the copy", "a repeated directive"):
+        parts.copy_parts(spare.storage.get_tiers(1), job.listeners[1], "", SAVE, lambda: True)
+    job.check(fetched_parts=1, checksummed_parts=1, connections=parts.CONNECTIONS, indexes=1)
+
+    with leaving.tiers[1].open_shard(SAVE, lambda: True) as shard:
+        assert ChecksumReader(shard.body).finish() == shard.record.crc32s
+    job.check(fetched_parts=0, checksummed_parts=1, connections=0)
+
+    leaving.tiers = {}
+    (path,) = spare.restore(job.listeners)
+    job.check(fetched_parts=0, checksummed_parts=1, connections=nodes - 1, indexes=nodes)
+    assert path.stat().st_size == PART_BYTES
+
+
+@pytest.mark.parametrize("nodes", [2])
+def test_snapshots_of_all_ranks_share_their_connections(job: Job, tmp_path: Path) -> None:
+    own, replicas = ({rank: BufferTier(tmp_path / f"{name}{rank}", rank, 2, 2) for rank in (0, 1)} for name in "ab")
+    for tier in own.values():
+        tier.prepare(PART_BYTES, 2)
+        tier.write(SAVE, persist=False, chunks=[memoryview(os.urandom(PART_BYTES))], size_bytes=PART_BYTES)
+    job.pods[0].tiers = own
+    job.counts.clear()
+    parts.copy_parts(replicas, job.listeners[0], "", SAVE, lambda: True)
+    job.check(fetched_parts=2, checksummed_parts=2, connections=len(own) + parts.CONNECTIONS, indexes=2)
+    assert list_snapshots(replicas) == (SAVE,)
+
+
 @pytest.mark.parametrize("nodes", [2])
 def test_small_files_of_an_unknown_layout_are_fetched_once(job: Job) -> None:
     job.pods[0].save(["settings.json"], 1)
     job.pods[1].save([f"tensor-{number}" for number in range(64)], PART_BYTES)
+    save = job.pods[0].plan(job.listeners)
     job.counts.clear()
-    assert len(job.pods[0].restore(job.listeners)) == 65
+    assert len(fetch(save)) == 65
     job.check(fetched_parts=1, checksummed_parts=1, connections=parts.CONNECTIONS, indexes=2)
 
 
 @pytest.mark.parametrize("nodes", [2])
 def test_part_that_is_overwritten_during_its_copy_is_not_kept(job: Job) -> None:
     job.pods[1].save(["state"], OTHER_PART_BYTES)
-    path, replica = job.pods[1].tiers[1].get_files_dir(SAVE) / "checkpoint-10/state", job.pods[0].tiers[1]
+    path, replica = (
+        job.pods[1].storage.get_tiers(1)[1].get_files_dir(SAVE) / "checkpoint-10/state",
+        job.pods[0].tiers[1],
+    )
     modified_ns = path.stat().st_mtime_ns
     path.write_bytes(bytes(OTHER_PART_BYTES))
     os.utime(path, ns=(modified_ns, modified_ns))

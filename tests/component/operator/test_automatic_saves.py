@@ -14,6 +14,7 @@ import pytest
 
 from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Orders
+from ciuic_agent.peers.heartbeat import PING_INTERVAL_SECONDS
 from tests.support import WORKLOADS
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
@@ -112,6 +113,32 @@ async def test_crash_and_lost_pod_lose_no_saved_step(operator: OperatorProcess, 
         await training.wait_for_resume(3, "an automatic save of step 9 with ['checkpoint-4']")
         assert training.list_failures("tier") == ["automatic", "peer"]
         assert training.s3.objects(f"run/{job.namespace}/{job.name}/manifests") == ["4.a1.json"]
+
+
+@pytest.mark.suite("components")
+async def test_new_pod_fetches_what_it_does_not_load_only_once_it_trains_or_reads_it(
+    operator: OperatorProcess, job: LiveJob, tmp_path: Path
+) -> None:
+    (tmp_path / "large").touch()
+    async with train(operator, job, tmp_path, nodes=2) as training:
+        await training.wait_for_replicas(6)
+        training.pods.lose("tiny-1-1")
+        await training.wait_for_resume(2, "an automatic save of step 6 with ['checkpoint-4']")
+        new_pod, own_save = list(training.pods.agents.values())[-1], tmp_path / "disk-1/output/checkpoint-4"
+        await asyncio.sleep(2 * PING_INTERVAL_SECONDS)  # Each heartbeat offers the save for a replica.
+        assert sorted(path.name for path in own_save.iterdir()) == ["rank_0.bin", "rank_1.bin"]
+        assert not any(new_pod.directory.glob("*/automatic-saves/replica-*/*"))
+
+        await training.train_until(9)
+        await training.wait_for_replicas(9)
+        await new_pod.wait_for_log("fetched the large files of the script's last checkpoint")
+        assert (own_save / "large_1.bin").read_bytes() == b"large" * 2**21
+
+        (tmp_path / "read").touch()
+        training.pods.lose("tiny-0-0")
+        await training.wait_for_resume(3, "an automatic save of step 9 with ['checkpoint-4']")
+        assert len(training.list_failures("reason")) == 2
+        assert training.s3.objects(f"run/{job.namespace}/{job.name}/manifests") == ["4.a1.json"], "it is no new save"
 
 
 @pytest.mark.suite("components")

@@ -130,7 +130,7 @@ def restart_and_count_checksums(directory: Path) -> int:
     assert source.verify(directive) == (checkpoint,)
     source.prepare(directive, lambda: True)
     assert not checksums, "the start of the ranks waits for a checksum"
-    agent = threading.Thread(target=source.verify_restored, args=(checkpoint, 2))
+    agent = threading.Thread(target=source.complete_restore, args=(checkpoint, 2))
     agent.start()
     with SnapshotWriter(env, torch.device("cpu"), Sender(env.messages_socket), print).read():
         assert checksums, "the rank reads an unverified shard"

@@ -2,7 +2,8 @@
 
 Usage: automatic_saves.py CONTROL_DIRECTORY. It trains up to the step in the file `until`, and waits there. If the file `ignore`
 exists, an automatic save is not loaded, and if `crash` exists, loading one fails. The pods have no process group, so each waits
-until its agent is ready for the next save.
+until its agent is ready for the next save. With the file `large`, its own save has a large file for each rank, and with `read`, it
+reads that before it trains.
 """
 
 import os
@@ -21,6 +22,7 @@ control, root, rank = Path(sys.argv[1]), Path(os.environ["CIUIC_CHECKPOINT_DIR"]
 OWN_SAVE_STEP = 4
 LATE_SAVE_STEP = 20
 """The script saves this step after the automatic save of it, as a trainer does at the end of an epoch."""
+LARGE_CONTENT = b"large" * 2**21
 step = 0
 
 
@@ -32,9 +34,13 @@ def write(directory: Path) -> Path:
 
 def save() -> None:
     with checkpoints.saving(root / f"checkpoint-{step}", Scope.RANK, step=step):
-        write(root)
+        path = write(root)
+        if (control / "large").exists():
+            (path / f"large_{rank}.bin").write_bytes(LARGE_CONTENT)
 
 
+if (control / "read").exists() and os.environ["CIUIC_RESUME_FROM"]:
+    assert Path(os.environ["CIUIC_RESUME_FROM"], f"large_{rank}.bin").read_bytes() == LARGE_CONTENT
 origin, own_save = checkpoints.begin_stage("Test", root), os.environ["CIUIC_RESUME_FROM"] or None
 if origin not in (None, own_save):
     if (control / "crash").exists():

@@ -9,7 +9,7 @@ from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import space
-from ciuic_agent.automatic_saves.restore import restore_automatic_save
+from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage, record_ordered_restart
 from ciuic_agent.directories import restore
 from ciuic_api.wire.lineage import Attempt, CheckpointId
@@ -46,8 +46,8 @@ class Pod:
         held_bytes = space.count_used_bytes(self.directory / "memory")
         return MemoryStats(kills=self.kills, limit_bytes=LIMIT, used_bytes=self.job_bytes + held_bytes)
 
-    def choose(self, size_bytes: int) -> str:
-        place = self.storage.choose_incoming_dir(size_bytes)
+    def choose(self, size_bytes: int, *, has_own_save: bool = True) -> str:
+        place = self.storage.choose_incoming_dir(size_bytes, has_own_save=has_own_save)
         return place.cause if isinstance(place, Finding) else place.relative_to(self.directory).parts[0]
 
     def fill_disk(self, size_bytes: int) -> None:
@@ -72,8 +72,9 @@ class Pod:
         wanted = Restore(checkpoint=CheckpointId(step, 1), tier=Tier.MEMORY, holders=(Holder(tier=Tier.MEMORY),))
         directive = Directive(attempt=2, run=True, slot=0, restore=wanted)
         downloader = restore.Downloader(None, lambda: True)
-        plan = restore_automatic_save(self.config, self.storage, directive, downloader, lambda plan: plan).plan
-        content = "".join(set(Path(plan.name, "model.bin").read_text()))
+        save = plan_restore(self.config, self.storage, directive, downloader, lambda plan: plan)
+        save.fetch()
+        content = "".join(set(Path(save.plan.name, "model.bin").read_text()))
         self.storage.delete_restored()
         return content
 
@@ -98,6 +99,12 @@ def test_saves_fit_only_above_the_peak_and_with_the_copy_of_the_peer(pod: Pod) -
     pod.fill_disk(5100 * KIB)
     obstacle = pod.choose(1000 * KIB)
     assert "The memory limit leaves only 3.809 MiB" in obstacle and "The ephemeral-storage limit" in obstacle
+
+
+def test_memory_is_reserved_for_the_first_save_of_the_script(pod: Pod) -> None:
+    pod.job_bytes = 4900 * KIB
+    assert pod.choose(1000 * KIB, has_own_save=False) == "disk"
+    assert pod.choose(1000 * KIB, has_own_save=True) == "memory"
 
 
 def test_large_part_of_the_peer_stops_the_saves(pod: Pod) -> None:

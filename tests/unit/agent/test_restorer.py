@@ -11,6 +11,7 @@ from ciuic_agent.checkpoints import restorer
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.manifest import DamagedCheckpointError
 from tests.support.waiting import eventually
 
 
@@ -47,6 +48,22 @@ async def test_slow_restore_is_reported_as_a_delay() -> None:
         arrived.set()
         await eventually("the restore finishes", lambda: restore.restored is not None)
         assert restore.get_delay(time.monotonic() + 610.0) is None
+
+
+async def test_ranks_start_before_a_restore_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restorer, "RETRY_SECONDS", 0.01)
+    checkpoint, errors = CheckpointId(10, 1), [DamagedCheckpointError("damaged"), StoreUnreachableError("outage")]
+
+    def complete(_: CheckpointId) -> None:
+        raise errors[-1]
+
+    with ThreadPoolExecutor(1) as threads:
+        restore = Restorer(threads, lambda: None)
+        restore.start(checkpoint, lambda: None, lambda: True, complete)
+        await eventually("the outage is reported", lambda: restore.get_delay(time.monotonic()) is not None)
+        assert (restore.restored, restore.checkpoint_failure) == (checkpoint, None)
+        errors.pop()
+        await eventually("the damage is reported", lambda: restore.checkpoint_failure is not None)
 
 
 async def test_read_only_directory_is_reported_with_a_remedy() -> None:

@@ -72,11 +72,11 @@ def test_fetched_shard_replaces_the_corrupt_one_and_is_not_verified_again(tier: 
     store = Mock(read_shard=lambda *_: ShardStream(len(DATA), (chunk for chunk in [DATA])))
     source = SnapshotSource(lambda: {0: tier}, store)
     with pytest.raises(ShardCorrupt):
-        source.verify_restored(NEWER, attempt=2)
+        source.complete_restore(NEWER, attempt=2)
     directive = Directive(attempt=3, run=True, slot=0, restore=Restore(checkpoint=NEWER, tier=Tier.STORE))
     assert source.verify(directive) == (OLDER,)
     source.prepare(directive, lambda: True)
-    source.verify_restored(NEWER, attempt=3)
+    source.complete_restore(NEWER, attempt=3)
     assert len(passes) == 1 and source.list_local() == (NEWER, OLDER)
 
 

@@ -26,7 +26,8 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import get_argument, guarded, replace_argument, wrap
+from ..patching import before_call, get_argument, guarded, replace_argument, wrap
+from ..pending_files import pending_files
 from ..save_hooks import find_user_code, list_methods, list_state_hooks
 from ..save_requests import Saver, save_requests
 from . import deepspeed, saving
@@ -491,6 +492,8 @@ def _attach(module: Any) -> None:
     wrap(trainer, "save_model", _save_model)
     for method in ("save_state", "save_metrics", "create_model_card"):
         wrap(trainer, method, _save_results)
+    # The Trainer only logs a warning if it does not find the weights of its best checkpoint.
+    before_call(trainer, "_load_best_model", lambda *_: pending_files.wait_for_own_save())
     heartbeats.report_as_phase(trainer, "_load_best_model", Phase.RESTORE)
     for method in ("_load_from_checkpoint", "_load_optimizer_and_scheduler"):
         wrap(trainer, method, _load)

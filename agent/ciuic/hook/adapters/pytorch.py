@@ -22,6 +22,7 @@ from ..checkpoints import checkpoints
 from ..divergence import divergence
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
+from ..pending_files import pending_files
 from ..staging import stager
 from ..step_timing import step_timer
 from . import remote_files
@@ -170,6 +171,12 @@ def _save_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any
     return original(*args, **kwargs)
 
 
+def _attach_safetensors(module: Any) -> None:
+    wrap(module, "save_file", _save_safetensors)
+    # It opens the file in native code, which raises no audit event.
+    before_call(module, "load_file", lambda filename, *_, **__: pending_files.wait_for_path(filename))
+
+
 def _attach_serialization(module: Any) -> None:
     torch = sys.modules["torch"]
     for name, around in (("save", _save), ("load", _load)):
@@ -185,7 +192,7 @@ ADAPTER = BuiltInAdapter(
     {
         "torch.serialization": _attach_serialization,
         "torch": _attach_optimizers,
-        "safetensors.torch": lambda module: wrap(module, "save_file", _save_safetensors),
+        "safetensors.torch": _attach_safetensors,
     },
     TESTED_VERSIONS,
 )
