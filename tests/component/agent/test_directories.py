@@ -1,5 +1,6 @@
 """Tests of directory checkpoints with real agents, on pod-local and shared directories."""
 
+import asyncio
 import os
 import sys
 import tarfile
@@ -11,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_agent.directories.source import MIN_REFERENCE_BYTES
+from ciuic_agent.directories.source import DELETION_POLL_SECONDS, MIN_REFERENCE_BYTES
 from ciuic_agent.directories.volume import Volume
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
@@ -382,6 +383,19 @@ async def test_pod_fetches_only_the_parts_of_other_shards_that_it_needs(job: Job
     assert sorted(read_tree(job.roots[1] / "step-10")) == [".complete", ".metadata", "__1_0.distcp"]
     fetch = "(path,) = checkpoints.fetch_ranges({f'{origin}/__0_0.distcp': [(6, 1)]}).values()"
     await job.execute(f"{fetch}; assert open(path).read() == '\\0' * 6 + '0'", 1)
+
+
+@pytest.mark.suite("components")
+async def test_only_two_pods_check_the_room_for_a_restore(job: Job) -> None:
+    def has_warning(report: Report | None) -> bool:
+        return report is not None and "would fail for lack of space" in str(report.checkpoint_use)
+
+    await job.launch(FRAMEWORK, shared=False, nodes=3, volume_limits={str(job.base): 5 * 2**20})
+    await job.execute("save(10, size=2**20)")
+    for slot in (0, 1):
+        await job.server.wait_for_report(slot, "the warning", has_warning)
+    await asyncio.sleep(2 * DELETION_POLL_SECONDS)
+    assert not has_warning(job.server.newest(2))
 
 
 async def test_deletion_in_the_first_pod_is_mirrored_after_a_newer_commit(job: Job) -> None:

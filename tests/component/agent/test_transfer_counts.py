@@ -208,6 +208,16 @@ def test_snapshots_of_all_ranks_share_their_connections(job: Job, tmp_path: Path
 
 
 @pytest.mark.parametrize("nodes", [2])
+def test_files_that_are_left_out_can_still_be_requested(job: Job) -> None:
+    names = [*LAYOUTS.values(), "optimizer.bin"]
+    job.pods[0].save(names, OTHER_PART_BYTES)
+    job.pods[1].save(["settings.json"], 1)
+    save = job.pods[1].plan(job.listeners)
+    assert [path.name for path in fetch(save)] == ["settings.json"]
+    assert len(save.plan.list_remote()) == len(names)
+
+
+@pytest.mark.parametrize("nodes", [2])
 def test_small_files_of_an_unknown_layout_are_fetched_once(job: Job) -> None:
     job.pods[0].save(["settings.json"], 1)
     job.pods[1].save([f"tensor-{number}" for number in range(64)], PART_BYTES)

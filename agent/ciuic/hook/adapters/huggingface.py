@@ -30,11 +30,13 @@ from ..patching import before_call, get_argument, guarded, replace_argument, wra
 from ..pending_files import pending_files
 from ..save_hooks import find_user_code, list_methods, list_state_hooks
 from ..save_requests import Saver, save_requests
-from . import deepspeed, saving
+from . import deepspeed, remote_files, saving
 from .adapter import BuiltInAdapter
 
 NAME = "Hugging Face Trainer"
 STATE_FILE = "trainer_state.json"
+FSDP_OPTIMIZER_FILE = "optimizer.bin"
+"""The full state of an FSDP optimizer, which usually only rank 0 reads."""
 TOKENIZER_BYTES = 32 * 2**20
 _LOADERS = (
     *("_load_from_checkpoint", "deepspeed_load_checkpoint", "load_from_json", "_load_callback_state"),
@@ -119,6 +121,7 @@ class _Session:
             wrap(trainer_class, "_save_checkpoint", self._save_checkpoint)
             heartbeats.report_as_phase(trainer_class, "_save_checkpoint", Phase.CHECKPOINT)
             wrap(trainer_class, "_maybe_log_save_evaluate", self._conclude_step)
+            wrap(trainer_class, "_load_optimizer_and_scheduler", _load_optimizer)
             wrap(trainer_class, "training_step", self._run_batch)
 
     def _run_batch(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -425,7 +428,8 @@ def _find_save_path(trainer: Any, trial: object) -> Path | None:
 def _has_whole_state(checkpoint: Path) -> bool:
     """Return whether the Trainer has saved a checkpoint with its optimizer, which DeepSpeed puts into `global_step<N>`."""
     has_optimizer = any(checkpoint.glob("*optimizer*")) or any(checkpoint.glob("global_step*"))
-    return has_optimizer and (checkpoint / STATE_FILE).is_file()
+    is_remote = str(checkpoint.resolve() / FSDP_OPTIMIZER_FILE) in checkpoints.remote_files
+    return (has_optimizer or is_remote) and (checkpoint / STATE_FILE).is_file()
 
 
 @guarded
@@ -498,6 +502,7 @@ def _attach(module: Any) -> None:
     for method in ("_load_from_checkpoint", "_load_optimizer_and_scheduler"):
         wrap(trainer, method, _load)
     wrap(trainer, "_load_from_checkpoint", _load_weights)
+    wrap(trainer, "_load_optimizer_and_scheduler", _load_optimizer)
 
 
 def _save_model(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -526,6 +531,12 @@ def _load(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: A
     if args and isinstance(args[0], (str, Path)):
         checkpoints.report_load(args[0])
     return result
+
+
+def _load_optimizer(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Each rank checks that the optimizer's file exists, even if it does not read it."""
+    with remote_files.listing_remote_files():
+        return original(*args, **kwargs)
 
 
 def _load_weights(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -581,5 +592,6 @@ ADAPTER = BuiltInAdapter(
     },
     {"transformers": ("4.57", "5.6", "5.19", "5.24")},
     private_files=r"(^|/)checkpoint-\d+/rng_state_\d+\.pth$",
+    on_demand_files=rf"(^|/)checkpoint-\d+/{re.escape(FSDP_OPTIMIZER_FILE)}$",
     is_unfinished=_is_unfinished,
 )

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import glob
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,11 +32,11 @@ def fetch_file(path: Any) -> Any:
 
 @contextmanager
 def listing_remote_files() -> Iterator[None]:
-    """Make `os.path.exists` and `glob.glob` find the remote files during a block that reads them with `torch.load`."""
-    remote, local_exists, local_glob = checkpoints.remote_files, os.path.exists, glob.glob
+    """Make `os.path.exists`, `isfile` and `glob.glob` find the remote files during a block that reads them with `torch.load`."""
+    remote, local_glob = checkpoints.remote_files, glob.glob
 
-    def exists(path: Any) -> bool:
-        return local_exists(path) or (isinstance(path, (str, Path)) and os.path.realpath(path) in remote)
+    def check(check_locally: Callable[[Any], bool], path: Any) -> bool:
+        return check_locally(path) or (isinstance(path, (str, Path)) and os.path.realpath(path) in remote)
 
     def find_matches(pathname: Any, **options: Any) -> list[Any]:
         found = local_glob(pathname, **options)
@@ -51,5 +52,6 @@ def listing_remote_files() -> Iterator[None]:
     if not remote:
         yield
         return
-    with replacing(os.path, exists=exists), replacing(glob, glob=find_matches):
+    exists, isfile = partial(check, os.path.exists), partial(check, os.path.isfile)
+    with replacing(os.path, exists=exists, isfile=isfile), replacing(glob, glob=find_matches):
         yield
