@@ -11,6 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ciuic_agent.directories.volume import StagedPart, Volume, count_saved_bytes
+from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.archive import FileVersion, Part, read_version
 
@@ -40,18 +41,18 @@ class PartInventory:
         return self._parts.get(checkpoint)
 
     def refresh(self, volumes: Iterable[Volume], slot: int) -> None:
-        """Reload the records, including those in directories that earlier attempts have used."""
+        """Reload the records, including those in directories that earlier attempts have used. A spare may get any slot."""
         parts = {}
         for volume in {item.root: item for item in (*(item for item, _ in self._parts.values()), *volumes)}.values():
             for checkpoint in volume.list_parts():
                 record = self._parts[checkpoint][1] if checkpoint in self._parts else volume.read_part(checkpoint)
-                if record is not None and slot in record.part.slots:
+                if record is not None and slot in (SPARE, *record.part.slots):
                     parts[checkpoint] = volume, record
         self._parts = parts
         self.pending = {
             checkpoint: (volume, record)
             for checkpoint, (volume, record) in parts.items()
-            if self._has_store and not volume.get_upload_file(checkpoint, slot).exists()
+            if self._has_store and slot != SPARE and not volume.get_upload_file(checkpoint, slot).exists()
         }
         self._upload_counts = {checkpoint: self._count_uploads(checkpoint) for checkpoint in parts}
         begun = (checkpoint for checkpoint in parts if self._upload_counts[checkpoint])

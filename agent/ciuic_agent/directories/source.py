@@ -52,6 +52,7 @@ from ciuic_agent.directories.restore import (
 from ciuic_agent.directories.volume import StagedPart, Volume
 from ciuic_agent.directories.watcher import PEER_WAIT_SECONDS, AttemptWatcher
 from ciuic_agent.threads import Worker
+from ciuic_api.names import SPARE
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
@@ -210,7 +211,7 @@ class DirectoryCheckpoints:
 
     def list_local(self) -> tuple[CheckpointId, ...]:
         inventory = self._inventory
-        if self._repository is not None:
+        if self._repository is not None and self._slot != SPARE:
             return inventory.complete
         staged = ((checkpoint, inventory.get(checkpoint)) for checkpoint in inventory.complete)
         return tuple(

@@ -1,4 +1,4 @@
-"""Automatic saves with a real operator, agents and S3 server. The pods share no volume."""
+"""Automatic saves with a real operator, agents and S3 server. The pods share no volume unless a test says so."""
 
 import asyncio
 import os
@@ -72,11 +72,17 @@ class Training:
 
 @asynccontextmanager
 async def train(
-    operator: OperatorProcess, job: LiveJob, directory: Path, *, nodes: int, has_store: bool = True
+    operator: OperatorProcess,
+    job: LiveJob,
+    directory: Path,
+    *,
+    nodes: int,
+    has_store: bool = True,
+    is_shared: bool = False,
 ) -> AsyncIterator[Training]:
     s3 = S3Server(directory / "s3")
     pods = Pods(job, directory, s3.environment() | {MIN_INTERVAL_ENV: "0"}, None)
-    pods.has_own_directories = nodes > 1
+    pods.has_own_directories = nodes > 1 and not is_shared
     (directory / "until").write_text("0")
     task = asyncio.create_task(pods.run())
     try:
@@ -215,6 +221,20 @@ async def test_drain_in_a_store_outage_hands_the_last_step_to_a_spare_or_peer(
         await eventually("the pods know that the store is too slow", training.prefers_automatic_saves, pause=0.1)
         job.kubectl("delete", "pod", "tiny-0-0", "--wait=false")
         await training.wait_for_resume(2, "an automatic save of step 23")
+
+
+@pytest.mark.suite("components")
+async def test_spare_finds_the_checkpoints_on_a_shared_volume(
+    operator: OperatorProcess, job: LiveJob, tmp_path: Path
+) -> None:
+    async with train(operator, job, tmp_path, nodes=2, has_store=False, is_shared=True) as training:
+        job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"watchdog": {"spares": 1}}}')
+        await job.wait_for_status("the spare is ready", spares="1/1")
+        (tmp_path / "until").write_text("20")
+        await eventually("the script's own save", lambda: training.get_checkpoint("lastCheckpoint")[0] == 21, pause=0.1)
+        training.pods.lose("tiny-1-1")
+        await training.wait_for_resume(2, "")
+        assert "attempt 2 trains from its own save of step 20" in training.pods.agents["tiny-spare-2"].log
 
 
 @pytest.mark.suite("components")
