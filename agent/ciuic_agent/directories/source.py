@@ -366,7 +366,7 @@ class DirectoryCheckpoints:
         while watcher.is_loading and not Fact.NEEDS_OWN_SAVE.read(attempt_dir):
             time.sleep(REQUEST_POLL_SECONDS)
         try:
-            while watcher is self._watcher:
+            while not watcher.is_final and watcher is self._watcher:
                 with suppress(StoreUnreachableError):  # The uploader reports outages.
                     self._download(watcher, files)
                     return
@@ -385,7 +385,7 @@ class DirectoryCheckpoints:
         for path in files:
             volume = next(volume for volume in watcher.volumes if is_within(path, str(volume.root)))
             downloads[path] = volume.create_temporary_path(watcher.number)
-        downloader = Downloader(self._repository, lambda: watcher is self._watcher)
+        downloader = Downloader(self._repository, lambda: not watcher.is_final and watcher is self._watcher)
         try:
             restore.create_files({downloads[path]: file for path, file in files.items()}, downloader, may_link=False)
             with self._access_volume():
