@@ -92,6 +92,7 @@ class Restorer:
             self.restored = checkpoint
         self._on_change()
         while is_prepared and checkpoint is not None and is_needed() and not self._has_failed:
+            self._started_at = time.monotonic()
             is_complete = await self._try(checkpoint, partial(complete, checkpoint), is_needed)
             self._on_change()
             if is_complete:

@@ -36,18 +36,26 @@ async def test_transient_error_is_reported_as_a_delay(monkeypatch: pytest.Monkey
         assert restore.get_delay(time.monotonic()) is None
 
 
-async def test_slow_restore_is_reported_as_a_delay() -> None:
+@pytest.mark.parametrize("slow_step", ["prepare", "complete"])
+async def test_slow_restore_is_reported_as_a_delay(slow_step: str) -> None:
     """Otherwise users could not tell which pod the others are waiting for."""
-    arrived = threading.Event()
+    has_begun, arrived = threading.Event(), threading.Event()
+
+    def run(step: str) -> None:
+        if step == slow_step:
+            has_begun.set()
+            arrived.wait(60)
+
     with ThreadPoolExecutor(1) as threads:
         restore = Restorer(threads, lambda: None)
-        restore.start(CheckpointId(10, 1), lambda: (arrived.wait(60), None)[1], lambda: True)
+        restore.start(CheckpointId(10, 1), lambda: run("prepare"), lambda: True, lambda _: run("complete"))
+        await eventually("the slow step begins", has_begun.is_set)
         assert restore.get_delay(time.monotonic() + 590.0) is None
         delay = restore.get_delay(time.monotonic() + 610.0)
         assert delay is not None and delay.seconds >= 600.0 and "still being loaded" in delay.message
         arrived.set()
-        await eventually("the restore finishes", lambda: restore.restored is not None)
-        assert restore.get_delay(time.monotonic() + 610.0) is None
+        await eventually("the restore finishes", lambda: restore.get_delay(time.monotonic() + 610.0) is None)
+        assert restore.restored is not None
 
 
 async def test_ranks_start_before_a_restore_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
