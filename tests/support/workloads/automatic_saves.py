@@ -41,7 +41,8 @@ def save() -> None:
 
 if (control / "read").exists() and os.environ["CIUIC_RESUME_FROM"]:
     assert Path(os.environ["CIUIC_RESUME_FROM"], f"large_{rank}.bin").read_bytes() == LARGE_CONTENT
-origin, own_save = checkpoints.begin_stage("Test", root), os.environ["CIUIC_RESUME_FROM"] or None
+# The path of the directory is part of a stage's identity, and only in these tests does a spare have another one.
+origin, own_save = checkpoints.begin_stage("Test", None), os.environ["CIUIC_RESUME_FROM"] or None
 if origin not in (None, own_save):
     if (control / "crash").exists():
         raise RuntimeError("cannot load")
