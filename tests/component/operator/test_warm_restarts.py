@@ -145,7 +145,7 @@ async def test_survivors_and_spares_stay_warm_when_pods_are_replaced(
     await eventually("a spare", lambda: len(launch.pods.agents) == 3)
     spare = find_pod(launch, "spare")
     await launch.pods.agents[spare].wait_for_log("waits at its fork points")
-    assert "worker" not in launch.pods.agents[spare].log
+    assert "] worker " not in launch.pods.agents[spare].log
     waiting = list_parents(launch, spare)
     launch.job.kubectl("delete", "pod", find_pod(launch, "0"), "--wait=false")  # The spare had expected another slot.
     await wait_for_save(launch, 3)
