@@ -389,6 +389,7 @@ class _ForkPoint:
         """Move the fork point behind the imports that the first worker has recorded. Returns in each worker."""
         names = os.fsdecode(read_file(self._imports_file)).split()
         self._imports_file.unlink(missing_ok=True)
+        os.environ.pop(fork_points.WARM_UP_ENV, None)  # The programs that these imports start belong to an attempt.
         self._install_guards()
         with suppress(Exception):  # The program's own import raises it again.
             for name in names:
