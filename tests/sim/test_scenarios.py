@@ -560,7 +560,8 @@ def test_replacement_pod_waits_for_missing_image() -> None:
     assert cluster.status.reason == Reason.IMAGE_UNAVAILABLE, cluster.format_log()
     cluster.image_unavailable = False
     run_to_completion(cluster)
-    assert len(cluster.names) == 3 and cluster.status.restarts.total == 1
+    # The drain's replacement cannot start, so one more pod has tried to find another node.
+    assert len(cluster.names) == 4 and cluster.status.restarts.total == 1
 
 
 @pytest.mark.parametrize("seconds", [-3600.0, 3600.0])

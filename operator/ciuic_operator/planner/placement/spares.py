@@ -150,13 +150,16 @@ def _describe_problem(world: World, pod: Pod) -> str:
 
 
 def _list_promotable(world: World) -> list[Pod]:
-    """List the spares that can be promoted, ready ones first. One that has not started is as good as a new pod."""
+    """List the spares that can be promoted, ready ones first. An unscheduled spare is included: it is as good as a new pod."""
+    has_unschedulable_pod = any(pod.unschedulable for pod in world.current_pods.values())
 
     def is_promotable(pod: Pod) -> bool:
         agent, node = world.agents.get(pod.uid), world.nodes.get(pod.node or "")
         is_stale = agent is not None and not agent.fresh
         lost = is_stale or (node is not None and node.unreachable) or _needs_replacement(world, pod)
-        return not lost and (agent is None or not _describe_problem(world, pod))
+        # A spare that cannot start may hold the only free node. In a slot, its problem is reported and retried.
+        is_last_resort = agent is None and has_unschedulable_pod
+        return not lost and (pod.node is None or is_last_resort or not _describe_problem(world, pod))
 
     candidates = [pod for pod in world.spares if is_promotable(pod)]
     return sorted(candidates, key=lambda pod: (not _is_ready(world, pod), pod.phase != "Running", pod.node is None))
