@@ -137,7 +137,4 @@ def test_each_pod_receives_only_what_it_lacks(job: TrainingJob) -> None:
     save(job, 6)  # The pods have then told the operator that they can save before a stop.
     with expect_parts(job, "drain", (1, 3, 1, 0)):
         job.delete_pod(1)
-        after_drain = wait_for_resume(job, 4, 7)[1]
-    # This varies between runs, probably because the copy to the next pod can end the drain during the handoff.
-    if after_drain > 1 + TOLERANCE_PARTS:
-        pytest.xfail(f"the replacement of a drained pod has fetched {after_drain:.2f} times what it loads")
+        assert wait_for_resume(job, 4, 7)[1] <= 1 + TOLERANCE_PARTS

@@ -45,7 +45,7 @@ class HandoffReceiver:
             self._task = spawn(self._reconcile(), name="handoff", critical=False)
 
     def wait_until_idle(self) -> None:
-        """Block until a canceled copy has stopped writing to the memory tier."""
+        """Block until a copy has finished or has stopped writing to the memory tier."""
         self._thread.submit(lambda: None).result()
 
     async def _reconcile(self) -> None:
@@ -70,7 +70,11 @@ class HandoffReceiver:
 
     async def _copy(self, handoff: Handoff, token: str) -> None:
         def is_needed() -> bool:
-            return self._directive is not None and self._directive.handoff == handoff
+            directive = self._directive
+            if directive is None or directive.handoff is not None:
+                return directive is not None and directive.handoff == handoff
+            # Another copy has ended the drain. This pod would have to fetch the same bytes again after its promotion.
+            return not self._is_obsolete(directive) and not directive.run and not directive.finish
 
         checkpoint, tiers = handoff.checkpoint, self._layout.get_tiers(handoff.slot)
         fetch = functools.partial(copy_parts, tiers, handoff.source, token, checkpoint, is_needed)
