@@ -143,7 +143,8 @@ class AttemptRunner:
         if parents is None or directive is None or self.verified_checkpoints is None or self._pod.is_terminating:
             return
         if directive.attempt == self._pod.local.attempt and parents.should_warm_up(directive):
-            self._warm_up = spawn(self.ranks.warm_up(directive), name="warm-up")
+            parents.begin_warm_up(directive, time.monotonic())
+            self._warm_up = spawn(self.ranks.warm_up(parents, directive), name="warm-up")
 
     def _classify_ending(self, exit_codes: set[int | None]) -> Ending:
         if not self._is_stopping():

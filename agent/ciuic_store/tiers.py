@@ -30,7 +30,7 @@ class PartHeader(Protocol):
 
 
 class PartSummary(msgspec.Struct, frozen=True):
-    """What a peer must know to copy a part."""
+    """The facts that a peer needs to copy a part."""
 
     record: ShardRecord
     persist: bool

@@ -160,27 +160,18 @@ class RankGroup:
             return self.parents.describe(list(self.processes.members.values()), has_stepped=self._has_stepped())
         return None if self._standby is None else ForkPoint(obstacle=self._standby.obstacle)
 
-    def warm_up(self, directive: Directive) -> Coroutine[None, None, None]:
-        """Return the work that starts the command in advance, which the caller must run. A failure only becomes an obstacle."""
-        parents = self.parents
-        assert parents is not None
-
-        async def start_command() -> None:
-            try:
-                await asyncio.get_running_loop().run_in_executor(self._thread, _run_watched, start)
-            except (OSError, RuntimeError) as error:
-                parents.release(f"The command could not be started in advance: {error}.")
-            parents.watch_warm_up(command)
-
+    async def warm_up(self, parents: CommandParents, directive: Directive) -> None:
+        """Start the command in advance, after `parents.begin_warm_up`. A failure only becomes an obstacle."""
+        logger.info("starting the command in advance, up to its fork points")
         try:
             specs = parents.prepare_warm_up(directive)
-        except OSError as error:
+            directory = self._launcher.get_attempt_dir(WARM_UP_ATTEMPT)
+            self._kept, start = self._create_processes(directive, specs, directory)
+            await asyncio.get_running_loop().run_in_executor(self._thread, _run_watched, start)
+        except (OSError, RuntimeError) as error:
             parents.release(f"The command could not be started in advance: {error}.")
-            return asyncio.sleep(0)
-        logger.info("starting the command in advance, up to its fork points")
-        command, start = self._create_processes(directive, specs, self._launcher.get_attempt_dir(WARM_UP_ATTEMPT))
-        self._kept = command
-        return start_command()
+        if self._kept is not None:
+            parents.watch_warm_up(self._kept)
 
     def start(self, directive: Directive) -> Coroutine[None, None, None]:
         """Create the local ranks, and return the work that starts their processes, which the caller must run.

@@ -234,10 +234,13 @@ class CommandParents:
             return False
         return directive.keeps_warm and not directive.run
 
+    def begin_warm_up(self, directive: Directive, now: float) -> None:
+        """Count the pod as warm from now on, although it is still importing."""
+        self._warm_up_attempt, self._warm_up_deadline = directive.attempt, now + IMPORT_TIMEOUT_SECONDS
+        self.obstacle, self._survivors.is_warming_up = None, True
+
     def prepare_warm_up(self, directive: Directive) -> list[RankSpec]:
         """Return the ranks whose command the caller must start and pass to `watch_warm_up`. Raises OSError."""
-        self._warm_up_attempt, self._warm_up_deadline = directive.attempt, time.monotonic() + IMPORT_TIMEOUT_SECONDS
-        self.obstacle, self._survivors.is_warming_up = None, True
         specs = self._launcher.prepare_warm_up(directive)
         self._prepare_command(directive, WARM_UP_ATTEMPT, specs)
         return specs
@@ -249,8 +252,8 @@ class CommandParents:
 
     def is_importing(self, now: float) -> bool:
         """Return whether a warm-up is under way. It ends once all parents wait at their fork points, or one cannot."""
-        if not self._survivors.is_warming_up:
-            return False
+        if not self._survivors.is_warming_up or not self._kept_pids:
+            return self._survivors.is_warming_up
         claims = processes.select_claims(processes.read_records(self._attempt_dir))
         reached = [record.fork_point for _, record in sorted(claims.items()) if record.fork_point is not None]
         obstacles = [fork_point.obstacle for fork_point in reached if fork_point.obstacle]
@@ -260,7 +263,7 @@ class CommandParents:
             self.release("The command has ended when it was started in advance.")
         elif now > self._warm_up_deadline:
             self.release(f"The command's imports took longer than {IMPORT_TIMEOUT_SECONDS:.0f} s.")
-        elif self._kept_pids and len(reached) == self._config.ranks_per_node:
+        elif len(reached) == self._config.ranks_per_node:
             logger.info("the command has done its imports and waits at its fork points")
             self._survivors.parents = tuple(fork_point.parent_pid for fork_point in reached)
             self._survivors.is_warming_up = False
@@ -365,6 +368,8 @@ class CommandParents:
 
     def release(self, cause: str) -> None:
         """Give up the kept command. `poll_released` then kills it."""
+        if self._survivors.is_warming_up:
+            logger.info("this pod will start cold: %s", cause)
         if self.obstacle is None or not self._is_decided:
             self.obstacle = cause
         self._is_decided = True
