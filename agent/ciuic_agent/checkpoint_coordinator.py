@@ -201,7 +201,9 @@ class CheckpointCoordinator:
 
     def verify_local(self, directive: Directive) -> tuple[CheckpointId, ...]:
         """Return the local checkpoints that the next attempt can restore. This blocks, so run it in a worker thread."""
-        self.handoff.wait_until_idle()
+        current = self._pod.directive
+        if current is None or current.handoff is None:  # A spare prepares the command while it is still copying.
+            self.handoff.wait_until_idle()
         return self._source.verify(directive)
 
     def is_prepared(self) -> bool:
