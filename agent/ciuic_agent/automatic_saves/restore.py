@@ -70,7 +70,11 @@ def plan_restore(
             elif is_in_pods and list_missing({slot: own}, checkpoint):
                 own.receive(downloader.open(checkpoint), slot, persist=parts.summaries[slot].persist)
             _place_files(plan, own.get_files_dir(checkpoint) if is_here or is_in_pods else None, downloader)
-        logger.info("restored the automatic save %s to %s", checkpoint, root)
+        origin = "a peer" if is_in_pods else "the store"
+        origin = "this pod" if is_here else origin
+        logger.info(
+            "restored the automatic save %s (%s) from %s to %s", checkpoint, format_bytes(size_bytes), origin, root
+        )
 
     return RestoredAutomaticSave(plan, downloader, fetch)
 

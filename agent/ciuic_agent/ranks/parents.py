@@ -197,6 +197,10 @@ class CommandParents:
         self._warm_up_deadline = 0.0
         self.obstacle: str | None = "The command has not run in this pod yet."
         """The reason why the next start must be cold, or None while the parents are kept for it."""
+        if not any(can_start_alone(config.command, per_node=per_node) for per_node in (True, False)):
+            self.obstacle = (
+                "The pod is new, and only a direct command, such as `torchrun train.py`, can start in advance."
+            )
 
     def _read_workers(self) -> list[ProcessRecord]:
         """Return the record of each local rank's worker, which is empty if there is none."""
