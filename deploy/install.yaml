@@ -3371,8 +3371,8 @@ spec:
                         maxLength: 1024
                       path:
                         type: string
-                        description: The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. A newer
-                          automatic save is loaded instead.
+                        description: The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. Absent if
+                          an automatic save is loaded.
                         maxLength: 1024
                       adapter:
                         type: string

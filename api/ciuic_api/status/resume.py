@@ -78,7 +78,7 @@ class RestartPreview(Schema):
     command: Annotated[str, Truncated(COMMAND_MAX)]
     """The command with `checkpoint.resumeArgs`. Long words are shortened, and only the checkpoint's variables are replaced."""
     path: Annotated[str | None, Truncated(COMMAND_MAX)] = None
-    """The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. A newer automatic save is loaded instead."""
+    """The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. Absent if an automatic save is loaded."""
     adapter: Annotated[str | None, Truncated(COMMAND_MAX)] = None
     """The framework whose adapter passes the checkpoint to it. Absent if the script must load the checkpoint itself."""
 

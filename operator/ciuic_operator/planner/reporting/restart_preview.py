@@ -6,6 +6,7 @@ from ciuic.protocol.variables import DIRECTORY_ENV, build_resume_variables
 from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.resume import COMMAND_MAX, RestartPreview
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Report
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.recovery.load_fallback import has_abandoned_resumes
@@ -27,6 +28,8 @@ def preview_restart(job: Job, status: JobStatus, leader: Report | None) -> Resta
         is_doubted = any(finding.affects_resume for finding in leader.checkpoint_use.findings)
         if settings.automatic_resume and not has_abandoned_resumes(status) and not is_doubted:
             adapter = newest.framework or None
+    if CheckpointId(status.last_checkpoint.step, status.last_checkpoint.attempt) in leader.automatic_checkpoints:
+        path = None
     variables[DIRECTORY_ENV] = settings.directory or ""
     shown = []
     for word in words:
