@@ -100,7 +100,7 @@ def test_preview_replaces_only_the_variables_of_the_checkpoint() -> None:
     preview = reconcile(status(), "", *reports, **fields).status.on_restart
     assert preview is not None and preview == RestartPreview(command=preview.command, path="/out/my save")
     assert preview.command.endswith("'--token=$(TOKEN)' --resume '/out/my save' --step=10")
-    automatic = {"local_checkpoints": (checkpoint(15),), "automatic_checkpoints": (checkpoint(15),)}
+    automatic: dict[str, Any] = {"local_checkpoints": (checkpoint(15),), "automatic_checkpoints": (checkpoint(15),)}
     reports = [training_report(slot, checkpoint_use=use, **automatic) for slot in (0, 1)]
     preview = reconcile(status(), "", *reports, **fields).status.on_restart
     assert preview is not None and preview.path is None
