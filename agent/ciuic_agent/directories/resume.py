@@ -8,7 +8,7 @@ from ciuic_agent.directories.load_errors import find_load_failure
 from ciuic_agent.directories.names import is_pointer, is_within
 from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
 from ciuic_agent.directories.restore import RestorePlan
-from ciuic_api.wire.messages import LoadFailure, ResumeEvidence
+from ciuic_api.wire.messages import LoadFailure, ResumeEvidence, StateVerdict
 from ciuic_store.archive import read_version
 
 MIN_TRAINING_SECONDS = 3.0
@@ -76,10 +76,12 @@ class ResumeObserver:
         load_failure = find_load_failure(record.load_error for record in processes.observations)
         if worst is not None and worst.is_fatal:
             load_failure = LoadFailure(error=worst.cause, fingerprint="wrong weights")
+        # The steps of an earlier process, such as a smoke test, make a load look like a backup. An equal state proves it.
+        was_loaded = self._was_loaded or (worst is not None and worst.verdict is StateVerdict.MATCH)
         return ResumeEvidence(
             checkpoint=part.checkpoint,
             is_confirmed=part.is_confirmed,
-            was_read=self._was_loaded if self._was_loaded or self._reads.is_exhaustive else None,
+            was_read=was_loaded if was_loaded or self._reads.is_exhaustive else None,
             unloaded_ranks=self._list_unloaded_ranks(processes) if has_stepped else (),
             saved_step=part.saved_step,
             first_steps=first_steps,

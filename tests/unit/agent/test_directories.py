@@ -18,6 +18,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from ciuic.ipc.checkpoint_directory import Comparison, Observations
 from ciuic_agent.directories.contents import FileReader, Kind
 from ciuic_agent.directories.parts import PartInventory
 from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
@@ -25,7 +26,7 @@ from ciuic_agent.directories.restore import DirectoryPreparer, plan_locally
 from ciuic_agent.directories.resume import ResumeObserver
 from ciuic_agent.directories.volume import StagedPart, Volume
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.messages import Directive, StateVerdict
 from ciuic_store.archive import ArchiveReader, FileChangedError, Part, SeriesEvidence, SeriesRule
 from tests.support.checkpoint_files import read_tree, write_file
 
@@ -340,6 +341,17 @@ def test_only_a_read_before_training_is_a_load(tmp_path: Path, use: str) -> None
         path.write_text("new weights")
     observer.poll_reads(has_stepped=True, running_seconds=61)
     assert observer.describe(ProcessObserver(tmp_path, 1), has_saved=True).was_read == (use == "load")
+    observer.close()
+
+
+def test_equal_state_proves_a_load_after_the_steps_of_an_earlier_process(tmp_path: Path) -> None:
+    volume = start_job(tmp_path / "output")
+    plan = plan_locally(make_config(), volume, stage(volume, 10))
+    assert plan is not None
+    observer, processes = ResumeObserver(plan, 0), ProcessObserver(tmp_path, 1)
+    observer.poll_reads(has_stepped=True, running_seconds=60)
+    processes.observations = [Observations(comparison=Comparison(StateVerdict.MATCH))]
+    assert observer.describe(processes, has_saved=False).was_read
     observer.close()
 
 
