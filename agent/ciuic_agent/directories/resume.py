@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
-from ciuic.ipc.checkpoint_directory import MAX_DIGEST_CHARACTERS, MAX_DIGESTS, Digest, Observations
+from ciuic.ipc.checkpoint_directory import MAX_DIGEST_CHARACTERS, MAX_DIGESTS, Comparison, Digest, Observations
 from ciuic.ipc.progress import Progress, Source
 from ciuic_agent.directories.load_errors import find_load_failure
 from ciuic_agent.directories.names import is_pointer, is_within
@@ -18,6 +18,25 @@ MIN_TRAINING_SECONDS = 3.0
 def limit_digests(digests: Iterable[Digest]) -> tuple[Digest, ...]:
     by_rank = {digest.rank: digest for digest in digests if len(digest.text) <= MAX_DIGEST_CHARACTERS}
     return tuple(by_rank.values())[:MAX_DIGESTS]
+
+
+def find_worst_comparison(observations: Sequence[Observations]) -> Comparison | None:
+    """Return the worst verdict of all ranks. A process that found nothing to compare gives way to the rank's next one."""
+    by_rank: dict[int, Comparison] = {}
+    for record in observations:
+        if record.comparison is None:
+            continue
+        rank = record.local_rank or 0
+        earlier = by_rank.get(rank)
+        if earlier is None or earlier.verdict is StateVerdict.UNKNOWN:
+            by_rank[rank] = record.comparison
+        else:
+            by_rank[rank] = max(earlier, record.comparison, key=_get_severity)
+    return max(by_rank.values(), key=_get_severity, default=None)
+
+
+def _get_severity(comparison: Comparison) -> tuple[bool, StateVerdict]:
+    return comparison.is_fatal, comparison.verdict
 
 
 class ResumeObserver:
@@ -71,8 +90,7 @@ class ResumeObserver:
         is_stage_known = self._stage is not None or not first_steps
         if not first_steps and self._stage is None:
             first_steps = self._read_explicit_steps(processes.progress, was_read=bool(self._reads.read))
-        comparisons = [record.comparison for record in processes.observations if record.comparison is not None]
-        worst = max(comparisons, key=lambda item: (item.is_fatal, item.verdict), default=None)
+        worst = find_worst_comparison(processes.observations)
         load_failure = find_load_failure(record.load_error for record in processes.observations)
         if worst is not None and worst.is_fatal:
             load_failure = LoadFailure(error=worst.cause, fingerprint="wrong weights")

@@ -350,8 +350,10 @@ def test_equal_state_proves_a_load_after_the_steps_of_an_earlier_process(tmp_pat
     assert plan is not None
     observer, processes = ResumeObserver(plan, 0), ProcessObserver(tmp_path, 1)
     observer.poll_reads(has_stepped=True, running_seconds=60)
-    processes.observations = [Observations(comparison=Comparison(StateVerdict.MATCH))]
-    assert observer.describe(processes, has_saved=False).was_read
+    smoke_test = Observations(comparison=Comparison(StateVerdict.UNKNOWN))
+    processes.observations = [smoke_test, Observations(local_rank=0, comparison=Comparison(StateVerdict.MATCH))]
+    evidence = observer.describe(processes, has_saved=False)
+    assert evidence.was_read and evidence.state is StateVerdict.MATCH
     observer.close()
 
 
