@@ -17,10 +17,9 @@ from pathlib import Path
 from rich.progress import track
 
 from benchmarks.recovery import kubectl
-from ciuic_api import API_VERSION
-from ciuic_api.spec.defaults import DEFAULTS_KIND, DEFAULTS_NAME
 from tests.support import benchmark_report
 from tests.support.cluster import jobs
+from tests.support.kube_objects import job_class
 from tests.support.projects import publish_wheel, serve_index, write_files
 
 ROUNDS = 3
@@ -84,8 +83,7 @@ def main() -> None:
             serve_index(Path(scratch, "index"), host) as url,
         ):
             spec = {"checkpoint": jobs.STORE, "packageIndex": {"url": url, "trustedHosts": [host]}}
-            defaults = {"apiVersion": API_VERSION, "kind": DEFAULTS_KIND, "metadata": {"name": DEFAULTS_NAME}}
-            for resource in (jobs.SECRET, defaults | {"spec": spec}):
+            for resource in (jobs.SECRET, job_class(namespace, **spec)):
                 kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
             publish_wheel(Path(scratch, "index"), "localdep", "1.0")
             write_files(Path(scratch, "project"), PROJECT)

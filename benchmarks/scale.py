@@ -202,7 +202,7 @@ def client(numbers: range, port: int, authority: bytes, pipe: Connection) -> Non
 class UnsavedSpecs:
     """Replaces the records of accepted specs, which are written only once for each job."""
 
-    async def add_defaults(self, uid: str) -> None:
+    async def assign_class(self, uid: str) -> None:
         pass
 
     async def load(self, uid: str) -> None:

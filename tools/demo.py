@@ -179,8 +179,9 @@ def submit_job(local: bool) -> None:
         spec["podTemplate"] = {"spec": {"imagePullSecrets": pull_secrets}}
         spec["checkpoint"]["s3"]["endpoint"] = start_store(pull_secrets)
     store = {field: spec["checkpoint"][field] for field in ("path", "secretName", "s3")}
-    defaults = {"apiVersion": job["apiVersion"], "kind": "DeepSeekJobDefaults", "metadata": {"name": "default"}}
-    run("kubectl", "-n", NAMESPACE, "apply", "-f", "-", stdin=json.dumps(defaults | {"spec": {"checkpoint": store}}))
+    job_class = {"apiVersion": job["apiVersion"], "kind": "DeepSeekJobClass", "metadata": {"name": NAMESPACE}}
+    job_class["spec"] = {"defaultFor": [NAMESPACE], "checkpoint": store}
+    run("kubectl", "apply", "-f", "-", stdin=json.dumps(job_class))
     run("kubectl", "-n", NAMESPACE, "apply", "-f", "-", stdin=json.dumps(job))
 
 
@@ -265,6 +266,8 @@ def remove_demo(local: bool) -> None:
         run(*LOCALCLUSTER, "down")
     else:
         run("kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found")
+        if run("kubectl", "get", "crd", "deepseekjobclasses.ciuic.io", "--ignore-not-found", quiet=True):
+            run("kubectl", "delete", "deepseekjobclass", NAMESPACE, "--ignore-not-found")
         if is_demo_installed():
             run("helm", "uninstall", "deepseekjob", "-n", SYSTEM_NAMESPACE)
             run("kubectl", "delete", "secret", PULL_SECRET, "-n", SYSTEM_NAMESPACE, "--ignore-not-found")

@@ -29,8 +29,8 @@ import yaml
 from matplotlib.figure import Figure
 
 from ciuic_api.codegen.crd import (
+    class_resource_definition,
     custom_resource_definition,
-    defaults_resource_definition,
     node_record_resource_definition,
     record_resource_definition,
 )
@@ -69,7 +69,7 @@ def crd_yaml() -> str:
         custom_resource_definition(),
         record_resource_definition(),
         node_record_resource_definition(),
-        defaults_resource_definition(),
+        class_resource_definition(),
     ]
     for document in documents:
         document["metadata"]["annotations"] = {"helm.sh/resource-policy": "keep"}

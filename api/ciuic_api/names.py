@@ -5,8 +5,6 @@ from dataclasses import dataclass
 
 LABEL_WATCHDOG = "ciuic.io/watchdog"
 ANNOTATION_CHECKPOINT_PATH = "ciuic.io/checkpoint-path"
-ANNOTATION_DEFAULTS = "ciuic.io/defaults"
-"""A job annotation with the namespace defaults that were written into the job, as JSON. A job that has it gets no others."""
 ANNOTATION_TAKE_OVER = "ciuic.io/take-over-run"
 ANNOTATION_OWNER = "ciuic.io/owner"
 """A job annotation with the user who created the job. Anyone who can edit the job can change it, so it proves nothing."""

@@ -48,9 +48,9 @@ rbac:
   # Extends the built-in `view`, `edit` and `admin` roles to DeepSeekJobs. The two aggregated ClusterRoles are kept if you
   # uninstall the chart or disable this later; delete them manually.
   aggregate: true
-  # These groups may read the operator's Lease, from which the CLI and the dashboard tell whether the operator is running.
-  # The CLI also reads the images for its temporary pods there.
-  leaseReaderGroups: ["system:authenticated"]
+  # These groups may read the job classes, and the operator's Lease, from which the CLI and the dashboard tell whether the
+  # operator is running. The CLI also reads the images for its temporary pods there.
+  readerGroups: ["system:authenticated"]
 
 serviceAccount:
   annotations: {}

@@ -20,7 +20,7 @@ Permission = tuple[str, str, str, str, tuple[str, ...]]
 def bound_roles() -> Iterable[tuple[str, dict[str, Any]]]:
     """Yield the scope and definition of each role that is bound to the operator's ServiceAccount."""
     for binding in DOCUMENTS:
-        if not binding["kind"].endswith("RoleBinding") or binding["metadata"]["name"].endswith(".lease-reader"):
+        if not binding["kind"].endswith("RoleBinding") or binding["metadata"]["name"].endswith("-reader"):
             continue
         assert binding["subjects"] == [{"kind": "ServiceAccount", "name": OPERATOR, "namespace": "deepseekjob-system"}]
         namespace = binding["metadata"].get("namespace", "")
@@ -72,6 +72,13 @@ def test_role_and_deployment_name_the_same_ca_secret() -> None:
     (deployment,) = [d for d in DOCUMENTS if d["kind"] == "Deployment"]
     env = {e["name"]: e.get("value") for e in deployment["spec"]["template"]["spec"]["containers"][0]["env"]}
     assert env["CIUIC_AGENT_SERVER_CA_SECRET"] == CA_SECRET
+
+
+def test_all_users_may_only_read_classes() -> None:
+    role, _ = [d for d in DOCUMENTS if d["metadata"]["name"].endswith(".class-reader")]
+    assert [(rule["resources"], rule["verbs"]) for rule in role["rules"]] == [
+        (["deepseekjobclasses"], ["get", "list", "watch"])
+    ]
 
 
 def test_all_users_may_only_read_the_lease() -> None:

@@ -12,16 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api import API_VERSION
-from ciuic_api.spec.defaults import DEFAULTS_KIND, DEFAULTS_NAME
 from tests.support import ROOT
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import bind_command
 from tests.support.documentation import TEXTS, extract_script
+from tests.support.kube_objects import job_class
 from tests.support.processes.api_server import binary
 
 pytestmark = pytest.mark.suite("pods")
-DEFAULTS = {"apiVersion": API_VERSION, "kind": DEFAULTS_KIND, "metadata": {"name": DEFAULTS_NAME}}
 PAGES = [page for page in TEXTS if not page.startswith("docs/zh/") and extract_script(page)]
 """test_docs.py checks that the translations have the same commands."""
 
@@ -42,7 +40,7 @@ def test_commands_succeed(page: str, kubeconfig: Path, namespace: str, tmp_path:
     own_kubeconfig.write_text(kubeconfig.read_text())
     kubectl = bind_command(binary("kubectl"), own_kubeconfig)
     kubectl("config", "set-context", "--current", f"--namespace={namespace}")
-    for resource in (jobs.SECRET, DEFAULTS | {"spec": {"checkpoint": jobs.STORE}}):
+    for resource in (jobs.SECRET, job_class(namespace, checkpoint=jobs.STORE)):
         kubectl("apply", "-f", "-", stdin=resource)
     directory.mkdir()
     path = os.pathsep.join([str(Path(sys.executable).parent), str(Path(binary("kubectl")).parent), os.environ["PATH"]])

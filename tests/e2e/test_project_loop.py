@@ -8,13 +8,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from ciuic_api import API_VERSION
-from ciuic_api.spec.defaults import DEFAULTS_KIND, DEFAULTS_NAME
 from ciuic_cli.client.store_pod import LABEL_STORE_POD
 from tests.e2e.conftest import Operator
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import TrainingJob, wait_until
+from tests.support.kube_objects import job_class
 from tests.support.projects import publish_wheel, serve_index, write_files
 
 TRAIN = """
@@ -56,13 +55,12 @@ def project(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Path]:
-    """Set the namespace's defaults, as an administrator would, and enter a project directory."""
+    """Give the namespace a class, as an administrator would, and enter a project directory."""
     host = str(urllib.parse.urlsplit(jobs.S3_ENDPOINT).hostname)
     publish_wheel(tmp_path / "index", "localdep", "1.2")
     with serve_index(tmp_path / "index", host) as url:
         spec = {"checkpoint": jobs.STORE, "packageIndex": {"url": url, "trustedHosts": [host]}}
-        defaults = {"apiVersion": API_VERSION, "kind": DEFAULTS_KIND, "metadata": {"name": DEFAULTS_NAME}, "spec": spec}
-        for resource in (jobs.SECRET, defaults):
+        for resource in (jobs.SECRET, job_class(namespace, **spec)):
             kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
         write_files(tmp_path / "project", PROJECT)
         monkeypatch.chdir(tmp_path / "project")
@@ -72,7 +70,7 @@ def project(
 @pytest.fixture
 def keyless_kubeconfig(kubectl: Command, kubeconfig: Path, namespace: str, tmp_path: Path) -> Path:
     """Return the kubeconfig of a user who can read neither Secrets nor nodes, and so reaches the store through a pod."""
-    resources = "pods,pods/exec,pods/log,deepseekjobs,deepseekjobdefaults"
+    resources = "pods,pods/exec,pods/log,deepseekjobs"
     kubectl("create", "role", "keyless", "-n", namespace, "--verb=get,list,create,delete", f"--resource={resources}")
     kubectl("create", "rolebinding", "keyless", "-n", namespace, "--role=keyless", f"--serviceaccount={namespace}:user")
     kubectl("create", "serviceaccount", "user", "-n", namespace)

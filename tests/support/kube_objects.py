@@ -34,6 +34,12 @@ def job_body(
     return body
 
 
+def job_class(namespace: str, **settings: Any) -> dict[str, Any]:
+    """Return the default class of a namespace, which also gives the class its name."""
+    body = {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJobClass", "metadata": {"name": namespace}}
+    return body | {"spec": {"defaultFor": [namespace], **settings}}
+
+
 def pod_body(
     name: str, version: int = 1, owner: str = "u", job: str = "tiny", slot: int = 0, incarnation: int = 0, **parts: Any
 ) -> dict[str, Any]:

@@ -336,7 +336,7 @@ def explain_pip_failure(
     if (broken := re.findall(r"after connection broken by '(\w+)", text)) and (missing or "Impossible" in text):
         return PreparationError(
             f"The package index {index} cannot be reached from the pod ({broken[-1]}).",
-            "Set packageIndex.url to a mirror that the cluster can reach, in the job or in the namespace's defaults."
+            "Set packageIndex.url to a mirror that the cluster can reach, in the job or in its class."
             f" Without a mirror, run `pip download -d wheels -r {name}` for the image's Python and platform, and add"
             " `-e PIP_NO_INDEX=1 -e PIP_FIND_LINKS=wheels` to `kubectl deepseek run`.",
         )

@@ -9,8 +9,8 @@ from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import MAX_JOB_NAME
 from ciuic_api.records import MAX_DATA_CHARACTERS, RECORD_KIND, RECORD_PLURAL
 from ciuic_api.schema import Schema, cel
-from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_KIND, DEFAULTS_NAME, DefaultsSpec
 from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.job_class import CLASS_KIND, CLASSES, FIELDS_WITHOUT_SERVER_DEFAULT, ClassSpec
 from ciuic_api.spec.mutability import TRANSITIONS
 from ciuic_api.status.job import JobStatus
 from ciuic_api.verdicts import NODE_RECORD_KIND, NODE_RECORDS, VerdictRecord
@@ -35,7 +35,14 @@ COLUMNS = (
     ("Age", "date", ".metadata.creationTimestamp", 0),
     ("Loss", "string", ".status.progress.loss", 1),
     ("Tokens/s", "integer", ".status.progress.tokensPerSecond", 1),
+    ("Class", "string", ".status.className", 1),
     ("Message", "string", ".status.message", 1),
+)
+CLASS_COLUMNS = (
+    ("Default for", ".spec.defaultFor"),
+    ("Namespaces", ".spec.namespaces"),
+    ("Accelerator", ".spec.accelerator"),
+    ("Store", ".spec.checkpoint.path"),
 )
 
 
@@ -101,7 +108,7 @@ def custom_resource_definition() -> dict[str, Any]:
             "apiVersion": {"type": "string"},
             "kind": {"type": "string"},
             "metadata": {"type": "object", "properties": {"name": {"type": "string", "maxLength": 253}}},
-            "spec": remove_keywords(model_schema(JobSpec), *NUMERIC_BOUNDS),
+            "spec": _build_spec_schema(JobSpec),
             # Only the operator writes the status, so its fields have no defaults.
             "status": remove_keywords(model_schema(JobStatus), "default") | {"default": UNOBSERVED_STATUS},
         },
@@ -159,19 +166,25 @@ def node_record_resource_definition() -> dict[str, Any]:
     return _define_resource(NODE_RECORD_KIND, NODE_RECORDS.plural, "Cluster", schema)
 
 
-def defaults_resource_definition() -> dict[str, Any]:
-    """Return the CustomResourceDefinition of a namespace's defaults for new jobs."""
-    name_rule = cel(
-        f"self.metadata.name == '{DEFAULTS_NAME}'",
-        f"metadata.name must be {DEFAULTS_NAME}, because a namespace has only one {DEFAULTS_KIND}; rename it",
-    )
-    schema = {
-        "type": "object",
-        "required": ["spec"],
-        "properties": {"spec": model_schema(DefaultsSpec)},
-        "x-kubernetes-validations": [name_rule],
-    }
-    return _define_resource(DEFAULTS_KIND, DEFAULTS.plural, "Namespaced", schema)
+def class_resource_definition() -> dict[str, Any]:
+    """Return the CustomResourceDefinition of the classes that administrators offer to jobs."""
+    schema = {"type": "object", "required": ["spec"], "properties": {"spec": _build_spec_schema(ClassSpec)}}
+    definition = _define_resource(CLASS_KIND, CLASSES.plural, "Cluster", schema)
+    definition["spec"]["names"]["shortNames"] = ["dsjc"]
+    definition["spec"]["versions"][0]["additionalPrinterColumns"] = [
+        {"name": name, "type": "string", "jsonPath": path} for name, path in CLASS_COLUMNS
+    ]
+    return definition
+
+
+def _build_spec_schema(model: type[Schema]) -> dict[str, Any]:
+    schema = remove_keywords(model_schema(model), *NUMERIC_BOUNDS)
+    for dotted in FIELDS_WITHOUT_SERVER_DEFAULT:
+        node = schema
+        for name in dotted.split("."):
+            node = node["properties"][name]
+        node.pop("default", None)
+    return schema
 
 
 def _define_resource(kind: str, plural: str, scope: str, schema: dict[str, Any]) -> dict[str, Any]:

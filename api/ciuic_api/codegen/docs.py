@@ -16,6 +16,7 @@ from ciuic_api.names import (
 from ciuic_api.reasons import WARNINGS, Alerting, Reason, suggest_command
 from ciuic_api.signatures import SIGNATURES
 from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.job_class import CLASS_KIND, ClassSpec
 from ciuic_api.spec.mutability import IMMUTABLE, REPLACES_PODS
 from ciuic_api.status.job import CONDITION_STATES
 
@@ -77,7 +78,16 @@ def api_markdown() -> str:
         for row in _build_rows(path, node)
     ]
     parts.append(_render_fields(rows))
+    parts.append(f"## {CLASS_KIND}\n")
+    parts.append(f"{ClassSpec.__doc__} See [Job classes](operations.md#job-classes).\n")
+    class_rows = _build_rows("spec", model_schema(ClassSpec))
+    parts.append(_render_fields(row._replace(changes="", meaning=_describe_class_field(row)) for row in class_rows))
     return "\n".join(parts)
+
+
+def _describe_class_field(row: Row) -> str:
+    is_own = row.field in ("namespaces", "defaultFor", "labels", "image", "checkpoint", "runPolicy")
+    return row.meaning if is_own else f"The default for `spec.{row.field}`."
 
 
 def reasons_markdown() -> str:

@@ -7,7 +7,7 @@ A spec is checked at up to three points, and each rule belongs at the earliest o
 2. `kubectl deepseek submit` runs the checks of `validation`, which need Python, before it sends the job.
 3. The operator runs the same checks and reports errors in the status, because jobs also arrive through other tools.
 
-The docstrings of models and fields are published as their documentation. The defaults are written into the CRD, so a stored
+The docstrings of models and fields are published as their documentation. Most defaults are written into the CRD, so a stored
 spec does not show whether the user set a field to its default value.
 """
 
@@ -84,6 +84,12 @@ class CustomAccelerator(Schema):
             interface_env=(*vendor_env, ("GLOO_SOCKET_IFNAME", "")),
             plugin=self.plugin,
         )
+
+
+CUSTOM_ACCELERATOR_RULE = cel(
+    "(has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)",
+    "customAccelerator and accelerator: custom must be used together; set both or neither",
+)
 
 
 class Prefork(enum.StrEnum):
@@ -186,8 +192,8 @@ class JobSpec(Schema):
                 " to use an emptyDir volume",
             ),
             cel(
-                "!has(self.training) || self.training.accumulation.mode != 'Dynamic' || self.accelerator == 'nvidia'"
-                " || has(self.training.accumulation.prometheus)",
+                "!has(self.training) || self.training.accumulation.mode != 'Dynamic' || !has(self.accelerator)"
+                " || self.accelerator == 'nvidia' || has(self.training.accumulation.prometheus)",
                 "training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only; for other accelerators, set"
                 " training.accumulation.prometheus",
             ),
@@ -201,10 +207,7 @@ class JobSpec(Schema):
                 "!has(self.disabledAdapters) || has(self.command) && self.startupHook != 'Disabled'",
                 "disabledAdapters has no effect with training or startupHook: Disabled, which load no adapter; remove it",
             ),
-            cel(
-                "(self.accelerator == 'custom') == has(self.customAccelerator)",
-                "customAccelerator and accelerator: custom must be used together; set both or neither",
-            ),
+            CUSTOM_ACCELERATOR_RULE,
             cel(
                 "has(self.command) || !has(self.code) && !has(self.packageIndex)",
                 "code and packageIndex require command, because the built-in trainer installs nothing; remove them",
@@ -213,6 +216,9 @@ class JobSpec(Schema):
         )
     )
 
+    class_name: Annotated[str | None, Field(max_length=253)] = None
+    """The DeepSeekJobClass that provides the settings which the job leaves out. Defaults to the default class of the namespace.
+    An empty string selects no class. The job keeps the settings that the class had when the job was created."""
     nodes: Annotated[int, bounded("nodes", 1, 4096, "it is the number of rank pods")]
     """The number of training pods. Several pods can be scheduled on the same Kubernetes node."""
     ranks_per_node: Annotated[int, bounded("ranksPerNode", 1, 64, "it is the number of accelerators of a pod")] = 1
@@ -223,7 +229,7 @@ class JobSpec(Schema):
     custom_accelerator: CustomAccelerator | None = None
     image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
     """The image of the rank pods. A `command` can use any image, because the agent is injected. `training` needs the
-    trainer image. Defaults to the namespace's default for a `command`, and then to the chart value `trainerImage`."""
+    trainer image. Defaults to the image of the job's class for a `command`, and then to the chart value `trainerImage`."""
     training: Training | None = None
     command: Annotated[tuple[Argument, ...] | None, Field(min_length=1, max_length=MAX_ARGUMENTS)] = None
     """A custom training command: a script, or a launcher such as torchrun. `$(NAME)` is replaced with an environment

@@ -11,15 +11,9 @@ _AWAITS_RUN_CHOICE = (
     "has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Failed'"
     f" && has(oldSelf.status.reason) && oldSelf.status.reason == '{Reason.RUN_HAS_OTHER_SETTINGS}'"
 )
-"""Such a job has not used its run. Choosing one can add the whole `checkpoint` block, with the defaults of its fields."""
-_RUN_CHOICE_FIELDS = ("checkpoint.run", "checkpoint.s3")
-_AWAITS_DEFAULT_STORE = (
-    "(!has(oldSelf.status) || !has(oldSelf.status.state))"
-    " && (!has(oldSelf.spec.checkpoint) || !has(oldSelf.spec.checkpoint.path))"
-    " && has(self.spec.checkpoint) && has(self.spec.checkpoint.path)"
-)
-"""The operator adds the namespace's store to a new job before it writes the first status."""
-_DEFAULT_STORE_FIELDS = ("checkpoint.path", "checkpoint.s3")
+_AWAITS_CLASS = "has(oldSelf.status) && has(oldSelf.status.internal) && has(oldSelf.status.internal.classError)"
+_EXCEPTIONS = {"checkpoint.run": _AWAITS_RUN_CHOICE, "className": _AWAITS_CLASS}
+"""An immutable field can be corrected while the job waits for that."""
 
 
 def _build_immutability_rule(dotted: str, once_complete: bool = False) -> dict[str, str]:
@@ -34,10 +28,8 @@ def _build_immutability_rule(dotted: str, once_complete: bool = False) -> dict[s
         f"{present['self']} == {present['oldSelf']}"
         f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
     )
-    if dotted in _RUN_CHOICE_FIELDS:
-        rule = f"({rule}) || {_AWAITS_RUN_CHOICE}"
-    if dotted in _DEFAULT_STORE_FIELDS:
-        rule = f"({rule}) || {_AWAITS_DEFAULT_STORE}"
+    if dotted in _EXCEPTIONS:
+        rule = f"({rule}) || {_EXCEPTIONS[dotted]}"
     if once_complete:
         rule = f"({rule}) || {_IS_NOT_COMPLETE}"
         message = (
@@ -93,7 +85,7 @@ COMPATIBILITY_FIELDS = (
 """The fields whose values must match a checkpoint for a job to resume from it."""
 
 IMMUTABLE = (
-    *("nodes", "ranksPerNode", "accelerator", "customAccelerator"),
+    *("className", "nodes", "ranksPerNode", "accelerator", "customAccelerator"),
     *(DATA_PATH_FIELD, *COMPATIBILITY_FIELDS),
     *(f"checkpoint.{name}" for name in ("path", "run", "directory", "s3")),
 )

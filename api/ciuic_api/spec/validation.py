@@ -177,7 +177,7 @@ def _find_training_errors(spec: JobSpec, training: Training) -> Iterator[str]:
 
 
 def find_missing_store_error(spec: JobSpec) -> str | None:
-    """Return an error if a job needs a store and has none. The namespace's defaults must have been applied."""
+    """Return an error if a job needs a store and has none. Its class must have been applied."""
     checkpoint = spec.checkpoint
     if checkpoint is not None and checkpoint.path is not None:
         return None
@@ -189,7 +189,7 @@ def find_missing_store_error(spec: JobSpec) -> str | None:
         return None
     return (
         f"spec.checkpoint.path is missing and {need}; for example, use s3://my-bucket/deepseek-ckpts, or ask an"
-        " administrator for a default store (DeepSeekJobDefaults), and create the job again"
+        " administrator for a DeepSeekJobClass with a store, and create the job again"
     )
 
 

@@ -439,8 +439,10 @@ class InternalState(Schema):
     rollback: PendingRollback | None = None
     saved_generation: int | None = None
     """The metadata.generation of the spec in the job's DeepSeekJobRecord."""
-    defaults_error: Annotated[str | None, Truncated(1024)] = None
-    """Why the namespace's defaults could not be written into the new job. Such a job never starts."""
+    class_settings: str | None = None
+    """The settings that the job's class had when the job got it, as JSON."""
+    class_error: Annotated[str | None, Truncated(1024)] = None
+    """Why the new job cannot get its class. It does not start until the job or the class is corrected."""
     known_script: KnownScript | None = None
     drain_deadline: DrainDeadline | None = None
     unused_attempts: int = 0
@@ -534,6 +536,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     resume: ResumeStatus | None = None
     excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_SIGNALED_NODES)] = ()
     """Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes."""
+    class_name: Annotated[str | None, Truncated(253)] = None
+    """The DeepSeekJobClass from which the job has its settings. Absent if it has none."""
     image: Annotated[str | None, Truncated(1024)] = None
     """The image of the rank pods. A new default in the chart takes effect when the job is updated or resumed."""
     agent_image: Annotated[str | None, Truncated(1024)] = None

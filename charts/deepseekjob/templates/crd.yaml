@@ -52,6 +52,10 @@ spec:
       type: integer
       jsonPath: .status.progress.tokensPerSecond
       priority: 1
+    - name: Class
+      type: string
+      jsonPath: .status.className
+      priority: 1
     - name: Message
       type: string
       jsonPath: .status.message
@@ -114,8 +118,8 @@ spec:
                 s.path.startsWith(''s3://'')) : self.training.data.path.startsWith(''s3://''))'
             - message: training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only; for other accelerators, set
                 training.accumulation.prometheus
-              rule: '!has(self.training) || self.training.accumulation.mode != ''Dynamic'' || self.accelerator == ''nvidia''
-                || has(self.training.accumulation.prometheus)'
+              rule: '!has(self.training) || self.training.accumulation.mode != ''Dynamic'' || !has(self.accelerator) || self.accelerator
+                == ''nvidia'' || has(self.training.accumulation.prometheus)'
             - message: 'watchdog.replaceStragglers has no effect with startupHook: Disabled, because the hook measures the
                 ranks of a command; remove one of them'
               rule: has(self.training) || self.startupHook != 'Disabled' || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)
@@ -123,7 +127,7 @@ spec:
                 it'
               rule: '!has(self.disabledAdapters) || has(self.command) && self.startupHook != ''Disabled'''
             - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
-              rule: (self.accelerator == 'custom') == has(self.customAccelerator)
+              rule: (has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)
             - message: code and packageIndex require command, because the built-in trainer installs nothing; remove them
               rule: has(self.command) || !has(self.code) && !has(self.packageIndex)
             - message: elastic requires the built-in trainer, because the global batch of a command would change with the
@@ -138,6 +142,12 @@ spec:
               rule: '!has(self.elastic) || !has(self.training) || self.training.expertParallel <= 1 || self.elastic.minNodes
                 * self.ranksPerNode % self.training.expertParallel == 0'
             properties:
+              className:
+                type: string
+                description: The DeepSeekJobClass that provides the settings which the job leaves out. Defaults to the default
+                  class of the namespace. An empty string selects no class. The job keeps the settings that the class had
+                  when the job was created.
+                maxLength: 253
               nodes:
                 type: integer
                 description: The number of training pods. Several pods can be scheduled on the same Kubernetes node.
@@ -155,7 +165,6 @@ spec:
                 type: string
                 description: The accelerator vendor, which determines the resource name, collective backend and environment
                   variables. With `custom`, they come from customAccelerator.
-                default: nvidia
                 enum:
                 - nvidia
                 - ascend
@@ -202,8 +211,8 @@ spec:
               image:
                 type: string
                 description: The image of the rank pods. A `command` can use any image, because the agent is injected. `training`
-                  needs the trainer image. Defaults to the namespace's default for a `command`, and then to the chart value
-                  `trainerImage`.
+                  needs the trainer image. Defaults to the image of the job's class for a `command`, and then to the chart
+                  value `trainerImage`.
                 minLength: 1
                 maxLength: 1024
               training:
@@ -1779,7 +1788,6 @@ spec:
                   s3:
                     type: object
                     description: Connection settings for the S3 store. Unset fields use the AWS defaults.
-                    default: {}
                     properties:
                       endpoint:
                         type: string
@@ -2157,10 +2165,6 @@ spec:
                   rdma:
                     type: object
                     description: Configures RDMA devices for the training pods.
-                    default:
-                      mode: None
-                      count: 1
-                      require: false
                     x-kubernetes-validations:
                     - message: network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,
                         for example rdma/hca_shared_devices_a
@@ -2265,14 +2269,12 @@ spec:
                   shm:
                     type: string
                     description: The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit.
-                    default: 1Gi
                     pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                   transparentHugePages:
                     type: string
                     description: '`Never` disables transparent huge pages for the training processes. `Inherit` uses the node''s
                       setting.'
-                    default: Inherit
                     enum:
                     - Inherit
                     - Never
@@ -2280,7 +2282,6 @@ spec:
                     type: string
                     description: '`Auto` runs each rank on the CPUs of its NVIDIA GPU''s NUMA node, if the pod has enough
                       CPUs there. `Disabled` leaves the ranks on all of the pod''s CPUs.'
-                    default: Auto
                     enum:
                     - Auto
                     - Disabled
@@ -2360,7 +2361,6 @@ spec:
                     type: integer
                     description: Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for
                       this long deletes them and retries later, so that jobs cannot block each other. 0 keeps the pods.
-                    default: 900
                     x-kubernetes-validations:
                     - message: scheduling.releaseAfterSeconds must be from 0 to 10000000; 900 is 15 minutes, and 0 keeps the
                         pods
@@ -3060,6 +3060,10 @@ spec:
                       type: boolean
                       description: Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other
                         node can run the pod.
+              className:
+                type: string
+                description: The DeepSeekJobClass from which the job has its settings. Absent if it has none.
+                maxLength: 253
               image:
                 type: string
                 description: The image of the rank pods. A new default in the chart takes effect when the job is updated or
@@ -4051,9 +4055,12 @@ spec:
                   savedGeneration:
                     type: integer
                     description: The metadata.generation of the spec in the job's DeepSeekJobRecord.
-                  defaultsError:
+                  classSettings:
                     type: string
-                    description: Why the namespace's defaults could not be written into the new job. Such a job never starts.
+                    description: The settings that the job's class had when the job got it, as JSON.
+                  classError:
+                    type: string
+                    description: Why the new job cannot get its class. It does not start until the job or the class is corrected.
                     maxLength: 1024
                   knownScript:
                     type: object
@@ -4195,6 +4202,10 @@ spec:
             has(s.columns), s.columns)'
           message: training.data.sources[].columns cannot be changed; delete the job and apply it again with another checkpoint.run
           fieldPath: .spec
+        - rule: (has(self.spec.className) == has(oldSelf.spec.className) && (!has(self.spec.className) || self.spec.className
+            == oldSelf.spec.className)) || has(oldSelf.status) && has(oldSelf.status.internal) && has(oldSelf.status.internal.classError)
+          message: className cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          fieldPath: .spec
         - rule: has(self.spec.nodes) == has(oldSelf.spec.nodes) && (!has(self.spec.nodes) || self.spec.nodes == oldSelf.spec.nodes)
           message: nodes cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
@@ -4303,10 +4314,8 @@ spec:
           message: 'training.data.overlongRecords cannot be changed; delete the job and apply it again with another checkpoint.run:
             existing checkpoints require the same model, data, sequence length and seed'
           fieldPath: .spec
-        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path))
-            || (!has(oldSelf.status) || !has(oldSelf.status.state)) && (!has(oldSelf.spec.checkpoint) || !has(oldSelf.spec.checkpoint.path))
-            && has(self.spec.checkpoint) && has(self.spec.checkpoint.path)
+        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path)
           message: checkpoint.path cannot be changed; delete the job and apply it again (it resumes from checkpoints at the
             new location, or starts at step 0)
           fieldPath: .spec
@@ -4321,11 +4330,8 @@ spec:
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) || self.spec.checkpoint.directory == oldSelf.spec.checkpoint.directory)
           message: checkpoint.directory cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
-        - rule: (((has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3))
-            || has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Failed' && has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'RunHasOtherSettings') || (!has(oldSelf.status) || !has(oldSelf.status.state)) &&
-            (!has(oldSelf.spec.checkpoint) || !has(oldSelf.spec.checkpoint.path)) && has(self.spec.checkpoint) && has(self.spec.checkpoint.path)
+        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3)
           message: checkpoint.s3 cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
           fieldPath: .spec
         - rule: ((has(self.spec.elastic) && has(self.spec.elastic.minNodes)) == (has(oldSelf.spec.elastic) && has(oldSelf.spec.elastic.minNodes))
@@ -4738,16 +4744,18 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  name: deepseekjobdefaults.ciuic.io
+  name: deepseekjobclasses.ciuic.io
   annotations:
     helm.sh/resource-policy: keep
 spec:
   group: ciuic.io
   names:
-    kind: DeepSeekJobDefaults
-    plural: deepseekjobdefaults
-    singular: deepseekjobdefaults
-  scope: Namespaced
+    kind: DeepSeekJobClass
+    plural: deepseekjobclasses
+    singular: deepseekjobclass
+    shortNames:
+    - dsjc
+  scope: Cluster
   versions:
   - name: v1alpha1
     served: true
@@ -4760,48 +4768,83 @@ spec:
         properties:
           spec:
             type: object
-            description: Settings that are written into each new DeepSeekJob of the namespace that lacks them.
+            description: Who may use a class, and the settings that it gives to their jobs. The settings mean the same as
+              in a job.
+            x-kubernetes-validations:
+            - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
+              rule: (has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)
             properties:
-              checkpoint:
+              namespaces:
+                type: array
+                description: The namespaces whose jobs may name this class, besides those in `defaultFor`. `*` matches any
+                  text, as in `team-*`.
+                default: []
+                maxItems: 1024
+                items:
+                  type: string
+                  pattern: ^[a-z0-9*-]+$
+                  maxLength: 63
+              defaultFor:
+                type: array
+                description: The namespaces whose jobs get this class if they name none. An exact name takes precedence over
+                  a pattern.
+                default: []
+                maxItems: 1024
+                items:
+                  type: string
+                  pattern: ^[a-z0-9*-]+$
+                  maxLength: 63
+              labels:
                 type: object
-                description: The store of each job that names none. Its Secret and S3 settings are never used for another
-                  store.
+                description: Labels that count as the job's own, such as kueue.x-k8s.io/queue-name or ciuic.io/watchdog.
+                maxProperties: 32
+                additionalProperties:
+                  type: string
+              accelerator:
+                type: string
+                enum:
+                - nvidia
+                - ascend
+                - cambricon
+                - cpu
+                - custom
+              customAccelerator:
+                type: object
+                description: Describes an accelerator that is not built in. Both DeepSpeed and PyTorch (natively or through
+                  a plugin) must support it.
                 required:
-                - path
-                x-kubernetes-validations:
-                - message: checkpoint.path must name a bucket or a volume; for example, use s3://my-bucket/runs or pvc://my-claim/runs
-                  rule: self.path.matches('^(s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?|pvc://[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)$')
-                - message: checkpoint.secretName and checkpoint.s3 have no effect with a volume; remove them
-                  rule: '!self.path.startsWith(''pvc://'') || !has(self.secretName) && !has(self.s3)'
+                - device
+                - backend
                 properties:
-                  path:
+                  resource:
                     type: string
-                    description: The default for `checkpoint.path`. Each run has its own directory below it.
-                    maxLength: 1024
-                  secretName:
-                    type: string
-                    description: The default for `checkpoint.secretName`.
-                    minLength: 1
+                    description: The Kubernetes extended resource to request once per rank. By default, no resource is requested.
                     maxLength: 253
-                  s3:
-                    type: object
-                    description: Connection settings for the S3 store. Unset fields use the AWS defaults.
-                    properties:
-                      endpoint:
-                        type: string
-                        description: The URL of an S3-compatible store. Defaults to AWS S3.
-                        maxLength: 1024
-                        x-kubernetes-validations:
-                        - message: checkpoint.s3.endpoint must begin with http:// or https://; for example, use http://minio:9000
-                          rule: self.startsWith('http://') || self.startsWith('https://')
-                      region:
-                        type: string
-                        description: The region of the bucket. Defaults to the store's default region.
-                        maxLength: 64
-                      pathStyle:
-                        type: boolean
-                        description: Set to `true` for path-style S3 URLs (MinIO, Ceph), or `false` for virtual-hosted-style
-                          URLs (most clouds). Defaults to path style if `endpoint` is set, and to the AWS default otherwise.
+                    x-kubernetes-validations:
+                    - message: customAccelerator.resource must be an extended resource as `kubectl describe node` shows it,
+                        for example example.com/npu
+                      rule: self.matches('^[a-z0-9.-]+/[A-Za-z0-9._-]+$')
+                  device:
+                    type: string
+                    description: The torch device type, such as xpu or hpu. It is also used as DeepSpeed's DS_ACCELERATOR.
+                    minLength: 1
+                    maxLength: 32
+                  backend:
+                    type: string
+                    description: The torch.distributed backend, such as xccl or hccl.
+                    minLength: 1
+                    maxLength: 32
+                  environmentPrefix:
+                    type: string
+                    description: The prefix of the collective library's environment variables. `network.interface` is exported
+                      as `<prefix>_SOCKET_IFNAME`.
+                    minLength: 1
+                    maxLength: 32
+                  plugin:
+                    type: string
+                    description: A Python module in the image that is imported to register the device with torch.
+                    minLength: 1
+                    maxLength: 128
               image:
                 type: string
                 description: The image of a job that has a `command`. The built-in trainer keeps the trainer image.
@@ -4848,7 +4891,339 @@ spec:
                       Write special characters in them as in a URL, such as %2F for a slash.
                     minLength: 1
                     maxLength: 253
-        x-kubernetes-validations:
-        - rule: self.metadata.name == 'default'
-          message: metadata.name must be default, because a namespace has only one DeepSeekJobDefaults; rename it
+              checkpoint:
+                type: object
+                description: The store of each job that names no other. Its Secret and S3 settings are never used for another
+                  store.
+                required:
+                - path
+                x-kubernetes-validations:
+                - message: checkpoint.path must name a bucket or a volume; for example, use s3://my-bucket/runs or pvc://my-claim/runs
+                  rule: self.path.matches('^(s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?|pvc://[a-z0-9]([a-z0-9.-]*[a-z0-9])?(/.*)?)$')
+                - message: checkpoint.secretName and checkpoint.s3 have no effect with a volume; remove them
+                  rule: '!self.path.startsWith(''pvc://'') || !has(self.secretName) && !has(self.s3)'
+                properties:
+                  path:
+                    type: string
+                    description: The default for `checkpoint.path`. Each run has its own directory below it.
+                    maxLength: 1024
+                  secretName:
+                    type: string
+                    description: The default for `checkpoint.secretName`. The Secret must exist in each namespace that uses
+                      the class.
+                    minLength: 1
+                    maxLength: 253
+                  s3:
+                    type: object
+                    description: Connection settings for the S3 store. Unset fields use the AWS defaults.
+                    properties:
+                      endpoint:
+                        type: string
+                        description: The URL of an S3-compatible store. Defaults to AWS S3.
+                        maxLength: 1024
+                        x-kubernetes-validations:
+                        - message: checkpoint.s3.endpoint must begin with http:// or https://; for example, use http://minio:9000
+                          rule: self.startsWith('http://') || self.startsWith('https://')
+                      region:
+                        type: string
+                        description: The region of the bucket. Defaults to the store's default region.
+                        maxLength: 64
+                      pathStyle:
+                        type: boolean
+                        description: Set to `true` for path-style S3 URLs (MinIO, Ceph), or `false` for virtual-hosted-style
+                          URLs (most clouds). Defaults to path style if `endpoint` is set, and to the AWS default otherwise.
+              env:
+                type: array
+                maxItems: 128
+                x-kubernetes-validations:
+                - message: env must not set a variable that the operator reserves (RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE,
+                    GROUP_RANK, NODE_RANK, MASTER_ADDR, MASTER_PORT, TORCHELASTIC_RUN_ID, TORCHELASTIC_RESTART_COUNT, CIUIC_AGENT_CONFIG);
+                    remove it
+                  rule: self.all(e, !(e.name in ['RANK', 'WORLD_SIZE', 'LOCAL_RANK', 'LOCAL_WORLD_SIZE', 'GROUP_RANK', 'NODE_RANK',
+                    'MASTER_ADDR', 'MASTER_PORT', 'TORCHELASTIC_RUN_ID', 'TORCHELASTIC_RESTART_COUNT', 'CIUIC_AGENT_CONFIG']))
+                items:
+                  type: object
+                  required:
+                  - name
+                  x-kubernetes-preserve-unknown-fields: true
+                  properties:
+                    name:
+                      type: string
+                      description: The name of the variable.
+                      maxLength: 256
+              resources:
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+              network:
+                type: object
+                description: Network settings for communication between ranks.
+                properties:
+                  interface:
+                    type: string
+                    description: 'The network interface for collective operations. `auto` measures the interfaces and selects
+                      the fastest that connects all pods. Other values use the syntax of NCCL_SOCKET_IFNAME: a list of names
+                      or prefixes, with `=` for exact names and `^` to exclude. By default, the collective library chooses.'
+                    maxLength: 255
+                    x-kubernetes-validations:
+                    - message: network.interface must be auto, or interface names as in NCCL_SOCKET_IFNAME, for example ib0,
+                        =eth1,eth2 or ^docker
+                      rule: self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$') && !self.startsWith('=^')
+                  rdma:
+                    type: object
+                    description: Configures RDMA devices for the training pods.
+                    x-kubernetes-validations:
+                    - message: network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,
+                        for example rdma/hca_shared_devices_a
+                      rule: self.mode != 'SharedDevice' || has(self.resourceName)
+                    - message: network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the
+                        virtual functions and their NetworkAttachmentDefinition
+                      rule: self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)
+                    - message: 'network.rdma.resourceName has no effect with mode None or DRA; set mode: SharedDevice or remove
+                        it'
+                      rule: '!(self.mode in [''None'', ''DRA'']) || !has(self.resourceName)'
+                    - message: network.rdma.count has no effect without resourceName; remove it
+                      rule: has(self.resourceName) || self.count == 1
+                    - message: network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither
+                      rule: (self.mode == 'DRA') == has(self.resourceClaimTemplateName)
+                    - message: network.rdma.networks has no effect with mode HostNetwork; remove it
+                      rule: self.mode != 'HostNetwork' || !has(self.networks)
+                    - message: network.rdma.require and runAsRoot have no effect with mode None; set a mode or remove them
+                      rule: self.mode != 'None' || !self.require && !has(self.runAsRoot)
+                    properties:
+                      mode:
+                        type: string
+                        description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
+                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/network.md.'
+                        default: None
+                        enum:
+                        - None
+                        - SharedDevice
+                        - SRIOV
+                        - HostNetwork
+                        - DRA
+                      resourceName:
+                        type: string
+                        description: Name of the device plugin's resource, for example rdma/hca_shared_devices_a.
+                        minLength: 1
+                        maxLength: 253
+                      count:
+                        type: integer
+                        description: The number of units of the RDMA resource to request per pod.
+                        default: 1
+                        x-kubernetes-validations:
+                        - message: network.rdma.count must be from 1 to 64; 1 is enough for a shared device
+                          rule: self >= 1 && self <= 64
+                      networks:
+                        type: string
+                        description: The pod's secondary networks, as a value for the k8s.v1.cni.cncf.io/networks annotation.
+                        minLength: 1
+                        maxLength: 1024
+                      resourceClaimTemplateName:
+                        type: string
+                        description: The ResourceClaimTemplate in the job's namespace from which each pod claims its devices
+                          in mode `DRA`.
+                        minLength: 1
+                        maxLength: 253
+                      require:
+                        type: boolean
+                        description: If true, the job fails when its pods communicate over TCP sockets. Otherwise, it raises
+                          TransportDegraded.
+                        default: false
+                      runAsRoot:
+                        type: boolean
+                        description: Whether the trainer runs as root, which the IPC_LOCK capability needs. By default, the
+                          chart's trainer image runs as root and other images keep their user. False also omits IPC_LOCK,
+                          so nodes need a higher memlock limit.
+              memory:
+                type: object
+                description: Memory settings of the rank pods.
+                properties:
+                  shm:
+                    type: string
+                    description: The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit.
+                    pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
+                    maxLength: 32
+                  transparentHugePages:
+                    type: string
+                    description: '`Never` disables transparent huge pages for the training processes. `Inherit` uses the node''s
+                      setting.'
+                    enum:
+                    - Inherit
+                    - Never
+                  numaBinding:
+                    type: string
+                    description: '`Auto` runs each rank on the CPUs of its NVIDIA GPU''s NUMA node, if the pod has enough
+                      CPUs there. `Disabled` leaves the ranks on all of the pod''s CPUs.'
+                    enum:
+                    - Auto
+                    - Disabled
+              scheduling:
+                type: object
+                description: Controls how the job's pods get their nodes. To use Kueue, set the label kueue.x-k8s.io/queue-name
+                  on the job.
+                properties:
+                  gangScheduler:
+                    type: string
+                    description: Schedules all pods or none with a PodGroup. `Volcano` uses the Volcano scheduler. `Kubernetes`
+                      uses the native PodGroup API of Kubernetes 1.37 or later.
+                    enum:
+                    - Volcano
+                    - Kubernetes
+                  queue:
+                    type: string
+                    description: The Volcano queue of the job. Defaults to the queue named `default`.
+                    minLength: 1
+                    maxLength: 253
+                  topology:
+                    type: object
+                    description: Places all pods in one topology domain, such as a rack. Requires Kueue or a gang scheduler.
+                    required:
+                    - key
+                    properties:
+                      key:
+                        type: string
+                        description: The node label that identifies the domain. With Volcano and without Kueue, it is the
+                          name of a HyperNode tier.
+                        minLength: 1
+                        maxLength: 253
+                      mode:
+                        type: string
+                        description: '`Required` waits until one domain has room for all pods. `Preferred` uses several domains
+                          if necessary.'
+                        default: Required
+                        enum:
+                        - Required
+                        - Preferred
+                  releaseAfterSeconds:
+                    type: integer
+                    description: Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for
+                      this long deletes them and retries later, so that jobs cannot block each other. 0 keeps the pods.
+                    x-kubernetes-validations:
+                    - message: scheduling.releaseAfterSeconds must be from 0 to 10000000; 900 is 15 minutes, and 0 keeps the
+                        pods
+                      rule: self >= 0 && self <= 10000000
+              runPolicy:
+                type: object
+                description: When finished jobs expire.
+                required:
+                - ttlSecondsAfterFinished
+                properties:
+                  ttlSecondsAfterFinished:
+                    type: integer
+                    description: A job is deleted this many seconds after it finishes. Its run stays in the store.
+                    x-kubernetes-validations:
+                    - message: runPolicy.ttlSecondsAfterFinished must be from 0 to 100000000; 604800 keeps a job for a week
+                      rule: self >= 0 && self <= 100000000
+              podTemplate:
+                type: object
+                description: 'Customizes the training pods. The metadata and pod spec are merged into the pods that the operator
+                  builds. Training runs in the container `trainer`. Environment variables set here override the defaults,
+                  except for reserved names. terminationGracePeriodSeconds defaults to 300 s plus 20 s per GB of a pod''s
+                  checkpoint. Set it if a step takes longer than 30 s: ranks then get half of it to finish the step and save
+                  a final checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your
+                  own toleration for that taint. The memory tier is added to the memory request and limit; if you set neither,
+                  the pod requests the size of the memory tier.'
+                x-kubernetes-validations:
+                - message: 'podTemplate.spec.hostPID must not be true: the agent must be PID 1 of its pod; remove it'
+                  rule: '!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID'
+                - message: 'podTemplate.spec.shareProcessNamespace must not be true: the agent must be PID 1; remove it'
+                  rule: '!has(self.spec) || !has(self.spec.shareProcessNamespace) || !self.spec.shareProcessNamespace'
+                - message: podTemplate.spec.restartPolicy is set by the operator; remove it
+                  rule: '!has(self.spec) || !has(self.spec.restartPolicy)'
+                - message: podTemplate.spec.containers[].env must not set a variable that the operator reserves (RANK, WORLD_SIZE,
+                    LOCAL_RANK, LOCAL_WORLD_SIZE, GROUP_RANK, NODE_RANK, MASTER_ADDR, MASTER_PORT, TORCHELASTIC_RUN_ID, TORCHELASTIC_RESTART_COUNT,
+                    CIUIC_AGENT_CONFIG); remove it
+                  rule: '!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, !has(c.env) || c.env.all(e,
+                    !(e.name in [''RANK'', ''WORLD_SIZE'', ''LOCAL_RANK'', ''LOCAL_WORLD_SIZE'', ''GROUP_RANK'', ''NODE_RANK'',
+                    ''MASTER_ADDR'', ''MASTER_PORT'', ''TORCHELASTIC_RUN_ID'', ''TORCHELASTIC_RESTART_COUNT'', ''CIUIC_AGENT_CONFIG''])))'
+                - message: podTemplate.spec.containers[] sets command or args for trainer, which would replace the agent;
+                    use spec.command and spec.args instead
+                  rule: '!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name != ''trainer''
+                    || (!has(c.command) && !has(c.args)))'
+                - message: podTemplate.spec.containers[] has a container that is not trainer and has no image; name it trainer
+                    to customize the training container, or set its image
+                  rule: '!has(self.spec) || !has(self.spec.containers) || self.spec.containers.all(c, c.name == ''trainer''
+                    || has(c.image))'
+                properties:
+                  metadata:
+                    type: object
+                    properties:
+                      labels:
+                        type: object
+                        maxProperties: 64
+                        additionalProperties:
+                          maxLength: 4096
+                          type: string
+                      annotations:
+                        type: object
+                        maxProperties: 64
+                        additionalProperties:
+                          maxLength: 4096
+                          type: string
+                  spec:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    properties:
+                      hostPID:
+                        type: boolean
+                      shareProcessNamespace:
+                        type: boolean
+                      restartPolicy:
+                        type: string
+                        maxLength: 16
+                      terminationGracePeriodSeconds:
+                        type: integer
+                      containers:
+                        type: array
+                        maxItems: 16
+                        items:
+                          type: object
+                          required:
+                          - name
+                          x-kubernetes-preserve-unknown-fields: true
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 63
+                            image:
+                              type: string
+                              maxLength: 1024
+                            env:
+                              type: array
+                              maxItems: 128
+                              items:
+                                type: object
+                                required:
+                                - name
+                                x-kubernetes-preserve-unknown-fields: true
+                                properties:
+                                  name:
+                                    type: string
+                                    description: The name of the variable.
+                                    maxLength: 256
+                            command:
+                              type: array
+                              maxItems: 256
+                              items:
+                                type: string
+                                maxLength: 65536
+                            args:
+                              type: array
+                              maxItems: 256
+                              items:
+                                type: string
+                                maxLength: 65536
+    additionalPrinterColumns:
+    - name: Default for
+      type: string
+      jsonPath: .spec.defaultFor
+    - name: Namespaces
+      type: string
+      jsonPath: .spec.namespaces
+    - name: Accelerator
+      type: string
+      jsonPath: .spec.accelerator
+    - name: Store
+      type: string
+      jsonPath: .spec.checkpoint.path
 {{- end }}

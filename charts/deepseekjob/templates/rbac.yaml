@@ -7,13 +7,9 @@ metadata:
   labels:
     {{- include "deepseekjob.labels" . | nindent 4 }}
 rules:
-  # The operator patches a job only to add its namespace's defaults when it is new.
   - apiGroups: [ciuic.io]
     resources: [deepseekjobs]
-    verbs: [get, list, watch, patch, delete]
-  - apiGroups: [ciuic.io]
-    resources: [deepseekjobdefaults]
-    verbs: [get]
+    verbs: [get, list, watch, delete]
   - apiGroups: [ciuic.io]
     resources: [deepseekjobs/status]
     verbs: [patch]
@@ -87,6 +83,9 @@ rules:
   - apiGroups: [""]
     resources: [nodes]
     verbs: [list, watch]
+  - apiGroups: [ciuic.io]
+    resources: [deepseekjobclasses]
+    verbs: [list]
   # The record of faulty nodes. RBAC cannot restrict `create` to a resource name.
   - apiGroups: [ciuic.io]
     resources: [deepseeknoderecords]

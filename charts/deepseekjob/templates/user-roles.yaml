@@ -15,9 +15,9 @@ rules:
   - apiGroups: [ciuic.io]
     resources: [deepseekjobs]
     verbs: [get, list, watch, create, update, patch, delete, deletecollection]
-  # Only the operator writes records, and only cluster administrators write defaults.
+  # Only the operator writes records.
   - apiGroups: [ciuic.io]
-    resources: [deepseekjobrecords, deepseekjobdefaults]
+    resources: [deepseekjobrecords]
     verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -31,10 +31,39 @@ metadata:
     helm.sh/resource-policy: keep
 rules:
   - apiGroups: [ciuic.io]
-    resources: [deepseekjobs, deepseekjobrecords, deepseekjobdefaults]
+    resources: [deepseekjobs, deepseekjobrecords]
     verbs: [get, list, watch]
 {{- end }}
-{{- with .Values.rbac.leaseReaderGroups }}
+{{- with .Values.rbac.readerGroups }}
+---
+# Users choose among the classes, and the CLI finds a new job's store in its class.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ include "deepseekjob.clusterName" $ }}.class-reader
+  labels:
+    {{- include "deepseekjob.labels" $ | nindent 4 }}
+rules:
+  - apiGroups: [ciuic.io]
+    resources: [deepseekjobclasses]
+    verbs: [get, list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ include "deepseekjob.clusterName" $ }}.class-reader
+  labels:
+    {{- include "deepseekjob.labels" $ | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ include "deepseekjob.clusterName" $ }}.class-reader
+subjects:
+  {{- range . }}
+  - apiGroup: rbac.authorization.k8s.io
+    kind: Group
+    name: {{ . | quote }}
+  {{- end }}
 ---
 # The CLI and the dashboard read the operator's Lease to tell whether job status is live.
 apiVersion: rbac.authorization.k8s.io/v1

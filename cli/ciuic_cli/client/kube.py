@@ -29,8 +29,9 @@ from ciuic_api.names import (
     LABEL_JOB,
     LABEL_JOB_UID,
 )
-from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
+from ciuic_api.spec.job_class import CLASSES, ClassError, JobClass, apply_class, awaits_class, pin_class, select_class
 from ciuic_api.status.job import flatten_fields
+from ciuic_cli.common.console import print_warning
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 
 from .job_summary import JobSummary, summarize_job
@@ -107,25 +108,35 @@ class Cluster:
         return Cluster(self._api, namespace, self.options)
 
     def get_job(self, name: str) -> Json:
+        """Return a job with the settings of its class. Raises NotFoundError."""
         try:
-            return self._json("GET", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}")
+            job = self._json("GET", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}")
         except NotFoundError as error:
             self._require_crd()
             raise NotFoundError(
                 f"there is no DeepSeekJob {name} in namespace {self.namespace};"
                 " `kubectl deepseek list -A` lists the jobs of all namespaces"
             ) from error
+        if awaits_class(job):
+            with suppress(CliError):  # The job's status will have the error.
+                job = pin_class(job, self.find_class(job["spec"].get("className")))
+        return apply_class(job)
 
-    def read_defaults(self) -> Json:
-        """Return the spec of the namespace's DeepSeekJobDefaults. It is empty if there is none or the user may not read it."""
+    def find_class(self, requested: str | None = None) -> JobClass:
+        """Return the class that the operator would give a new job with this `className`. Raises CliError."""
         try:
-            return dict(self.get_object(DEFAULTS.path(self.namespace, DEFAULTS_NAME))["spec"])
+            classes = self.list_objects(CLASSES.path())
         except NotFoundError:
-            return {}
+            classes = []
         except ApiRejectedError as error:
             if error.code != 403:
                 raise
-            return {}  # The operator still applies them.
+            print_warning("you may not list the job classes, so their settings are unknown here; see rbac.readerGroups")
+            return JobClass()
+        try:
+            return select_class(classes, self.namespace, requested)
+        except ClassError as error:
+            raise CliError(str(error)) from error
 
     def get_summary(self, name: str) -> JobSummary:
         """Fetch a job and its pods, and summarize them for display."""
@@ -136,7 +147,7 @@ class Cluster:
         """Return the jobs in the cluster's namespace, or in all namespaces, that match a label selector."""
         scope = "" if all_namespaces else f"/namespaces/{self.namespace}"
         try:
-            return self.list_objects(f"{JOBS}{scope}/{PLURAL}", selector)
+            return [apply_class(job) for job in self.list_objects(f"{JOBS}{scope}/{PLURAL}", selector)]
         except NotFoundError:
             self._require_crd()
             raise

@@ -1,9 +1,10 @@
 """Where the objects of a run are stored, and with which settings they can be reached."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ciuic_api import names
 from ciuic_api.spec.checkpoint import PVC_SCHEME
+from ciuic_api.spec.job_class import read_pinned_class
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH, StoreConfig
 
 from .kube import Json
@@ -21,6 +22,8 @@ class RunLocation:
     """The job's `checkpoint.s3`."""
     job: Json | None = None
     """The job, if it is known. A temporary pod gets its service account, user and placement."""
+    class_template: Json = field(default_factory=dict)
+    """The pod template of the job's class, or of the namespace's default class. An administrator has written it."""
 
     @classmethod
     def from_settings(cls, namespace: str, name: str, checkpoint: Json, job: Json | None = None) -> "RunLocation":
@@ -41,7 +44,8 @@ class RunLocation:
         path = checkpoint.get("path") or (metadata.get("annotations") or {}).get(names.ANNOTATION_CHECKPOINT_PATH)
         if not path:
             return None
-        return cls.from_settings(metadata["namespace"], metadata["name"], checkpoint | {"path": path}, job)
+        location = cls.from_settings(metadata["namespace"], metadata["name"], checkpoint | {"path": path}, job)
+        return replace(location, class_template=read_pinned_class(job).pod_template)
 
     @property
     def uri(self) -> str:

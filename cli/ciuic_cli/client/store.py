@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 
+from ciuic_api.spec.job_class import apply_class, pin_class
 from ciuic_cli.common.errors import ApiRejectedError, CliError, NotFoundError
 from ciuic_store.backends.base import Store, StoreError
 from ciuic_store.backends.remote import RemoteStore
@@ -36,7 +37,7 @@ def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> R
     """Locate the run of a job, which may have been deleted. Raises CliError.
 
     `checkpoint` has settings from the command line. With a path, they are used instead of the job's. Otherwise, a deleted job
-    is looked up in the namespace's default store.
+    is looked up in the store of the namespace's default class.
     """
     checkpoint = checkpoint or {}
     if not checkpoint.get("path"):
@@ -44,20 +45,22 @@ def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> R
             if location := RunLocation.from_job(cluster.get_job(name)):
                 return replace(location, run=checkpoint.get("run") or location.run)
             raise CliError(f"job {name} has no store, so nothing of it is kept outside its pods; set checkpoint.path")
-    checkpoint = select_store(cluster, checkpoint)
-    if not checkpoint.get("path"):
-        raise NotFoundError(
-            f"there is no DeepSeekJob {name} in namespace {cluster.namespace}; `kubectl deepseek list -A` lists the jobs of"
-            " all namespaces. If the job was deleted, name its store with --store"
-        )
-    return RunLocation.from_settings(cluster.namespace, name, checkpoint)
+    if location := locate_deleted_run(cluster, name, checkpoint):
+        return location
+    raise NotFoundError(
+        f"there is no DeepSeekJob {name} in namespace {cluster.namespace}; `kubectl deepseek list -A` lists the jobs of"
+        " all namespaces. If the job was deleted, name its store with --store"
+    )
 
 
-def select_store(cluster: Cluster, checkpoint: Json) -> Json:
-    """Complete settings from the command line with the namespace's defaults, unless they name another store."""
-    default = cluster.read_defaults().get("checkpoint") or {}
-    is_default = checkpoint.get("path", default.get("path", "")).rstrip("/") == default.get("path", "").rstrip("/")
-    return default | checkpoint if is_default else checkpoint
+def locate_deleted_run(cluster: Cluster, name: str, checkpoint: Json) -> RunLocation | None:
+    """Locate a run without its job, from the command line's settings and the namespace's default class. Raises CliError.
+
+    Returns None if neither names a store.
+    """
+    job = {"metadata": {"namespace": cluster.namespace, "name": name}, "spec": {"checkpoint": checkpoint}}
+    location = RunLocation.from_job(apply_class(pin_class(job, cluster.find_class())))
+    return location and replace(location, job=None)
 
 
 @contextmanager

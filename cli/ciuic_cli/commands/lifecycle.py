@@ -4,6 +4,7 @@ import io
 import shlex
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Annotated
@@ -146,7 +147,9 @@ def delete_job(
 def _format_store_options(cluster: Cluster, name: str, location: RunLocation) -> str:
     """Return the options that other commands need to find a run after its job has been deleted."""
     options = {"run": location.run if location.run != default_run(location.namespace, name) else None}
-    default_path = (cluster.read_defaults().get("checkpoint") or {}).get("path", "")
+    default_path = ""
+    with suppress(CliError):
+        default_path = cluster.find_class().store.get("path", "")
     if location.path != default_path.rstrip("/"):
         endpoint = location.s3.get("endpoint")
         options |= {"store": location.path, "store-secret": location.secret_name, "store-endpoint": endpoint}

@@ -29,8 +29,8 @@ from ciuic_api import KIND
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity
 from ciuic_api.schema import without_nulls
-from ciuic_api.spec.defaults import add_defaults
 from ciuic_api.spec.job import Accelerator
+from ciuic_api.spec.job_class import apply_class, pin_class
 from ciuic_api.status.job import State
 from ciuic_api.status.problems import Problem
 from ciuic_api.wire.agent_config import get_code_key
@@ -74,7 +74,10 @@ def run_project(
     ] = None,
     accelerator: Annotated[Accelerator | None, typer.Option(help="Vendor (default: what the cluster has).")] = None,
     name: Annotated[str | None, typer.Option(help="Name of the job (default: the directory's, with a suffix).")] = None,
-    image: Annotated[str | None, typer.Option(help="Image (default: the namespace's, or the trainer image).")] = None,
+    class_name: Annotated[
+        str | None, typer.Option("--class", help="Job class; `kubectl get dsjc` lists them (default: the namespace's).")
+    ] = None,
+    image: Annotated[str | None, typer.Option(help="Image (default: that of the class, or the trainer image).")] = None,
     variables: Annotated[
         list[str] | None,
         typer.Option("--env", "-e", help="NAME=VALUE, or NAME to copy it from this shell. Repeatable."),
@@ -121,6 +124,7 @@ def run_project(
         nodes=nodes,
         gpus=gpus,
         accelerator=accelerator,
+        class_name=class_name,
         image=image,
         variables=parse_variables(variables or (), os.environ),
         cpu=cpu,
@@ -136,22 +140,26 @@ def run_project(
     if template:
         cluster = submit.select_namespace(cluster, template, namespace)
     name = name or generate_name(template.get("metadata", {}).get("name") or Path.cwd().name, secrets.token_hex(3))
+    job_class = cluster.find_class(template.get("spec", {}).get("className") if class_name is None else class_name)
     selection = select_files(Path.cwd())
     with tempfile.TemporaryFile() as snapshot:
         code = {"digest": write_snapshot(selection, snapshot)}
         requested = requirements or template.get("spec", {}).get("code", {}).get("requirements")
         if not no_requirements and (path := _locate_requirements(selection, requested)):
             code["requirements"] = path
-        offered = None if gpus == 0 or accelerator else _read_accelerator(cluster)
-        job, location = _complete_job(cluster, build_job(template, options, name, cluster.namespace, code, offered))
+        is_chosen = gpus == 0 or accelerator or "accelerator" in job_class.settings
+        offered = None if is_chosen else _read_accelerator(cluster)
+        job = build_job(template, options, name, cluster.namespace, code, offered, job_class)
+        effective = apply_class(pin_class(job, job_class))
+        location = _locate_run(cluster, effective)
         _warn_about_omissions(selection, [*job["spec"]["command"], *job["spec"].get("args", ())])
         if dry_run:
-            _print_plan(job, selection, output)
+            _print_plan(effective if output is OutputFormat.TABLE else job, selection, output)
             return
         for document in companions:
             submit.select_namespace(cluster, document, namespace).apply(document)
         _launch(cluster, job, location, snapshot)
-    print_hint(f"Created job {name} in namespace {cluster.namespace}: {_describe_job(job, selection)}.")
+    print_hint(f"Created job {name} in namespace {cluster.namespace}: {_describe_job(effective, selection)}.")
     if detach:
         print(name)
         warn_unless_operator_runs(cluster)
@@ -187,13 +195,8 @@ def _read_accelerator(cluster: Cluster) -> Accelerator | None:
     return None
 
 
-def _complete_job(cluster: Cluster, job: Json) -> tuple[Json, RunLocation]:
-    """Add the namespace's defaults, validate the job and locate its run."""
-    defaults = cluster.read_defaults()
-    checkpoint, default_store = job["spec"].get("checkpoint", {}), defaults.get("checkpoint", {})
-    if default_store and checkpoint.get("path", "").rstrip("/") == default_store["path"].rstrip("/"):
-        del checkpoint["path"]  # Naming the default store must not lose its Secret and endpoint.
-    job = add_defaults(job, defaults)
+def _locate_run(cluster: Cluster, job: Json) -> RunLocation:
+    """Validate a job that has the settings of its class, and locate its run."""
     location = RunLocation.from_job(job)
     if location is None:
         raise CliError(
@@ -202,7 +205,7 @@ def _complete_job(cluster: Cluster, job: Json) -> tuple[Json, RunLocation]:
         )
     for warning in submit.validate_job(job, "the job"):
         print_warning(warning)
-    return job, location
+    return location
 
 
 def _warn_about_omissions(selection: ProjectFiles, command: Sequence[str]) -> None:
@@ -234,10 +237,12 @@ def _describe_job(job: Json, selection: ProjectFiles) -> str:
     spec = job["spec"]
     hardware = (
         "without GPUs"
-        if spec["accelerator"] == Accelerator.CPU
+        if spec.get("accelerator") == Accelerator.CPU
         else f"with {format_count(spec['ranksPerNode'], 'GPU')}"
     )
     files = format_count(len(selection.sizes) + len(selection.links), "file")
+    if class_name := job["status"].get("className"):
+        hardware += f", class {class_name}"
     return f"{format_count(spec['nodes'], 'pod')} {hardware}, {files} ({format_bytes(selection.size_bytes)})"
 
 

@@ -10,8 +10,8 @@ from rich.table import Table
 from rich.text import Text
 
 from ciuic_api.names import default_run
-from ciuic_api.spec.defaults import apply_defaults
 from ciuic_api.spec.job import Accelerator
+from ciuic_api.spec.job_class import apply_class, pin_class
 from ciuic_cli.client import kube
 from ciuic_cli.client.liveness import warn_unless_operator_runs
 from ciuic_cli.common.console import out, print_hint, print_warning
@@ -31,6 +31,9 @@ def run_selftest(
     *,
     file: Annotated[
         Path | None, typer.Option("--from", "-f", help="Job file to copy pod, network and storage settings from.")
+    ] = None,
+    class_name: Annotated[
+        str | None, typer.Option("--class", help="Job class to test (default: from the file, or the namespace's).")
     ] = None,
     checkpoint_path: Annotated[str | None, typer.Option(help="s3:// or pvc:// URL (default: from the file).")] = None,
     secret: Annotated[str | None, typer.Option(help="Name of the Secret with the S3 keys.")] = None,
@@ -56,9 +59,15 @@ def run_selftest(
     name = f"selftest-{secrets.token_hex(3)}"
     overrides = {"nodes": nodes, "ranksPerNode": ranks_per_node, "accelerator": accelerator, "image": image}
     store = {"path": checkpoint_path, "secretName": secret, "s3": {"endpoint": endpoint}}
-    if checkpoint_path is None:
-        spec = apply_defaults(template.get("spec", {}), cluster.read_defaults(), template.get("metadata"))
-        template = template | {"spec": spec}
+    template.setdefault("spec", {})
+    if class_name is not None:
+        template["spec"]["className"] = class_name
+    effective = apply_class(pin_class(template, cluster.find_class(template["spec"].get("className"))))["spec"]
+    # The test itself needs to know these two. The operator adds the other settings of the class.
+    if checkpoint_path is None and "checkpoint" in effective:
+        template["spec"]["checkpoint"] = effective["checkpoint"]
+    if effective.get("accelerator") == Accelerator.CPU:
+        template["spec"]["accelerator"] = effective["accelerator"]
     job = build_job(name, template, {**overrides, "checkpoint": store}, DEADLINE_TIMEOUTS * timeout)
     try:
         cluster.apply(job)

@@ -26,8 +26,8 @@ from ciuic_api.schema import (
     format_field_path,
     without_nulls,
 )
-from ciuic_api.spec.defaults import add_defaults, has_store_in_metadata, read_recorded_defaults
 from ciuic_api.spec.job import Accelerator, JobSpec
+from ciuic_api.spec.job_class import apply_class, pin_class
 from ciuic_api.spec.loader import load_documents
 from ciuic_api.spec.validation import (
     find_missing_store_error,
@@ -121,7 +121,7 @@ def submit_file(
             print_hint(f"Job {name} needs {needed}.")
         for note in list_deepspeed_notes(job):
             print_hint(f"training.deepspeed: {note}")
-        if not has_watchdog(job):
+        if not has_watchdog(_find_job(select_namespace(cluster, job, namespace), job) or job):
             print_hint(
                 f'Job {name} is not restarted when it fails. To enable restarts, add the label {LABEL_WATCHDOG}: "true".'
             )
@@ -151,8 +151,8 @@ def _apply(cluster: Cluster, document: Json, force: bool) -> None:
     name = document["metadata"]["name"]
     existing = _find_job(cluster, document)
     state = read_status(existing).state if existing is not None else None
-    if document["kind"] == KIND:
-        document = _complete_job(cluster, document, existing)
+    if document["kind"] == KIND and existing is None:
+        _check_with_class(cluster, document)
     try:
         created, warnings = cluster.apply(document, force)
     except ApiRejectedError as error:
@@ -172,16 +172,16 @@ def _apply(cluster: Cluster, document: Json, force: bool) -> None:
         _retry_finished_job(cluster, existing)
 
 
-def _complete_job(cluster: Cluster, job: Json, existing: Json | None) -> Json:
-    """Add the namespace's defaults to a new job, and to an existing one those that it was created with. Raises CliError."""
-    if existing is not None:
-        return add_defaults(job, read_recorded_defaults(existing))
-    job = add_defaults(job, cluster.read_defaults())
-    if not has_store_in_metadata(job["metadata"]):
+def _check_with_class(cluster: Cluster, job: Json) -> None:
+    """Raise CliError if a new job cannot get its class, or cannot run with it."""
+    job_class = cluster.find_class(job["spec"].get("className"))
+    metadata, effective = job["metadata"], apply_class(pin_class(job, job_class))
+    if job_class.name:
+        validate_job(effective, f"with class {job_class.name}")
+    if not any(ANNOTATION_CHECKPOINT_PATH in (metadata.get(section) or {}) for section in ("labels", "annotations")):
         with suppress(ValidationError):  # The API server decides about unknown fields.
-            if error := find_missing_store_error(_parse_spec(job)):
+            if error := find_missing_store_error(_parse_spec(effective)):
                 raise CliError(error)
-    return job
 
 
 def _retry_finished_job(cluster: Cluster, before: Json) -> None:

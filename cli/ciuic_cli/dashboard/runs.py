@@ -17,7 +17,7 @@ from ciuic_api.spec.job import Accelerator
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.location import RunLocation
-from ciuic_cli.client.store import open_run_store, select_store
+from ciuic_cli.client.store import locate_deleted_run, open_run_store
 from ciuic_cli.common.errors import CliError, NotFoundError
 from ciuic_store.backends.base import Store, StoreError
 from ciuic_store.redaction import redact
@@ -53,11 +53,8 @@ class Stores:
 
     def locate(self, cluster: Cluster, run_id: str) -> RunLocation | None:
         """Locate a run in the store of the cluster's namespace. Returns None if no store is known."""
-        settings = select_store(cluster, self._settings)
-        if not settings.get("path"):
-            return None
-        location = RunLocation.from_settings(cluster.namespace, run_id, settings)
-        return replace(location, run=run_id.replace(ID_SEPARATOR, "/"))
+        location = locate_deleted_run(cluster, run_id, self._settings)
+        return location and replace(location, run=run_id.replace(ID_SEPARATOR, "/"))
 
     def require(self, cluster: Cluster, run_id: str) -> RunLocation:
         if location := self.locate(cluster, run_id):

@@ -9,10 +9,11 @@ from typing import Any
 
 from ciuic.protocol.accelerators import VENDORS
 from ciuic_api import API_VERSION, KIND
-from ciuic_api.names import ANNOTATION_DEFAULTS, ANNOTATION_OWNER, LABEL_WATCHDOG, MAX_JOB_NAME, WORKSPACE_PATH
+from ciuic_api.names import ANNOTATION_OWNER, LABEL_WATCHDOG, MAX_JOB_NAME, WORKSPACE_PATH
 from ciuic_api.schedulers.kueue import LABEL_QUEUE
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.job import Accelerator
+from ciuic_api.spec.job_class import JobClass
 from ciuic_cli.common.errors import CliError
 
 Json = dict[str, Any]
@@ -27,6 +28,7 @@ class Options:
     nodes: int | None = None
     gpus: int | None = None
     accelerator: Accelerator | None = None
+    class_name: str | None = None
     image: str | None = None
     variables: Mapping[str, str] = field(default_factory=dict)
     cpu: str | None = None
@@ -65,7 +67,13 @@ def find_accelerator(nodes: Sequence[Json]) -> Accelerator:
 
 
 def build_job(
-    template: Json, options: Options, name: str, namespace: str, code: Json, offered: Accelerator | None
+    template: Json,
+    options: Options,
+    name: str,
+    namespace: str,
+    code: Json,
+    offered: Accelerator | None,
+    job_class: JobClass,
 ) -> Json:
     """Return a job that runs the snapshot `code`. Raises CliError.
 
@@ -73,8 +81,7 @@ def build_job(
     """
     template = without_nulls(copy.deepcopy(template))
     metadata = {key: value for key, value in template.get("metadata", {}).items() if key in ("labels", "annotations")}
-    for annotation in (ANNOTATION_DEFAULTS, ANNOTATION_OWNER):  # A new job gets its own.
-        metadata.get("annotations", {}).pop(annotation, None)
+    metadata.get("annotations", {}).pop(ANNOTATION_OWNER, None)  # A new job gets its own.
     labels = metadata.setdefault("labels", {})
     labels.setdefault(LABEL_WATCHDOG, "true")
     spec = template.get("spec", {})
@@ -83,7 +90,14 @@ def build_job(
             "the job file uses the built-in trainer, which needs no project directory; use `kubectl deepseek submit`"
         )
     spec["nodes"] = options.nodes or spec.get("nodes", 1)
-    spec |= _select_hardware(spec, options, offered, has_file=bool(template))
+    if options.class_name is not None:
+        spec["className"] = options.class_name
+    if "accelerator" in job_class.settings and "accelerator" not in spec:
+        spec |= _select_hardware(spec, options, Accelerator(job_class.settings["accelerator"]), has_file=False)
+        if spec["accelerator"] == job_class.settings["accelerator"]:
+            del spec["accelerator"]  # A custom accelerator is described by the class.
+    else:
+        spec |= _select_hardware(spec, options, offered, has_file=bool(template))
     if options.image:
         spec["image"] = options.image
     if options.command:
@@ -109,8 +123,9 @@ def build_job(
     if options.checkpoint_directory:
         directory = posixpath.normpath(posixpath.join(WORKSPACE_PATH, options.checkpoint_directory))
         spec.setdefault("checkpoint", {})["directory"] = directory
-    if options.queue and spec.get("scheduling", {}).get("gangScheduler") == "Volcano":
-        spec["scheduling"]["queue"] = options.queue
+    scheduling = job_class.settings.get("scheduling", {}) | spec.get("scheduling", {})
+    if options.queue and scheduling.get("gangScheduler") == "Volcano":
+        spec.setdefault("scheduling", {})["queue"] = options.queue
     elif options.queue:
         labels[LABEL_QUEUE] = options.queue
     metadata = {"name": name, "namespace": namespace, **metadata}

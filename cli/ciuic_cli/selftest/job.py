@@ -11,7 +11,7 @@ from ciuic_cli.common.errors import CliError
 Json = dict[str, Any]
 HANG_TIMEOUT_SECONDS = 30
 INHERITED_FIELDS = (
-    *("ranksPerNode", "accelerator", "customAccelerator", "image", "network", "memory"),
+    *("className", "ranksPerNode", "accelerator", "customAccelerator", "image", "network", "memory"),
     *("env", "resources", "podTemplate"),
 )
 INHERITED_STORE_FIELDS = ("path", "secretName", "s3")

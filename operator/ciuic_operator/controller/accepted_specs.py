@@ -10,12 +10,12 @@ operator repeats the dry run.
 
 A record that cannot be written or read never stops a pass. The request is repeated later.
 
-A new job first gets its namespace's defaults (`ciuic_api.spec.defaults`). Its first status is written only afterwards, so an
-operator that stops in between repeats the step, and the spec of a job that has a status is never changed. If the API server
-refuses the defaults, that first status records why, so that the job never starts without them.
+A new job first gets its class (`ciuic_api.spec.job_class`). The class, or the reason why there is none, is written to the status
+before the job is planned. An operator that stops in between repeats the step, and a job never starts without its class.
 """
 
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -23,12 +23,11 @@ from typing import Protocol
 
 from ciuic_api import records
 from ciuic_api.records import AcceptedSpec, Part
-from ciuic_api.spec import defaults
-from ciuic_api.spec.validation import find_size_error
+from ciuic_api.spec.job_class import ClassError, JobClass, awaits_class, pin_class, select_class
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job
-from ciuic_operator.runtime.errors import Conflict, Forbidden, Invalid, KubeError, NotFound, Unavailable
+from ciuic_operator.runtime.errors import Conflict, KubeError, NotFound, Unavailable
 from ciuic_operator.runtime.kube.client import JsonObject
 
 from .job_cache import JobCache
@@ -36,12 +35,14 @@ from .parse_job import ParsedJob, Refusal
 
 log = logging.getLogger(__name__)
 RETRY_SECONDS = 30.0
+CLASS_RETRY_SECONDS = 10.0
+"""A job that cannot get its class asks again after this time."""
 
 
 class SpecClient(Protocol):
     async def get_job(self, namespace: str, name: str) -> JsonObject: ...
-    async def get_defaults(self, namespace: str) -> JsonObject: ...
-    async def write_job_defaults(self, job: JsonObject) -> JsonObject: ...
+    async def list_classes(self) -> list[JsonObject]: ...
+    async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject: ...
     async def get_record(self, namespace: str, name: str) -> JsonObject: ...
     async def apply_record(self, body: JsonObject) -> None: ...
 
@@ -59,33 +60,37 @@ class AcceptedSpecs:
         self._dry_run = dry_run
         """This callback returns why a job's pods are invalid, or None. It raises Unavailable if that is unknown."""
         self._clock = clock
+        self._classes: list[JsonObject] = []
+        self._classes_listed_at = -math.inf
         self._checked_generations: dict[str, int] = {}
         self._next_read_at: dict[str, float] = {}
         self._next_write_at: dict[str, float] = {}
 
-    async def add_defaults(self, uid: str) -> None:
-        """Write the namespace's defaults into a job that has no status yet. Raises Conflict if it has changed, and Unavailable."""
-        job = self._jobs.find_job(uid)
-        if job is None or job.status.reason or job.deleting:
+    async def assign_class(self, uid: str) -> None:
+        """Record the class of a job that awaits one in its status. Raises Conflict if the job has changed, and Unavailable."""
+        parsed = self._jobs.get(uid)
+        if parsed is None or not parsed.awaits_class or parsed.job.deleting:
             return
-        try:
-            found = await self._kube.get_defaults(job.namespace)
-        except NotFound:
+        job = parsed.job
+        # A new job may have been applied together with its class. Jobs that wait for a correction share one list.
+        if not job.status.class_error or self._clock() - self._classes_listed_at >= CLASS_RETRY_SECONDS:
+            self._classes, self._classes_listed_at = await self._kube.list_classes(), self._clock()
+        if not self._classes and not job.spec.class_name and not job.status.class_error:
             return
         body = await self._read_job(job)
-        if "state" in body.get("status", {}) or find_size_error(body["spec"]):
+        if not awaits_class(body):
+            self._jobs.update(body)
             return
-        completed = defaults.add_defaults(body, found["spec"])
-        if completed["spec"] == body["spec"]:
-            return
+        unassigned = pin_class(body, JobClass())["status"]
         try:
-            self._jobs.update(await self._kube.write_job_defaults(completed))
-        except (Invalid, Forbidden) as error:
-            message = (
-                f"the namespace's {defaults.DEFAULTS_KIND} cannot be added to the job: {error.server_message:.500};"
-                " correct the job or the defaults, and create the job again"
-            )
-            self._jobs.refuse(uid, body, Refusal(body["metadata"]["generation"], message))
+            job_class = select_class(self._classes, job.namespace, body["spec"].get("className"))
+            status = pin_class(body, job_class)["status"]
+        except ClassError as error:
+            status = unassigned | {"internal": unassigned["internal"] | {"classError": f"{error!s:.1024}"}}
+        is_unchanged = status["internal"].get("classError") == job.status.class_error and "className" not in status
+        if not is_unchanged:
+            version = body["metadata"]["resourceVersion"]
+            self._jobs.update(await self._kube.write_job_status(job.namespace, job.name, version, status))
 
     async def load(self, uid: str) -> None:
         """Give a cached job its last accepted spec, if it needs that and lacks it."""
@@ -121,10 +126,8 @@ class AcceptedSpecs:
         return False
 
     async def save(self, parsed: ParsedJob, plan: Plan) -> Plan:
-        """Write the record of a spec that the plan accepts. Return the plan with that write, or refused defaults, in its status."""
+        """Write the record of a spec that the plan accepts. Return the plan with that write in its status."""
         job = parsed.job
-        if parsed.refusal and not job.status.reason:  # A new job has had no dry run.
-            return replace(plan, status=update_status(plan.status, defaults_error=parsed.refusal))
         if not _needs_record(job, plan) or self._clock() < self._next_write_at.get(job.uid, 0.0):
             return plan
         assert parsed.source is not None

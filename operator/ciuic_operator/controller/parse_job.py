@@ -26,6 +26,7 @@ from ciuic_api.schedulers import ANNOTATION_PREFIXES, find_scheduling_errors
 from ciuic_api.schema import describe_invalid_field
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3, Checkpoint
 from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.job_class import apply_class, awaits_class
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error, limit_metadata
 from ciuic_api.status.job import JobStatus, State
@@ -48,7 +49,7 @@ TRAINING_STATES = (State.STARTING, State.RUNNING, State.RESTARTING)
 
 @dataclass(frozen=True)
 class SpecSource:
-    """A spec as the user wrote it, before the image and the checkpoint settings are resolved."""
+    """A spec as the user and the job's class give it, before the image and the checkpoint settings are resolved."""
 
     generation: int
     spec: JobSpec
@@ -64,7 +65,7 @@ class SpecSource:
 
 @dataclass(frozen=True)
 class Refusal:
-    """Why the API server refused one generation of a spec: its pods in a dry run, or the namespace's defaults for it."""
+    """Why the API server refused the pods of one generation of a spec in a dry run."""
 
     generation: int
     message: str
@@ -84,8 +85,7 @@ class ParsedJob:
     """Whether the current spec has no known problem and would replace the pods of a job that is training."""
     accepted: SpecSource | None = None
     """The last accepted spec, while an edit is unusable or may still be refused by a dry run."""
-    refusal: str | None = None
-    """The message of the refusal that applies to the current spec."""
+    awaits_class: bool = False
 
     def explain_unmanaged(self, has_pods: bool) -> str | None:
         """Return why the planner must not act on this job, or None if it may."""
@@ -106,14 +106,17 @@ def parse(
 ) -> ParsedJob:
     """Parse a job. With `spec_error`, the current spec is treated as unreadable for that reason.
 
-    `refusal` counts as an error in the spec until the next edit. Refused defaults are in the status, and always count.
+    `refusal` counts as an error in the spec until the next edit.
     """
     stored = read_status(body.get("status") or {})
+    if not spec_error:
+        body = apply_class(body)
     status, generation = stored.status, int(body["metadata"].get("generation", 0))
     is_training = status.state in TRAINING_STATES
     build_job = partial(_build_job, body["metadata"], status, default_image, agent_image)
-    refused = refusal.message if refusal is not None and refusal.generation == generation else status.defaults_error
-    result = partial(ParsedJob, version=str(body["metadata"]["resourceVersion"]), stored=stored, refusal=refused)
+    refused = refusal.message if refusal is not None and refusal.generation == generation else status.class_error
+    version = str(body["metadata"]["resourceVersion"])
+    result = partial(ParsedJob, version=version, stored=stored, awaits_class=awaits_class(body))
     if accepted is not None and (status.revision is None or accepted.generation < status.revision.generation):
         accepted = None  # The pods may have been built from a later spec.
 
@@ -121,7 +124,7 @@ def parse(
     if spec is not None:
         job = replace(build_job(spec), revision=compute_revision(spec, generation), unknown_fields=unknown_fields)
         if refused:
-            job = replace(job, problems=(*job.problems, (Reason.INVALID_SPEC, refused)))
+            job = replace(job, problems=((Reason.INVALID_SPEC, refused), *job.problems))
         replaces_pods = is_training and bool(list_outdated_fields(job))
         problem = find_spec_problem(job) if replaces_pods else None
         if replaces_pods and problem is None:

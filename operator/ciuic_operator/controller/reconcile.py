@@ -36,7 +36,7 @@ from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
 from ciuic_operator.runtime.cpu_budget import CpuAccount, CpuAccounts, ExcessMeter
 from ciuic_operator.runtime.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
 
-from .accepted_specs import AcceptedSpecs
+from .accepted_specs import CLASS_RETRY_SECONDS, AcceptedSpecs
 from .execute import Executor
 from .job_cache import JobCache
 from .observe import Observation, Observer
@@ -270,7 +270,7 @@ class Reconciler:
         return wait
 
     async def _reconcile(self, loop: _Loop) -> float | None:
-        await self._specs.add_defaults(loop.uid)
+        await self._specs.assign_class(loop.uid)
         await self._specs.load(loop.uid)
         try:
             wait = await self._manage(loop)
@@ -320,6 +320,8 @@ class Reconciler:
         with loop.cpu:
             self._on_reconciled(observation.world, plan.status)
         await asyncio.sleep(0)  # Back-to-back passes must let other tasks run.
+        if plan.status.class_error:  # Classes are not watched.
+            return min(wait, CLASS_RETRY_SECONDS)
         return wait
 
     async def _refresh(self, loop: _Loop) -> float | _Backoff | None:

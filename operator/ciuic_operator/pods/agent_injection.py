@@ -3,9 +3,8 @@
 from typing import Any
 
 from ciuic_api import names
+from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
-
-from .template_merge import merge_template
 
 AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_agent")
 COPY_TARGET = "/target"

@@ -22,6 +22,7 @@ from ciuic_api.spec.checkpoint import PVC_SCHEME, AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.fingerprint import build_archived_spec, build_fingerprint
 from ciuic_api.spec.host_memory import read_snapshot_space
 from ciuic_api.spec.job import JobSpec, Prefork, StartupHook
+from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.security import build_security_defaults
 from ciuic_api.spec.pod.settings import CacheMedium, HugePages, NumaBinding, RdmaMode
@@ -49,7 +50,6 @@ from . import automatic_saves
 from .agent_injection import inject_agent
 from .default_requests import add_default_requests, estimate_parameters
 from .security import add_output_volume, add_scratch_volume
-from .template_merge import merge_template
 
 GRACE_SECONDS = 30
 """Ranks get at least this long to write a final checkpoint after SIGTERM, unless the pod's grace period ends first."""

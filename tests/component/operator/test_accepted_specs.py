@@ -73,11 +73,11 @@ class Cluster:
         plan = await self.specs.save(parsed, Plan(reason=Reason.TRAINING, message="", status=parsed.job.status))
         self.set_status(saved_generation=plan.status.saved_generation)
 
-    async def get_defaults(self, namespace: str) -> dict[str, Any]:
-        raise AssertionError("a job that has a status gets no defaults")
+    async def list_classes(self) -> list[dict[str, Any]]:
+        raise AssertionError("a job that has a status gets no class")
 
-    async def write_job_defaults(self, job: dict[str, Any]) -> dict[str, Any]:
-        raise AssertionError("a job that has a status gets no defaults")
+    async def write_job_status(self, namespace: str, name: str, version: str, status: dict[str, Any]) -> dict[str, Any]:
+        raise AssertionError("a job that has a status gets no class")
 
     async def get_job(self, namespace: str, name: str) -> dict[str, Any]:
         return self.body

@@ -113,7 +113,7 @@ def test_chaos_is_disabled_by_default() -> None:
 def test_optional_resources_can_be_disabled() -> None:
     assert "CustomResourceDefinition" not in kinds(render("crds.install=false"))
     assert not {kind for kind in kinds(render("policies.install=false")) if "Admission" in kind}
-    roles = [d for d in render("rbac.aggregate=false") if d["kind"] == "ClusterRole"]
+    roles = [d for d in render("rbac.aggregate=false,rbac.readerGroups=null") if d["kind"] == "ClusterRole"]
     assert [role["metadata"]["name"] for role in roles] == ["here.deepseekjob.jobs", "here.deepseekjob"]
 
 

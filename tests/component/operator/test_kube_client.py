@@ -79,9 +79,7 @@ async def all_calls(kube: Kube) -> None:
     await kube.list_job_keys()
     await kube.list_job_keys_in("team")
     await kube.write_job_status("team", "tiny", "7", {"state": "Running"})
-    await kube.get_defaults("team")
-    metadata = {"namespace": "team", "name": "tiny", "resourceVersion": "7", "annotations": {}}
-    await kube.write_job_defaults({"metadata": metadata, "spec": {}})
+    await kube.list_classes()
     await kube.delete_job("team", "tiny", "uid")
     await kube.get_record("team", "tiny.ranks")
     await kube.apply_record(build_record("team", "tiny", "uid", Part.HISTORY, History()))
@@ -129,7 +127,7 @@ async def test_rbac_rules_match_the_api_calls() -> None:
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
     assert recorder.used | by_kopf == granted
     public = {name for name in vars(Kube) if not name.startswith("_")}
-    assert len(public) == 37, f"a call was added: name it in all_calls as well ({sorted(public)})"
+    assert len(public) == 36, f"a call was added: name it in all_calls as well ({sorted(public)})"
 
 
 WRITES: dict[str, tuple[Any, ...]] = {

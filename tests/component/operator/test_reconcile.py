@@ -56,7 +56,7 @@ class Harness:
             plan=self.plan,
             execute=cast(Executor, self.execute),
             specs=AcceptedSpecs(
-                AsyncMock(get_defaults=AsyncMock(side_effect=NotFound("none"))), self.jobs, AsyncMock(return_value=None)
+                AsyncMock(list_classes=AsyncMock(return_value=[])), self.jobs, AsyncMock(return_value=None)
             ),
             metrics=self.metrics,
             cpu=self.cpu,

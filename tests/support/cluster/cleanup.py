@@ -30,4 +30,5 @@ def remove_leftovers(kubectl: Command, helm: Command, release_namespace: str) ->
     for name in names:
         kubectl("delete", "dsj", "--all", "-n", name, "--wait=false", check=False)
     if names:
+        kubectl("delete", "deepseekjobclass", *names, "--ignore-not-found", check=False)
         kubectl("delete", "namespace", *names, "--ignore-not-found", "--timeout=120s")

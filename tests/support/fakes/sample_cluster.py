@@ -15,7 +15,7 @@ import pytest
 from ciuic_api import records as r
 from ciuic_api.history import extend_history, round_metric
 from ciuic_api.pod_log import Position
-from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
+from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import GpuUsage, Throttle
 from ciuic_cli.client.kube import JOBS, Cluster, Json
@@ -24,6 +24,7 @@ from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, NotFo
 from ciuic_store.backends.base import Store
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.run_archive import RunArchive, RunSummary, Segment
+from tests.support.kube_objects import job_class
 
 MARKUP = "<img src=x onerror=window.attacked=1><script>window.attacked=1</script>"
 POD_SECRET = "a-token-in-the-pod-template"
@@ -77,7 +78,7 @@ class SampleCluster(Cluster):
     def add_store(self, store: Store) -> None:
         """Make `store` the default of the namespace, with the archives of two deleted jobs and of one that exists."""
         checkpoint = {"path": "pvc://shared/runs"}
-        self.objects[DEFAULTS.path("research", DEFAULTS_NAME)] = {"spec": {"checkpoint": checkpoint}}
+        self.objects[CLASSES.path()] = {"items": [job_class("research", checkpoint=checkpoint)]}
         self.objects[f"{JOBS}/namespaces/research/deepseekjobs/sweep-1e-4"]["spec"]["checkpoint"] = checkpoint
         start = self.now - DAY
         for run, state in (("research/sweep-1e-3", "Complete"), ("chosen", None), ("research/sweep-1e-4", None)):

@@ -23,8 +23,8 @@ from typing import Any, BinaryIO, NamedTuple
 import pytest
 
 from ciuic_api.codegen.crd import (
+    class_resource_definition,
     custom_resource_definition,
-    defaults_resource_definition,
     node_record_resource_definition,
     record_resource_definition,
 )
@@ -157,7 +157,7 @@ def running(
             if install_crd:
                 definitions = [
                     node_record_resource_definition(),
-                    defaults_resource_definition(),
+                    class_resource_definition(),
                     record_resource_definition(),
                     custom_resource_definition(),
                 ]

@@ -22,6 +22,7 @@ from ciuic_cli.client.liveness import LEASE_PATH, OperatorMonitor
 from ciuic_cli.common.errors import ApiRejectedError, ApiUnreachableError, CliError, NotFoundError
 from tests.support import ROOT
 from tests.support.fakes.sample_cluster import make_lease
+from tests.support.kube_objects import job_class
 from tests.unit.cli.recordings import load_recording, update_status
 
 
@@ -439,10 +440,10 @@ def test_submit_needs_a_store_or_a_default_one(monkeypatch: pytest.MonkeyPatch, 
     api = FakeApi({f"PATCH {TINY}": (201, {})})
     assert "spec.checkpoint.path is missing" in str(run(monkeypatch, api, "submit", str(file)).exception)
     store = {"path": "s3://shared"}
-    api.responses[f"GET {JOBS}/namespaces/x/deepseekjobdefaults/default"] = (200, {"spec": {"checkpoint": store}})
+    api.responses[f"GET {JOBS}/deepseekjobclasses"] = (200, {"items": [job_class("x", checkpoint=store)]})
     assert run(monkeypatch, api, "submit", str(file)).exit_code == 0
     (parts,) = [parts for method, _, parts in api.requests if method == "PATCH"]
-    assert parts["body"]["spec"]["checkpoint"] == store
+    assert "checkpoint" not in parts["body"]["spec"]
 
 
 def test_finished_job_cannot_be_changed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -457,7 +458,10 @@ def test_finished_job_cannot_be_changed(monkeypatch: pytest.MonkeyPatch, tmp_pat
         ("Running", "nodes cannot be changed"),
     ):
         api = FakeApi(
-            {f"PATCH {TINY}": (422, refusal), f"GET {TINY}": (200, {"metadata": {}, "status": {"state": state}})}
+            {
+                f"PATCH {TINY}": (422, refusal),
+                f"GET {TINY}": (200, {"metadata": {}, "spec": {}, "status": {"state": state}}),
+            }
         )
         assert expected in str(run(monkeypatch, api, "submit", str(file)).exception)
 

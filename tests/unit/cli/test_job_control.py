@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.spec.job_class import JobClass
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.location import RunLocation
@@ -83,7 +84,7 @@ def test_delete_says_what_stays(
     job = api.responses[f"GET {TINY}"][1]
     job["metadata"]["namespace"] = "x"
     job["spec"]["checkpoint"], job["metadata"]["annotations"] = checkpoint, {}
-    monkeypatch.setattr(Cluster, "read_defaults", lambda _: {"checkpoint": {"path": "s3://default"}})
+    monkeypatch.setattr(Cluster, "find_class", lambda _: JobClass("c", {"checkpoint": {"path": "s3://default"}}))
     output = run(monkeypatch, api, "delete", "tiny").output
     assert api.requests[-1][:2] == ("DELETE", TINY)
     assert all(text in output for text in texts), output

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from ciuic_api.names import MAX_JOB_NAME
-from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
+from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.status.job import Failure
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.client.job_summary import summarize_job
@@ -19,12 +19,13 @@ from ciuic_cli.commands.run import ProgressReporter
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.project.job import generate_name
 from ciuic_store.backends.directory import DirectoryStore
+from tests.support.kube_objects import job_class
 from tests.support.projects import write_files
 from tests.unit.cli.recordings import load_recording
 from tests.unit.cli.test_commands import JOBS, TINY, FakeApi, responses, run
 
 CREATE = f"POST {JOBS}/namespaces/x/deepseekjobs"
-READ_DEFAULTS = f"GET {DEFAULTS.path('x', DEFAULTS_NAME)}"
+LIST_CLASSES = f"GET {CLASSES.path()}"
 STORE = {"path": "s3://bucket/runs", "secretName": "keys"}
 
 
@@ -38,7 +39,7 @@ class Project:
         self.api.responses |= {
             CREATE: (201, {}),
             f"DELETE {TINY}": (200, {}),
-            READ_DEFAULTS: (200, {"spec": {"checkpoint": STORE}}),
+            LIST_CLASSES: (200, {"items": [job_class("x", checkpoint=STORE)]}),
             "GET /api/v1/nodes": (403, {}),
         }
         monkeypatch.chdir(self.root)
@@ -70,7 +71,7 @@ def test_job_is_created_with_its_snapshot(project: Project) -> None:
     name, spec = job["metadata"]["name"], job["spec"]
     assert result.stdout == f"{name}\n" and name.startswith("my-project-") and ".env" in result.stderr
     assert job["metadata"]["labels"] == {"ciuic.io/watchdog": "true"}
-    assert (spec["nodes"], spec["ranksPerNode"], spec["checkpoint"]) == (2, 8, STORE)
+    assert (spec["nodes"], spec["ranksPerNode"]) == (2, 8)
     assert spec["command"] == ["torchrun", "train.py", "--nodes", "5", "-e", "x"]
     assert spec["code"]["requirements"] == "requirements.txt"
     assert (project.bucket / f"runs/x/{name}/code/{spec['code']['digest'].removeprefix('sha256:')}.tar.gz").exists()
@@ -149,10 +150,19 @@ def test_mistake_creates_nothing(project: Project, arguments: str, message: str)
     assert message in str(project.run(arguments).exception) and not project.list_writes()
 
 
+def test_class_is_used_but_not_copied_into_the_job(project: Project) -> None:
+    npu = job_class("npu", namespaces=["x"], accelerator="ascend", checkpoint={"path": "pvc://fast"})
+    project.api.responses[LIST_CLASSES] = (200, {"items": [npu]})
+    spec = project.plan("--class npu --gpus 8 -- python train.py")["spec"]
+    assert spec["className"] == "npu" and not {"accelerator", "checkpoint"} & set(spec)
+    assert "1 pod with 8 GPUs, class npu" in project.run("--dry-run --class npu --gpus 8 -- python train.py").stderr
+    assert "use one of npu" in str(project.run("--class gpu -- python train.py").exception)
+
+
 def test_missing_store_and_ignored_script_are_explained(project: Project) -> None:
     write_files(project.root, {".gitignore": "local.yaml", "local.yaml": ""})
     assert "add the line !local.yaml" in project.run("--dry-run -- python train.py --config=./local.yaml").stderr
-    del project.api.responses[READ_DEFAULTS]
+    del project.api.responses[LIST_CLASSES]
     assert "add --store" in str(project.run("-- python train.py").exception)
 
 

@@ -8,6 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from ciuic_api.names import LABEL_SLOT
+from ciuic_api.spec.job_class import JobClass
 from ciuic_cli.__main__ import app
 from ciuic_cli.client import kube
 from ciuic_cli.commands.submit import validate_job
@@ -27,6 +28,9 @@ class FakeCluster:
         self.attempt = 1
         self.state = "Running"
         self.failure: Json = {}
+
+    def find_class(self, _requested: str | None) -> JobClass:
+        return JobClass()
 
     def get_object_and_time(self, _path: str) -> tuple[Json, datetime]:
         return make_lease(datetime.now(UTC)), datetime.now(UTC)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.names import ANNOTATION_AGENT_IMAGE
-from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
+from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import LEASE_PATH
@@ -22,6 +22,7 @@ from ciuic_cli.common.errors import CliError
 from ciuic_store.backends import remote
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError, WriteConflictError
 from ciuic_store.backends.directory import DirectoryStore
+from tests.support.kube_objects import job_class
 from tests.unit.cli.test_commands import JOBS, PODS, FakeApi
 
 VOLUME = RunLocation(namespace="x", path="pvc://shared/runs", run="x/tiny")
@@ -83,7 +84,7 @@ def api(streams: list[LocalStream]) -> FakeApi:
         f"POST {PODS}": {"metadata": {"name": "server"}},
         f"GET {PODS}/server": pods["running"],
         f"GET {JOBS}": {},
-        f"GET {DEFAULTS.path('x', DEFAULTS_NAME)}": {"spec": {"checkpoint": BUCKET}},
+        f"GET {CLASSES.path()}": {"items": [job_class("x", checkpoint=BUCKET)]},
     }
     return FakeApi({request: (200, body) for request, body in bodies.items()})
 

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from ciuic_api.names import SPARE
+from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire import agent_config
 from ciuic_operator.model.world import Job
 from ciuic_operator.pods.builder import Platform, build_rank_pod, find_memory_tier_error, memory_tier_bytes
-from ciuic_operator.pods.template_merge import merge_template
 from tests.support.builders import UID, job, status
 
 GOLDEN = Path(__file__).parent / "golden"

@@ -11,10 +11,10 @@ from ciuic_api.schedulers import SCHEDULERS, find_scheduling_errors, find_topolo
 from ciuic_api.schedulers.adapter import AnyScheduler, Context, GroupOperation, Json, SchedulerError
 from ciuic_api.schedulers.kueue import KUEUE, LABEL_MAX_SECONDS, LABEL_QUEUE, RESOURCE_FLAVORS, Workload
 from ciuic_api.schedulers.volcano import HYPER_NODES, VOLCANO
+from ciuic_api.spec.pod.merge import merge_template
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.placement.quota import covers_new_pods
 from ciuic_operator.pods.builder import Platform, build_rank_pod
-from ciuic_operator.pods.template_merge import merge_template
 from tests.support import builders
 
 PLATFORM = Platform(server_url="wss://operator", server_ca_pem="", cluster="here")

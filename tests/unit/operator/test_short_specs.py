@@ -1,13 +1,10 @@
-"""Tests for `env`, `resources`, `code`, `packageIndex` and namespace defaults."""
+"""Tests for `env`, `resources`, `code` and `packageIndex`."""
 
-import copy
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, ANNOTATION_DEFAULTS
-from ciuic_api.spec.defaults import add_defaults, apply_defaults, read_recorded_defaults
 from ciuic_api.spec.fingerprint import build_fingerprint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.validation import find_missing_store_error, find_pod_errors
@@ -23,7 +20,6 @@ ENV = [{"name": "A", "value": "1"}, {"name": "TOKEN", "valueFrom": {"secretKeyRe
 RESOURCES = {"requests": {"cpu": 2}, "limits": {"memory": "4Gi", "nvidia.com/mig-3g.40gb": 1}}
 CODE = {"digest": f"sha256:{'a' * 64}", "requirements": "requirements.txt"}
 STORE = {"path": "s3://shared/runs", "secretName": "keys", "s3": {"endpoint": "https://s3", "region": "a"}}
-DEFAULTS = {"checkpoint": STORE, "image": "shared", "packageIndex": {"url": "https://mirror/simple"}}
 
 
 def template(**trainer: Any) -> Json:
@@ -100,36 +96,3 @@ def test_index_credentials_are_masked_and_go_only_to_the_main_index() -> None:
     assert (env["PIP_EXTRA_INDEX_URL"], env["PIP_TRUSTED_HOST"]) == ("http://b http://c", "b")
     assert list(env).index("CIUIC_INDEX_PASSWORD") < list(env).index("PIP_INDEX_URL"), "the kubelet expands in order"
     assert "CIUIC_REDACT_CIUIC_INDEX_PASSWORD" in env
-
-
-@pytest.mark.parametrize(
-    ("spec", "added"),
-    [
-        (SCRIPT, DEFAULTS),
-        ({"nodes": 1, "training": {}}, {"checkpoint": STORE}),
-        (SCRIPT | {"checkpoint": {"path": "s3://own"}, "image": "own", "packageIndex": {"url": "https://own"}}, {}),
-        (
-            SCRIPT | {"podTemplate": template(image="own")},
-            {key: DEFAULTS[key] for key in ("checkpoint", "packageIndex")},
-        ),
-        (
-            {"nodes": 1, "training": {}, "checkpoint": {"run": "r", "s3": {"region": "b"}}},
-            {"checkpoint": STORE | {"run": "r", "s3": {"endpoint": "https://s3", "region": "b"}}},
-        ),
-    ],
-)
-def test_defaults_fill_only_what_is_missing(spec: Json, added: Json) -> None:
-    original = copy.deepcopy(spec)
-    assert apply_defaults(spec, DEFAULTS) == original | added and spec == original
-    assert apply_defaults(original | added, DEFAULTS) == original | added
-
-
-@pytest.mark.parametrize("section", ["labels", "annotations"])
-def test_store_in_the_metadata_gets_no_default_keys(section: str) -> None:
-    assert "checkpoint" not in apply_defaults(SCRIPT, DEFAULTS, {section: {ANNOTATION_CHECKPOINT_PATH: "s3://own"}})
-
-
-def test_a_job_gets_defaults_only_once() -> None:
-    created = add_defaults({"metadata": {}, "spec": SCRIPT}, {"image": "first"})
-    assert read_recorded_defaults(created) == {"image": "first"} and add_defaults(created, DEFAULTS) == created
-    assert read_recorded_defaults({"metadata": {"annotations": {ANNOTATION_DEFAULTS: '{"checkpoint": 1}'}}}) == {}

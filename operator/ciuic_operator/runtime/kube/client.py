@@ -22,7 +22,7 @@ from ciuic_api import GROUP, PLURAL, VERSION
 from ciuic_api.names import LABEL_JOB, LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE, Resource
 from ciuic_api.records import RECORD_PLURAL
 from ciuic_api.schedulers import SCHEDULERS
-from ciuic_api.spec.defaults import DEFAULTS, DEFAULTS_NAME
+from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.verdicts import NODE_RECORD_NAME, NODE_RECORDS
 from ciuic_operator.runtime.errors import Forbidden, LeaseLost, NotFound, ResponseTooLarge
 
@@ -73,8 +73,8 @@ class Rule:
 
 
 RULES = (
-    Rule(group=GROUP, resource=PLURAL, verbs=("get", "list", "watch", "patch", "delete")),
-    Rule(group=GROUP, resource=DEFAULTS.plural, verbs=("get",)),
+    Rule(group=GROUP, resource=PLURAL, verbs=("get", "list", "watch", "delete")),
+    Rule(group=GROUP, resource=CLASSES.plural, verbs=("list",)),
     Rule(group=GROUP, resource=f"{PLURAL}/status", verbs=("patch",)),
     Rule(group=GROUP, resource=RECORD_PLURAL, verbs=("get", "create", "patch")),
     Rule(group=GROUP, resource=NODE_RECORDS.plural, verbs=("create",)),
@@ -276,15 +276,11 @@ class Kube:
         path = JOBS.path(namespace, name, "status")
         return _decode_object(await self._write("PATCH", path, patch, content_type="application/json-patch+json"))
 
-    async def get_defaults(self, namespace: str) -> JsonObject:
-        return _decode_object(await self._transport.call("GET", DEFAULTS.path(namespace, DEFAULTS_NAME)))
-
-    async def write_job_defaults(self, job: JsonObject) -> JsonObject:
-        """Merge the spec and annotations of `job` into the stored job. Raises Conflict if its resourceVersion is outdated."""
-        metadata = job["metadata"]
-        patch = {"metadata": {key: metadata[key] for key in ("resourceVersion", "annotations")}, "spec": job["spec"]}
-        path = JOBS.path(metadata["namespace"], metadata["name"])
-        return _decode_object(await self._write("PATCH", path, patch, content_type="application/merge-patch+json"))
+    async def list_classes(self) -> list[JsonObject]:
+        try:
+            return list(_decode_object(await self._transport.call("GET", CLASSES.path()))["items"] or ())
+        except NotFound:  # The CRD is not installed.
+            return []
 
     async def delete_job(self, namespace: str, name: str, uid: str) -> None:
         await self._write("DELETE", JOBS.path(namespace, name), _delete_options(uid))

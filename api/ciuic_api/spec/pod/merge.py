@@ -1,4 +1,4 @@
-"""These pure functions merge the user's spec.podTemplate into the pod manifest that the operator builds."""
+"""These pure functions merge one pod template over another: the job's over its class's, and both over the operator's pod."""
 
 import copy
 from typing import Any
@@ -10,10 +10,12 @@ LIST_KEYS = {
     "volumes": "name",
     "volumeMounts": "mountPath",
     "imagePullSecrets": "name",
+    "resourceClaims": "name",
+    "claims": "name",
 }
 """These pod lists are merged by the given key, as in a strategic merge patch. Other lists are replaced by default."""
-APPENDED_LISTS = ("add", "claims", "resourceClaims")
-"""Capabilities and resource claims from the template are appended to those that the operator adds."""
+APPENDED_LISTS = ("add", "tolerations", "envFrom")
+"""Capabilities, tolerations and sources of variables are added to those of the base."""
 
 
 def merge_template(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
@@ -24,9 +26,9 @@ def merge_template(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str,
         if isinstance(old, dict) and isinstance(value, dict):
             result[key] = merge_template(old, value)
         elif key in LIST_KEYS and isinstance(old, list) and isinstance(value, list):
-            result[key] = _merge_list(old, value, LIST_KEYS[key], exclusive=key == "volumes")
+            result[key] = _merge_list(old, value, LIST_KEYS[key], exclusive=key in ("volumes", "resourceClaims"))
         elif key in APPENDED_LISTS and isinstance(old, list) and isinstance(value, list):
-            result[key] = [*old, *copy.deepcopy(value)]
+            result[key] = [*old, *(copy.deepcopy(item) for item in value if item not in old)]
         else:
             result[key] = copy.deepcopy(value)
     return result

@@ -1,0 +1,286 @@
+"""The model of `DeepSeekJobClass`, in which an administrator describes the cluster, and how a class applies to a job.
+
+1. `select_class` finds the class that a new job names, or the default class of its namespace.
+2. `pin_class` copies the settings of that class into the job's status. The operator writes this before the job has any pod, so a
+   later change of the class cannot move the job's checkpoints or replace its pods.
+3. `apply_class` puts the pinned settings below the job's own. The operator and the plugin call it whenever they read a job.
+
+The user's spec is never written. The result of step 3 passes the same checks, and the same admission of its pods, as a spec
+that a tenant has written by hand, so a class grants nothing. All functions take and return objects in their JSON form.
+"""
+
+import copy
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from itertools import chain
+from typing import Annotated, Any
+
+from pydantic import ConfigDict, Field
+
+from ciuic_api import GROUP, VERSION
+from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, CONTAINER, Resource
+from ciuic_api.schema import Name, Schema, bounded, cel, parse_quantity, rules, without_nulls
+
+from .checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3
+from .job import CUSTOM_ACCELERATOR_RULE, Accelerator, CustomAccelerator
+from .pod.merge import merge_template
+from .pod.settings import Memory, Network
+from .pod.template import ENV_SCHEMA, POD_TEMPLATE_SCHEMA, RESOURCES_SCHEMA, build_effective_template
+from .pod.validation import find_shorthand_errors, find_template_errors, find_trainer_container
+from .project import PackageIndex
+from .scheduling import Scheduling
+from .validation import find_size_error
+
+Json = dict[str, Any]
+CLASS_KIND = "DeepSeekJobClass"
+CLASSES = Resource(GROUP, VERSION, "deepseekjobclasses")
+MAX_SETTINGS_CHARACTERS = 16 * 1024
+"""Every status of a job carries the settings of its class."""
+MERGED_BLOCKS = ("network", "memory", "scheduling", "runPolicy")
+"""Each field of these blocks comes from the class unless the job sets it."""
+FIELDS_WITHOUT_SERVER_DEFAULT = (
+    *("accelerator", "checkpoint.s3", "network.rdma", "scheduling.releaseAfterSeconds"),
+    *("memory.shm", "memory.transparentHugePages", "memory.numaBinding"),
+)
+"""If the API server filled these in, nobody could tell whether a job has overridden its class."""
+
+NamespacePatterns = Annotated[
+    tuple[Annotated[str, Field(max_length=63, pattern=r"^[a-z0-9*-]+$")], ...], Field(max_length=1024)
+]
+
+
+class ClassStore(Schema):
+    """The store of each job that names no other. Its Secret and S3 settings are never used for another store."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            cel(
+                f"self.path.matches('^{CHECKPOINT_URI_PATTERN}$')",
+                "checkpoint.path must name a bucket or a volume; for example, use s3://my-bucket/runs or pvc://my-claim/runs",
+            ),
+            cel(
+                f"!self.path.startsWith('{PVC_SCHEME}') || !has(self.secretName) && !has(self.s3)",
+                "checkpoint.secretName and checkpoint.s3 have no effect with a volume; remove them",
+            ),
+        )
+    )
+
+    path: Annotated[str, Field(max_length=1024)]
+    """The default for `checkpoint.path`. Each run has its own directory below it."""
+    secret_name: Name | None = None
+    """The default for `checkpoint.secretName`. The Secret must exist in each namespace that uses the class."""
+    s3: S3 | None = None
+
+
+class ClassRunPolicy(Schema):
+    """When finished jobs expire."""
+
+    ttl_seconds_after_finished: Annotated[
+        int, bounded("runPolicy.ttlSecondsAfterFinished", 0, 10**8, "604800 keeps a job for a week")
+    ]
+    """A job is deleted this many seconds after it finishes. Its run stays in the store."""
+
+
+class ClassSpec(Schema):
+    """Who may use a class, and the settings that it gives to their jobs. The settings mean the same as in a job."""
+
+    model_config = ConfigDict(json_schema_extra=rules(CUSTOM_ACCELERATOR_RULE))
+
+    namespaces: NamespacePatterns = ()
+    """The namespaces whose jobs may name this class, besides those in `defaultFor`. `*` matches any text, as in `team-*`."""
+    default_for: NamespacePatterns = ()
+    """The namespaces whose jobs get this class if they name none. An exact name takes precedence over a pattern."""
+    labels: Annotated[dict[str, str] | None, Field(max_length=32)] = None
+    """Labels that count as the job's own, such as kueue.x-k8s.io/queue-name or ciuic.io/watchdog."""
+    accelerator: Accelerator | None = None
+    custom_accelerator: CustomAccelerator | None = None
+    image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
+    """The image of a job that has a `command`. The built-in trainer keeps the trainer image."""
+    package_index: PackageIndex | None = None
+    checkpoint: ClassStore | None = None
+    env: Annotated[tuple[dict[str, Any], ...] | None, Field(json_schema_extra=ENV_SCHEMA)] = None
+    resources: Annotated[dict[str, Any] | None, Field(json_schema_extra=RESOURCES_SCHEMA)] = None
+    network: Network | None = None
+    memory: Memory | None = None
+    scheduling: Scheduling | None = None
+    run_policy: ClassRunPolicy | None = None
+    pod_template: Annotated[dict[str, Any] | None, Field(json_schema_extra=POD_TEMPLATE_SCHEMA)] = None
+
+
+@dataclass(frozen=True)
+class JobClass:
+    """A valid class. The empty one stands for no class."""
+
+    name: str = ""
+    settings: Json = field(default_factory=dict)
+    """The class's spec without its namespaces. `env` and `resources` are part of `podTemplate`."""
+
+    @property
+    def store(self) -> Json:
+        return dict(self.settings.get("checkpoint", {}))
+
+    @property
+    def pod_template(self) -> Json:
+        return dict(self.settings.get("podTemplate", {}))
+
+
+class ClassError(Exception):
+    """A job cannot get its class. The message gives the cause and the remedy."""
+
+
+# Selecting a class
+
+
+def select_class(classes: Iterable[Json], namespace: str, requested: str | None) -> JobClass:
+    """Return the class for a job in `namespace` whose `className` is `requested`. Raises ClassError."""
+    if requested == "":
+        return JobClass()
+    specs = {body["metadata"]["name"]: body["spec"] for body in classes}
+    allowed = [name for name, spec in specs.items() if _is_allowed(spec, namespace)]
+    name = requested or _find_default(specs, namespace)
+    if name is None:
+        return JobClass()
+    if name not in allowed:
+        cause = f"namespace {namespace} may not use it" if name in specs else f"there is no such {CLASS_KIND}"
+        remedy = f"use one of {', '.join(sorted(allowed)[:10])}" if allowed else "remove it"
+        raise ClassError(f"spec.className is {name}, but {cause}; {remedy}, or ask an administrator")
+    return read_class(name, specs[name])
+
+
+def _is_allowed(spec: Json, namespace: str) -> bool:
+    return _matches(namespace, chain(spec.get("namespaces", ()), spec.get("defaultFor", ())))
+
+
+def _matches(namespace: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(namespace, pattern) for pattern in patterns)
+
+
+def _find_default(specs: Mapping[str, Json], namespace: str) -> str | None:
+    candidates = [name for name, spec in specs.items() if namespace in spec.get("defaultFor", ())]
+    if not candidates:
+        candidates = [name for name, spec in specs.items() if _matches(namespace, spec.get("defaultFor", ()))]
+    if len(candidates) > 1:
+        first, second = sorted(candidates)[:2]
+        raise ClassError(
+            f"the classes {first} and {second} are both the default of namespace {namespace}; choose one with"
+            " spec.className, or ask an administrator to correct their defaultFor"
+        )
+    return next(iter(candidates), None)
+
+
+def read_class(name: str, spec: Json) -> JobClass:
+    """Check what the API server cannot check in the spec of a class. Raises ClassError."""
+    settings = without_nulls(spec)
+    error = find_size_error(settings) or _find_pod_error(settings)
+    if error is None and "image" in find_trainer_container(settings.get("podTemplate", {})):
+        error = "spec.podTemplate sets the trainer's image; move it to spec.image"
+    if error is None:
+        template = build_effective_template(settings)
+        for key in ("namespaces", "defaultFor", "env", "resources", "podTemplate"):
+            settings.pop(key, None)
+        if template:
+            settings["podTemplate"] = template
+        if len(_encode(settings)) <= MAX_SETTINGS_CHARACTERS:
+            return JobClass(name, settings)
+        error = f"its settings exceed {MAX_SETTINGS_CHARACTERS // 1024} KiB; move large content to a ConfigMap"
+    raise ClassError(f"the {CLASS_KIND} {name} is invalid, and an administrator must correct it: {error}")
+
+
+def _find_pod_error(spec: Json) -> str | None:
+    template = spec.get("podTemplate") or {}
+    if error := next(find_template_errors(template), None):
+        return error
+    return next(find_shorthand_errors(spec.get("env") or [], spec.get("resources") or {}, template), None)
+
+
+# Pinning it
+
+
+def pin_class(job: Json, job_class: JobClass) -> Json:
+    """Return the job with a status that records the class. A job that has another store never gets that of the class."""
+    settings = dict(job_class.settings)
+    own_path = _find_store_path(job)
+    if own_path and own_path.rstrip("/") != job_class.store.get("path", "").rstrip("/"):
+        settings.pop("checkpoint", None)
+    status = copy.deepcopy(job.get("status") or {})
+    internal = status.setdefault("internal", {})
+    internal.pop("classError", None)
+    if job_class.name:
+        status["className"], internal["classSettings"] = job_class.name, _encode(settings)
+    return job | {"status": status}
+
+
+def read_pinned_class(job: Mapping[str, Any]) -> JobClass:
+    status = job.get("status") or {}
+    return JobClass(status.get("className", ""), json.loads(status.get("internal", {}).get("classSettings", "{}")))
+
+
+def awaits_class(job: Mapping[str, Any]) -> bool:
+    """Return whether the operator has yet to decide which class a job has."""
+    status = job.get("status") or {}
+    is_new = not status.get("reason") and "className" not in status
+    return is_new or "classError" in status.get("internal", {})
+
+
+def _find_store_path(job: Json) -> str | None:
+    path: str | None = (job["spec"].get("checkpoint") or {}).get("path")
+    for section in ("labels", "annotations"):
+        path = path or (job.get("metadata", {}).get(section) or {}).get(ANNOTATION_CHECKPOINT_PATH)
+    return path
+
+
+def _encode(settings: Json) -> str:
+    return json.dumps(settings, sort_keys=True, separators=(",", ":"))
+
+
+# Applying it
+
+
+def apply_class(job: Mapping[str, Any]) -> Json:
+    """Return the job with the settings of its pinned class wherever it has none of its own. The spec may be invalid."""
+    settings = read_pinned_class(job).settings
+    if not settings or find_size_error(job["spec"]):
+        return dict(job)
+    spec, metadata = dict(job["spec"]), dict(job.get("metadata", {}))
+    if "labels" in settings:
+        metadata["labels"] = settings["labels"] | (metadata.get("labels") or {})
+    if not spec.get("accelerator"):
+        spec |= {key: settings[key] for key in ("accelerator", "customAccelerator") if key in settings}
+    for block in MERGED_BLOCKS:
+        if block in settings:
+            spec[block] = settings[block] | without_nulls(spec.get(block) or {})
+    if "checkpoint" in settings:
+        spec["checkpoint"] = merge_template(settings["checkpoint"], without_nulls(spec.get("checkpoint") or {}))
+    if spec.get("command") and "packageIndex" in settings and not spec.get("packageIndex"):
+        spec["packageIndex"] = settings["packageIndex"]
+    if _find_pod_error(spec) is None:  # Otherwise the error must name the fields that the user has written.
+        has_image = spec.get("image") or find_trainer_container(spec.get("podTemplate") or {}).get("image")
+        if spec.get("command") and "image" in settings and not has_image:
+            spec["image"] = settings["image"]
+        if "podTemplate" in settings:
+            spec["podTemplate"] = _merge_pod_settings(settings["podTemplate"], spec)
+            spec.pop("env", None)
+            spec.pop("resources", None)
+    return {**job, "metadata": metadata, "spec": spec}
+
+
+def _merge_pod_settings(class_template: Json, spec: Json) -> Json:
+    """Merge the job's template, variables and resources over the class's. Where amounts conflict, the job's one holds."""
+    own = build_effective_template(spec)
+    own_resources = find_trainer_container(own).get("resources", {})
+    merged = merge_template(class_template, own)
+    for container in merged.get("spec", {}).get("containers", ()):
+        if container["name"] != CONTAINER:
+            continue
+        resources = container.get("resources", {})
+        requests, limits = resources.get("requests", {}), resources.get("limits", {})
+        for name in requests.keys() & limits.keys():
+            if parse_quantity(str(requests[name])) <= parse_quantity(str(limits[name])):
+                continue
+            if name not in own_resources.get("limits", {}):
+                limits[name] = requests[name]
+            elif name not in own_resources.get("requests", {}):
+                requests[name] = limits[name]
+    return merged
