@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from ciuic.protocol.accelerators import VENDORS
 from ciuic_api.plurals import format_count
+from ciuic_api.spec.job_class import CLASSES, ClassError, read_class, select_class
 from ciuic_cli.common.errors import ApiRejectedError, NotFoundError
 
 from .kube import Cluster
@@ -24,6 +25,7 @@ class Health(enum.StrEnum):
 def check_installation(cluster: Cluster) -> Iterator[tuple[str, Health, str]]:
     """Yield the name, result and explanation of each check. Checks that the user has no permission for are skipped."""
     checks = {"API": _check_api, "Operator": _check_operator, "Admission policy": _check_policy, "Nodes": _check_nodes}
+    checks["Job classes"] = _check_classes
     for name, check in checks.items():
         try:
             yield name, *check(cluster)
@@ -59,6 +61,20 @@ def _check_operator(cluster: Cluster) -> tuple[Health, str]:
     if state.liveness is Liveness.UNKNOWN:
         return Health.WARNING, state.warning
     return Health.ERROR, f"{state.warning} with: kubectl describe pods -A -l {SELECTOR}"
+
+
+def _check_classes(cluster: Cluster) -> tuple[Health, str]:
+    classes = cluster.list_objects(CLASSES.path())
+    try:
+        for body in classes:
+            read_class(body["metadata"]["name"], body["spec"])
+        default = select_class(classes, cluster.namespace, None)
+    except ClassError as error:
+        return Health.ERROR, str(error)
+    return (
+        Health.OK,
+        f"{len(classes)} in the cluster; the default of namespace {cluster.namespace} is {default.name or 'none'}",
+    )
 
 
 def _check_policy(cluster: Cluster) -> tuple[Health, str]:

@@ -12,6 +12,7 @@ from ciuic_cli.client import kube
 from ciuic_cli.common.errors import ApiRejectedError, NotFoundError
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, quiesced_report, status, world
+from tests.support.kube_objects import job_class
 
 
 @pytest.fixture
@@ -26,7 +27,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 def test_checks_without_permission_are_skipped(cluster: Mock) -> None:
     result = CliRunner().invoke(app, ["doctor"])
-    assert result.exit_code == 0 and result.output.count("Skipped") == 2 and "cannot tell whether" in result.output
+    assert result.exit_code == 0 and result.output.count("Skipped") == 3 and "cannot tell whether" in result.output
+
+
+def test_invalid_class_is_an_error(cluster: Mock) -> None:
+    classes = [job_class("other", podTemplate={"spec": {"nodeSelecter": {}}})]
+    cluster.list_objects.side_effect = lambda path: classes if path.endswith("classes") else []
+    assert "nodeSelecter" in CliRunner().invoke(app, ["doctor", "-o", "json"]).output
 
 
 def test_stopped_operator_is_an_error(cluster: Mock) -> None:
