@@ -41,6 +41,7 @@ from ciuic_operator.runtime.kube.objects import (
     parse_ascend_devices,
     parse_node,
     parse_pod,
+    replace_start_time,
 )
 from ciuic_operator.runtime.settings import Settings
 
@@ -136,7 +137,13 @@ def build_components(
     )
     jobs = JobCache(default_image=config.trainer_image, agent_image=config.agent_image)
     creation_errors = CreationErrors(time.monotonic)
-    pods: Store[PodRecord] = Store(POD_INDEXES, pod_changed, lambda pod: jobs.has_job(pod.namespace, pod.owner))
+    now = SteadyClock()
+    pods: Store[PodRecord] = Store(
+        POD_INDEXES,
+        pod_changed,
+        is_owned=lambda pod: jobs.has_job(pod.namespace, pod.owner),
+        merge=lambda before, record: replace_start_time(before, record, now()),
+    )
     nodes: Store[NodeRecord] = Store({"name": lambda record: record.node.name}, node_changed)
     ascend_devices: Store[AscendRecord] = Store({"node": lambda record: record.node}, ascend_devices_changed)
     node_health = NodeHealth(nodes, ascend_devices, config.node_signals, config.max_flagged_percent)
@@ -146,7 +153,6 @@ def build_components(
         find_job=jobs.find_job,
         slot_pods=lambda job, slot: pods.by_index("slot", (job.namespace, job.name, slot)),
     )
-    now = SteadyClock()
     recorder = Recorder(kube, lambda uid: agent_server.agents(uid), now)
     verdicts = VerdictPublisher(kube, config.verdict_policy, lambda name: bool(nodes.by_index("name", name)), now)
     cpu = CpuAccounts(metrics.record_cpu_delay)

@@ -6,6 +6,7 @@ or a pod with a conflicting name still exists, and to read the events of a pod t
 
 import asyncio
 import logging
+import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -55,6 +56,16 @@ class _OwnerLookup:
 
     uid: str
     alive: bool
+    checked_at: float
+
+
+@dataclass(frozen=True)
+class _WarningLookup:
+    """The latest warning of a pod that fails to start. Its age is measured here, because a node's clock may be wrong."""
+
+    pod_uid: str
+    event: PodEvent | None
+    first_seen_at: float
     checked_at: float
 
 
@@ -137,8 +148,7 @@ class Observer:
         self._started_lists = 0
         self._listed_uids: tuple[int, frozenset[str]] = 0, frozenset()
         """The number of the last successful list of all jobs, and its result."""
-        self._warning_cache: dict[str, tuple[dict[str, str], float]] = {}
-        """This caches the pod startup warnings of each job, with the time when they were fetched."""
+        self._warning_cache: dict[str, _WarningLookup] = {}
 
     async def observe_resources(self, uid: str) -> Observation | None:
         """Collect only the job, its pods and its groups, which is enough to stop it. Return None if it no longer exists."""
@@ -262,19 +272,19 @@ class Observer:
         if pod is None:
             self._warning_cache.pop(job.uid, None)
             return {}
-        cached = self._warning_cache.get(job.uid)
-        if cached is not None and self._clock() - cached[1] < EVENT_POLL_SECONDS:
-            return cached[0]
-        try:
-            events = await self._pod_events(job.namespace, pod.uid)
-        except KubeError as error:  # This affects only the status message, so keep the old warning and retry later.
-            log.debug(f"{job.namespace}/{job.name}: cannot list the events of pod {pod.name}: {error}")
-            self._warning_cache[job.uid] = (cached[0] if cached is not None else {}), self._clock()
-            return self._warning_cache[job.uid][0]
-        warning = _newest_warning(events, world.now)
-        warnings = {pod.uid: warning} if warning else {}
-        self._warning_cache[job.uid] = warnings, self._clock()
-        return warnings
+        now = self._clock()
+        lookup = self._warning_cache.get(job.uid) or _WarningLookup(pod.uid, None, now, -math.inf)
+        if now - lookup.checked_at >= EVENT_POLL_SECONDS:
+            try:
+                event = _find_newest_warning(await self._pod_events(job.namespace, pod.uid))
+                if (pod.uid, event) != (lookup.pod_uid, lookup.event):
+                    lookup = _WarningLookup(pod.uid, event, now, now)
+            except KubeError as error:  # This affects only the status message, so keep the old warning and retry later.
+                log.debug(f"{job.namespace}/{job.name}: cannot list the events of pod {pod.name}: {error}")
+            self._warning_cache[job.uid] = replace(lookup, checked_at=self._clock())
+        if lookup.event is None or now - lookup.first_seen_at >= WARNING_TTL_SECONDS:
+            return {}
+        return {lookup.pod_uid: f"{lookup.event.reason}: {lookup.event.message}"[:MAX_MESSAGE_CHARACTERS]}
 
     async def _foreign_pods(self, job: Job, now: datetime) -> tuple[str, ...]:
         """Return the names of pods with another owner that carry this job's name label or use a pod name that it needs."""
@@ -300,8 +310,8 @@ class Observer:
         return pod.deleting and pod.node is not None and all(node.unreachable for node in nodes)
 
 
-def _newest_warning(events: Iterable[PodEvent], now: datetime) -> str:
-    """Return a scheduled pod's latest warning, or an empty string if it has expired or startup has progressed since."""
+def _find_newest_warning(events: Iterable[PodEvent]) -> PodEvent | None:
+    """Return a scheduled pod's latest warning, unless its startup has progressed since."""
     dated = [
         (event.last_timestamp, event.type == "Warning", event)
         for event in events
@@ -310,10 +320,9 @@ def _newest_warning(events: Iterable[PodEvent], now: datetime) -> str:
         and event.reason != "FailedScheduling"  # The pod has a node by now.
     ]
     if not dated:
-        return ""
-    at, is_warning, newest = max(dated, key=lambda entry: entry[:2])
-    is_current = is_warning and (now - at).total_seconds() < WARNING_TTL_SECONDS
-    return f"{newest.reason}: {newest.message}"[:MAX_MESSAGE_CHARACTERS] if is_current else ""
+        return None
+    _, is_warning, newest = max(dated, key=lambda entry: entry[:2])
+    return newest if is_warning else None
 
 
 def _is_stuck_starting(pod: Pod, now: datetime) -> bool:

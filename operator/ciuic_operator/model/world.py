@@ -194,7 +194,7 @@ class Pod:
     """The grace period of a terminating pod ends at this time."""
     created_at: datetime | None = None
     running_since: datetime | None = None
-    """The trainer container started at this time. It is None while the container is not running."""
+    """When the operator first saw the trainer container run, because a node's clock may be wrong. None unless it runs."""
     waiting_reason: str = ""
     """The trainer container is waiting for this reason, such as ContainerCreating or ImagePullBackOff."""
     waiting_message: str = ""

@@ -340,9 +340,12 @@ class TestStartupWarnings:
         sources.warnings = ()
         assert (await sources.collect()).world.startup_warnings == {}
 
-    async def test_expired_warning_is_ignored(self) -> None:
+    @pytest.mark.parametrize("clock_offset_seconds", [-3600, 3600])
+    async def test_warning_expires_whatever_the_clock_of_its_node(self, clock_offset_seconds: int) -> None:
         sources = self.waiting()
-        sources.warnings = (self.warning("FailedMount", "long ago", WARNING_TTL_SECONDS + 1),)
+        sources.warnings = (self.warning("FailedMount", "not repeated", clock_offset_seconds),)
+        assert (await sources.collect()).world.startup_warnings
+        sources.now = WARNING_TTL_SECONDS + 1
         assert (await sources.collect()).world.startup_warnings == {}
 
     @pytest.mark.parametrize(("seconds", "waiting_reason"), [(2, "ContainerCreating"), (60, "ImagePullBackOff")])

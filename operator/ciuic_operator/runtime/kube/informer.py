@@ -53,7 +53,10 @@ class Store(Generic[R]):
         keys: Mapping[str, Callable[[R], Hashable]],
         on_change: ChangeHandler[R],
         is_owned: Callable[[R], bool] = lambda record: True,
+        merge: Callable[[R | None, R], R] = lambda before, record: record,
     ) -> None:
+        self._merge = merge
+        """This callback completes a new version of an object with what is remembered from the cached one."""
         self._is_owned = is_owned
         """Objects that fail this test are left out once their namespace has MAX_UNOWNED_PER_NAMESPACE of them."""
         self._unowned: set[str] = set()
@@ -124,7 +127,7 @@ class Store(Generic[R]):
             self._unlink(before)
         elif not self._admit(record):
             return False
-        self._by_uid[record.uid] = record
+        record = self._by_uid[record.uid] = self._merge(before, record)
         for name, key in self._keys.items():
             self._by_key[name][key(record)][record.uid] = record
         self._notify(before, record)

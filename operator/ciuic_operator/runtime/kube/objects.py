@@ -5,7 +5,7 @@ Every text and list that a tenant can write is cut to a limit.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 import msgspec
@@ -308,6 +308,14 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             ascend_devices=_read_names(meta, ASCEND_DEVICES_ANNOTATION),
         ),
     )
+
+
+def replace_start_time(before: PodRecord | None, record: PodRecord, now: datetime) -> PodRecord:
+    """Replace the kubelet's start time of the trainer container with the time at which the operator first saw it run."""
+    if record.pod.running_since is None:
+        return record
+    known = before.pod.running_since if before is not None and before.pod.restarts == record.pod.restarts else None
+    return replace(record, pod=replace(record.pod, running_since=known or now))
 
 
 def _shorten(text: str) -> str:
