@@ -43,9 +43,9 @@ from ciuic_operator.process import tune_garbage_collector
 from ciuic_operator.runtime.agent_server import certificates
 from ciuic_operator.runtime.agent_server.auth import POD_UID, Authenticator, Extra
 from ciuic_operator.runtime.agent_server.server import AgentServer
-from ciuic_operator.runtime.cpu_budget import CpuAccounts
 from ciuic_operator.runtime.kube.informer import Store
 from ciuic_operator.runtime.kube.objects import POD_INDEXES, PodRecord
+from ciuic_operator.runtime.tenant_limits import TenantLimits
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.kube_objects import job_body, pod_token
@@ -229,9 +229,9 @@ class Operator:
                 PodRecord(uid=name, version=1, namespace="team", job=job, owner=job, pod=pod)
             )
         self.limits_reached: Counter[str] = Counter()
-        cpu = CpuAccounts(lambda namespace, seconds: self.limits_reached.update(["CPU budget"]))
+        limits = TenantLimits(lambda namespace, seconds: self.limits_reached.update(["CPU budget"]))
         self.reconciler = Reconciler(
-            cpu=cpu,
+            limits=limits,
             jobs=self.jobs,
             observe=cast(Observer, self.observe),
             plan=planner.plan,
@@ -252,7 +252,7 @@ class Operator:
             slot_pods=lambda job, slot: self.pods.by_index("slot", (job.namespace, job.name, slot)),
         )
         self.server = AgentServer(
-            cpu=cpu,
+            limits=limits,
             on_drop=lambda limit: self.limits_reached.update([f"listener {limit}"]),
             admit=authenticator.admit,
             check=authenticator.check,

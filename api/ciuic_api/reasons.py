@@ -844,8 +844,8 @@ class Reason(enum.StrEnum):
         "CpuBudgetExceeded",
         Severity.WARNING,
         Text(
-            "The job or its namespace uses more than its share of the operator's CPU.",
-            "该任务或其命名空间占用的 Operator CPU 超出了配额。",
+            "The job's namespace uses more than its share of the operator's CPU.",
+            "该任务的命名空间占用的 Operator CPU 超出了配额。",
         ),
         effect=Text(
             "Training continues, but the operator handles the job more slowly, so a recovery takes longer.",

@@ -28,7 +28,6 @@ from ciuic_operator.runtime.agent_server.auth import Authenticator
 from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
 from ciuic_operator.runtime.agent_server.server import AgentServer
 from ciuic_operator.runtime.clock import SteadyClock, system_time
-from ciuic_operator.runtime.cpu_budget import CpuAccounts
 from ciuic_operator.runtime.kube.client import CONFIG_MAPS, NODES, PODS, Kube, Page
 from ciuic_operator.runtime.kube.events import EventRecorder
 from ciuic_operator.runtime.kube.informer import Store, Watch
@@ -44,6 +43,7 @@ from ciuic_operator.runtime.kube.objects import (
     replace_start_time,
 )
 from ciuic_operator.runtime.settings import Settings
+from ciuic_operator.runtime.tenant_limits import TenantLimits
 
 from . import planner
 
@@ -155,9 +155,9 @@ def build_components(
     )
     recorder = Recorder(kube, lambda uid: agent_server.agents(uid), now)
     verdicts = VerdictPublisher(kube, config.verdict_policy, lambda name: bool(nodes.by_index("name", name)), now)
-    cpu = CpuAccounts(metrics.record_cpu_delay)
+    limits = TenantLimits(metrics.record_cpu_delay)
     agent_server: AgentServer = AgentServer(
-        cpu=cpu,
+        limits=limits,
         on_drop=functools.partial(metrics.record_drop, "agents"),
         admit=authenticator.admit,
         check=authenticator.check,
@@ -214,7 +214,7 @@ def build_components(
         specs=AcceptedSpecs(kube, jobs, executor.dry_run_pods),
         metrics=metrics,
         read_job=kube.get_job,
-        cpu=cpu,
+        limits=limits,
         forget=forget,
         on_reconciled=record_pass,
     )

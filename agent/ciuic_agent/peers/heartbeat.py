@@ -1,7 +1,8 @@
 """Heartbeats between agents: each agent runs a TLS server and pings the agents of adjacent slots every second.
 
 The operator considers a pod lost if neither it nor the pod's peers can reach it. Each agent creates a self-signed
-certificate at startup. Peers verify only its fingerprint, which they receive from the operator.
+certificate at startup. Peers verify only its fingerprint, which they receive from the operator. A peer that has sent the
+attempt's token keeps its connection, which anonymous clients cannot displace.
 """
 
 import asyncio
@@ -21,8 +22,9 @@ import aiohttp
 from aiohttp import web
 
 from ciuic_agent.peers.replicator import Replicator
-from ciuic_agent.peers.transfer import PATH, ShardServer
+from ciuic_agent.peers.transfer import LIMITS, PATH, ShardServer
 from ciuic_agent.threads import keep_running
+from ciuic_api.runtime import listener as http
 from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
 logger = logging.getLogger(__name__)
@@ -53,6 +55,7 @@ def create_identity() -> Identity:
 
 PING_INTERVAL_SECONDS = 1.0
 PING_TIMEOUT_SECONDS = 1.5
+STOP_SECONDS = 0.1
 
 
 @dataclass
@@ -76,39 +79,27 @@ class PeerMonitor:
         self._address = address
         self._monitored: dict[int, _MonitoredPeer] = {}
         """The monitored peers, keyed by slot."""
-        self._runner: web.AppRunner | None = None
-        self._shards: ShardServer | None = None
+        self._heartbeats = http.Listener({("GET", PATH): self._handle_ping}, LIMITS)
+        self._shards = ShardServer(identity.context, replicator)
         self._session: aiohttp.ClientSession | None = None
         self.listener: Listener | None = None
         """The address and certificate fingerprint of this agent's server, or None until it has started."""
 
     async def start(self) -> None:
-        app = web.Application()
-        app.router.add_get(PATH, self._handle_ping)
-        self._runner = web.AppRunner(app, handle_signals=False, access_log=None, shutdown_timeout=0.1)
-        await self._runner.setup()
-        site = web.TCPSite(self._runner, self._address, 0, ssl_context=self._identity.context)
-        await site.start()
-        port = self._runner.addresses[0][1]
+        port = self._heartbeats.start(0, self._address, self._identity.context)
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=PING_TIMEOUT_SECONDS))
-        self._shards = ShardServer(self._address, self._identity.context, self._replicator)
-        asyncio.get_running_loop().add_reader(self._shards, self._shards.handle_request)
         self.listener = Listener(
             address=f"{self._address}:{port}",
             certificate=self._identity.fingerprint,
-            shard_port=self._shards.server_address[1],
+            shard_port=self._shards.start(0, self._address),
         )
 
     async def stop(self) -> None:
         self.set_peers(())
-        if self._shards is not None:
-            asyncio.get_running_loop().remove_reader(self._shards)
-            self._shards.server_close()
-            self._shards = None
         if self._session is not None:
             await self._session.close()
-        if self._runner is not None:
-            await self._runner.cleanup()
+        await self._shards.stop(STOP_SECONDS)
+        await self._heartbeats.stop(STOP_SECONDS)
 
     def set_peers(self, peers: Iterable[Peer]) -> None:
         """Replace the set of monitored peers. A known peer that is listed without an address keeps its previous one."""
@@ -145,9 +136,13 @@ class PeerMonitor:
         monitored = self._monitored.get(slot)
         return monitored.peer.listener if monitored is not None else None
 
-    async def _handle_ping(self, request: web.Request) -> web.Response:
+    async def _handle_ping(self, request: web.BaseRequest) -> web.Response:
+        connection = http.Connection.of(request)
+        if connection.is_trusted:
+            connection.release_bytes(connection.buffered_bytes)
         if not self._replicator.is_authorized(request.headers.get("Authorization", "")):
             return web.Response(status=204)
+        connection.trust("peers")
         return web.Response(body=self._replicator.encode_offer())
 
     async def _ping_forever(self, slot: int, listener: Listener) -> None:

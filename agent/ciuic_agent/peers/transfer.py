@@ -1,19 +1,19 @@
 """The blocking HTTPS client and server through which a pod reads the parts of checkpoints in another."""
 
 import hashlib
+import io
 import json
 import socket
 import ssl
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from http.server import BaseHTTPRequestHandler
-from socketserver import ThreadingTCPServer
 from typing import Any, Protocol
 
 import msgspec
 
+from ciuic_api.runtime.listener import Limits, ThreadedListener
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError
@@ -87,7 +87,9 @@ def _create_unverified_context() -> ssl.SSLContext:
 # --- The server has its own threads, so that it cannot delay heartbeats ---
 
 MAX_CONNECTIONS = 64
-"""Any pod in the cluster can connect, so the number of threads is limited."""
+"""At most this many peers are served at a time."""
+LIMITS = Limits(connections=64, connections_per_source=48, request_bytes=8 * 1024)
+"""Any pod in the cluster can connect. These limits apply to each port until a client has sent the token."""
 
 
 class ShardHolder(Protocol):
@@ -96,47 +98,57 @@ class ShardHolder(Protocol):
     def find_tier(self, rank: int) -> PartTier | None: ...
 
 
-class ShardServer(ThreadingTCPServer):
-    """Listens on a free port. Call `handle_request` whenever the socket is readable."""
-
-    daemon_threads = True
-    request_queue_size = MAX_CONNECTIONS
-
-    def __init__(self, address: str, context: ssl.SSLContext, holder: ShardHolder) -> None:
-        self.address_family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        super().__init__((address, 0), partial(_Handler, holder))
-        self.socket.setblocking(False)
+class ShardServer(ThreadedListener):
+    def __init__(self, context: ssl.SSLContext, holder: ShardHolder) -> None:
+        super().__init__(self._serve_client, LIMITS, MAX_CONNECTIONS)
         self._context = context
-        self.connections: set[socket.socket] = set()
+        self._holder = holder
 
-    def verify_request(self, request: Any, client_address: Any) -> bool:
-        if len(self.connections) >= MAX_CONNECTIONS:
-            return False
-        self.connections.add(request)
-        return True
+    def _serve_client(self, client: socket.socket, trust: Callable[[], bool]) -> None:
+        client.settimeout(TIMEOUT_SECONDS)
+        with self._context.wrap_socket(client, server_side=True) as connection:
+            _Handler(self._holder, trust, connection, connection.getpeername(), self)
 
-    def finish_request(self, request: Any, client_address: Any) -> None:
-        try:
-            request.settimeout(TIMEOUT_SECONDS)
-            with suppress(OSError), self._context.wrap_socket(request, server_side=True) as connection:
-                super().finish_request(connection, client_address)
-        finally:
-            self.connections.discard(request)
+
+class _RequestReader(io.BufferedReader):
+    """Limits the size of a request. The standard library would accept 6 MiB of headers."""
+
+    remaining_bytes = 0
+
+    def readline(self, size: int | None = -1, /) -> bytes:
+        line = super().readline(self.remaining_bytes + 1)
+        self.remaining_bytes -= len(line)
+        if self.remaining_bytes < 0:
+            raise ConnectionError("the request is too large")
+        return line
 
 
 class _Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
     protocol_version = "HTTP/1.1"
-    server: ShardServer
+    rbufsize = 0
+    server: Any
+    rfile: _RequestReader
 
-    def __init__(self, holder: ShardHolder, *arguments: Any) -> None:
+    def __init__(self, holder: ShardHolder, trust: Callable[[], bool], *arguments: Any) -> None:
         self._holder = holder
+        self._trust = trust
         super().__init__(*arguments)
+
+    def setup(self) -> None:
+        super().setup()
+        self.rfile = _RequestReader(self.rfile)
+
+    def handle_one_request(self) -> None:
+        self.rfile.remaining_bytes = LIMITS.request_bytes
+        super().handle_one_request()
 
     def do_GET(self) -> None:
         if not self._holder.is_authorized(self.headers.get("Authorization", "")):
             self.send_error(HTTPStatus.FORBIDDEN)
             return
+        if not self._trust():
+            raise ConnectionError("too many peers are being served")  # The peer tries again.
         rank, _, name = self.path.removeprefix(f"{PATH}/").partition("/")
         tier = self._holder.find_tier(int(rank)) if rank.isdecimal() else None
         checkpoint = CheckpointId.parse(name)
@@ -155,7 +167,7 @@ class _Handler(BaseHTTPRequestHandler):
             body = memoryview(msgspec.json.encode(tier.summarize(checkpoint)))
         self.send_response(HTTPStatus.OK)
         self.send_header("Content-Length", str(len(body)))
-        if len(self.server.connections) > MAX_CONNECTIONS // 2:
+        if len(self.server.trusted) > MAX_CONNECTIONS // 2:
             self.send_header("Connection", "close")  # Other pods are waiting for their turn.
         self.end_headers()
         self.wfile.write(body)

@@ -2,7 +2,7 @@
 
 import socket
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -11,7 +11,7 @@ import psutil
 
 from ciuic.protocol.accelerators import parse_vendor
 from ciuic_agent.ranks.launch import find_interface_name, get_pod_address
-from ciuic_agent.threads import Worker
+from ciuic_api.runtime.listener import Limits, ThreadedListener
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables, get_subnet, match_interfaces
 from ciuic_api.wire.preflight import (
@@ -162,27 +162,20 @@ def _find_overlap(usable: Sequence[Interface], available: Sequence[Interface]) -
 TIMEOUT_SECONDS = 3.0
 STREAM_SECONDS = 0.5
 CHUNK_BYTES = 1024**2
+PROBE_LIMITS = Limits(connections=16, connections_per_source=8)
 
 
 def start_probe_server(boot: str) -> int:
     """Serve probes on all interfaces until the agent exits, and return the port."""
-    dualstack = socket.has_dualstack_ipv6()
-    listener = socket.create_server(
-        ("", 0), family=socket.AF_INET6 if dualstack else socket.AF_INET, dualstack_ipv6=dualstack
-    )
-    Worker("probe server", partial(_serve, listener, boot.encode())).start()
-    return int(listener.getsockname()[1])
+    return ThreadedListener(partial(_serve, boot.encode()), PROBE_LIMITS, PROBE_LIMITS.connections).start(0)
 
 
-def _serve(listener: socket.socket, boot: bytes) -> None:
-    chunk = bytes(CHUNK_BYTES)
-    while True:
-        with suppress(OSError), listener.accept()[0] as connection:
-            connection.settimeout(TIMEOUT_SECONDS)
-            if connection.recv(len(boot)) == boot:
-                deadline = time.monotonic() + TIMEOUT_SECONDS
-                while time.monotonic() < deadline:
-                    connection.sendall(chunk)
+def _serve(boot: bytes, connection: socket.socket, trust: Callable[[], bool]) -> None:
+    connection.settimeout(TIMEOUT_SECONDS)
+    if connection.recv(len(boot)) == boot and trust():
+        chunk, deadline = bytes(CHUNK_BYTES), time.monotonic() + TIMEOUT_SECONDS
+        while time.monotonic() < deadline:
+            connection.sendall(chunk)
 
 
 def run_probe(target: ProbeTarget) -> Probe:

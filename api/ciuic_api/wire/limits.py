@@ -5,6 +5,7 @@ never refused: the agent does that before it sends a report, and the operator do
 A newer peer can therefore have higher limits. It can also have more fields, enum values and message types.
 """
 
+from collections.abc import Callable
 from typing import Annotated, Any, Generic, TypeVar
 
 import msgspec
@@ -48,11 +49,15 @@ class Codec(Generic[Value]):
         self._type = inspect.type_info(message_type)
         self._drops_unknown_parts = drops_unknown_parts
 
-    def decode(self, data: bytes | str) -> Value:
-        """Return the message. Raises UnknownMessageError, or msgspec.DecodeError if it is malformed."""
+    def decode(self, data: bytes | str, on_repair: Callable[[], None] = lambda: None) -> Value:
+        """Return the message. Raises UnknownMessageError, or msgspec.DecodeError if it is malformed.
+
+        `on_repair` is called if the message needs the much slower decoding that truncates it.
+        """
         try:
             return self._decoder.decode(data)
         except msgspec.ValidationError:
+            on_repair()
             document = msgspec.json.decode(data)
         if isinstance(document, dict) and TYPE_FIELD in document:
             raise UnknownMessageError(f"the message type {document[TYPE_FIELD]!r:.50} is unknown")

@@ -858,8 +858,7 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     handoff: Handoff | None = None
     peers: tuple[Peer, ...] = ()
     token: str = ""
-    """The token with which the agents of an attempt read each other's snapshots, and from which Ray's token is derived.
-    It is empty if the job needs neither."""
+    """The token with which the agents of an attempt authenticate to each other, and from which Ray's token is derived."""
     path_key: str = ""
     """The key with which agents sign the checkpoint directories that a script reports. All jobs of a namespace have the
     same one. It is empty if the job saves to no directory."""

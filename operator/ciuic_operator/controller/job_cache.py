@@ -22,12 +22,11 @@ import msgspec
 from ciuic_api.records import AcceptedSpec
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
+from ciuic_api.runtime.token_bucket import TokenBucket
 from ciuic_api.status.job import flatten_fields
 from ciuic_operator.model.world import Job
-from ciuic_operator.runtime.cpu_budget import read_cpu_seconds
 from ciuic_operator.runtime.errors import KubeError, NotFound
 from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, JobKey
-from ciuic_operator.runtime.kube.flow_control import TokenBucket
 from ciuic_operator.runtime.kube.objects import PodRecord
 
 from .parse_job import ParsedJob, Refusal, SpecSource, parse
@@ -200,7 +199,7 @@ class JobIntake:
         on_updated: Callable[[Mapping[str, Any]], None],
         on_deleted: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
-        cpu_clock: Callable[[], float] = read_cpu_seconds,
+        cpu_clock: Callable[[], float] = time.thread_time,
     ) -> None:
         self._jobs = jobs
         self._read_json = read_json

@@ -10,7 +10,7 @@ Invariants:
 - A pass decides from the current state alone, so an event can be lost or repeated, and a pass can be abandoned at any
   point. A write conflict discards the plan, reads the job again and starts over.
 - One job cannot stop the others. Its errors only make its own task back off, its passes have a timeout, and a pass waits
-  while the job or its namespace is over its CPU budget.
+  while the job's namespace is over its limit.
 - No job is abandoned silently. If it cannot be planned, it gets the minimal plan of `planner.lifecycle.unmanaged`.
 - Failures come first. An urgent wake-up skips the queue of routine passes and shortens an error backoff.
 
@@ -21,7 +21,8 @@ import asyncio
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -33,8 +34,8 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
-from ciuic_operator.runtime.cpu_budget import CpuAccount, CpuAccounts, ExcessMeter
 from ciuic_operator.runtime.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
+from ciuic_operator.runtime.tenant_limits import NamespaceLimits, TenantLimits
 
 from .accepted_specs import CLASS_RETRY_SECONDS, AcceptedSpecs
 from .execute import Executor
@@ -61,7 +62,7 @@ ROUTINE_TURNS_PER_ITERATION = 4
 @dataclass
 class _Loop:
     uid: str
-    cpu: CpuAccount
+    limits: NamespaceLimits
     generation: int
     """This is the last observed metadata.generation of the job."""
     woken: asyncio.Event = field(default_factory=asyncio.Event)
@@ -134,7 +135,7 @@ class Reconciler:
         execute: Executor,
         specs: AcceptedSpecs,
         metrics: Metrics,
-        cpu: CpuAccounts,
+        limits: TenantLimits,
         read_job: Callable[[str, str], Awaitable[Mapping[str, Any]]],
         forget: Callable[[str], None],
         on_reconciled: Callable[[World, JobStatus], None] = lambda world, status: None,
@@ -146,7 +147,7 @@ class Reconciler:
         self._execute = execute
         self._specs = specs
         self._metrics = metrics
-        self._cpu = cpu
+        self._limits = limits
         self._read_job = read_job
         self._forget = forget
         """This callback receives the UID of each deleted job."""
@@ -165,7 +166,7 @@ class Reconciler:
         generation = int(body["metadata"].get("generation", 0))
         loop = self._loops.get(uid)
         if loop is None and self._jobs.get(uid) is not None:
-            loop = self._loops[uid] = _Loop(uid, self._cpu.open(body["metadata"]["namespace"], uid), generation)
+            loop = self._loops[uid] = _Loop(uid, self._limits[body["metadata"]["namespace"]], generation)
             loop.task = spawn(self._run(loop), name=f"job {uid}")
         elif loop is not None and updated:
             self.wake(uid)
@@ -184,7 +185,6 @@ class Reconciler:
             log.info("%s/%s: the job was deleted", parsed.job.namespace, parsed.job.name)
         self._jobs.remove(uid)
         self._specs.forget(uid)
-        self._cpu.close(uid)
         self._forget(uid)
         if loop.task is not None and loop.task is not asyncio.current_task():
             loop.task.cancel()
@@ -236,7 +236,7 @@ class Reconciler:
         while True:
             if not loop.urgent.is_set():
                 await self._turns.wait(loop.uid)
-            await loop.cpu.wait()
+            await loop.limits.planning_milliseconds.wait()
             loop.urgent.clear()
             loop.woken.clear()
             loop.edited.clear()
@@ -260,7 +260,7 @@ class Reconciler:
                 except Conflict as conflict:
                     self._metrics.record_conflict()
                     log.debug("%s: %s", loop.uid, conflict)
-                    return await ExcessMeter(loop.cpu).measure(self._refresh(loop))
+                    return await self._refresh(loop)
         except LeaseLost:
             return _Backoff(LAPSED_RETRY_SECONDS, LAPSED_RETRY_SECONDS)
         except Exception as error:  # noqa: BLE001 - a bug triggered by one job must not stop the others
@@ -297,17 +297,16 @@ class Reconciler:
         return await self._execute(world, observation.parsed.version, plan_unmanaged(world, cause))
 
     async def _manage(self, loop: _Loop) -> float | None:
-        observation = await loop.cpu.measure(self._observe(loop.uid))
+        observation = await self._observe(loop.uid)
         if observation is None:
             return None
-        loop.cpu.set_pods(len(observation.world.pods))
-        if loop.cpu.is_slowed:
+        if loop.limits.is_slowed:
             observation = replace(observation, world=replace(observation.world, is_slowed=True))
         if cause := observation.parsed.explain_unmanaged(has_pods=bool(observation.world.pods)):
             return await self._report_unmanaged(loop, observation, cause)
-        if not await ExcessMeter(loop.cpu).measure(self._specs.check_update(observation.parsed)):
+        if not await self._specs.check_update(observation.parsed):
             return 0.0
-        with loop.cpu:
+        with _count_planning(loop):
             plan = self._plan(observation.world)
         self._metrics.record_reconcile(str(plan.reason))
         if loop.last_reason != str(plan.reason):
@@ -315,9 +314,9 @@ class Reconciler:
             attempt = plan.status.attempt
             log.info("%s: %s (attempt %d): %s", self._name(loop.uid), plan.reason, attempt, plan.message)
         plan = await self._specs.save(observation.parsed, plan)
-        wait = await ExcessMeter(loop.cpu).measure(self._execute(observation.world, observation.parsed.version, plan))
+        wait = await self._execute(observation.world, observation.parsed.version, plan)
         loop.is_unmanaged = False
-        with loop.cpu:
+        with _count_planning(loop):
             self._on_reconciled(observation.world, plan.status)
         await asyncio.sleep(0)  # Back-to-back passes must let other tasks run.
         if plan.status.class_error:  # Classes are not watched.
@@ -360,6 +359,15 @@ class Reconciler:
     def _name(self, uid: str) -> str:
         parsed = self._jobs.get(uid)
         return uid if parsed is None else f"{parsed.job.namespace}/{parsed.job.name}"
+
+
+@contextmanager
+def _count_planning(loop: _Loop) -> Iterator[None]:
+    started_at = time.thread_time()
+    try:
+        yield
+    finally:
+        loop.limits.planning_milliseconds.consume(1000 * (time.thread_time() - started_at))
 
 
 async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:

@@ -391,7 +391,7 @@ class World:
     server_uptime_seconds: float = 1e9
     """The operator has accepted agent connections for this many seconds. Heartbeats may be missing shortly after startup."""
     is_slowed: bool = False
-    """Whether the job or its namespace is over its CPU budget. The operator then reads its reports late."""
+    """Whether the job's namespace is over its limits. The operator may then read its reports late."""
 
     @cached_property
     def active_pods(self) -> tuple[Pod, ...]:

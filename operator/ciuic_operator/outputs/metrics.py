@@ -239,13 +239,13 @@ class Metrics:
         )
         self._drops = Counter(
             "deepseekjob_connections_dropped",
-            "Number of connections that were closed because of a limit: connections, cpu, memory, size or timeout.",
+            "Number of connections that were closed because of a limit: connections, memory, rate, size or timeout.",
             ["port", "limit"],
             registry=registry,
         )
         self._cpu_delays = Counter(
             "deepseekjob_cpu_budget_delay_seconds",
-            "Total time that reports and reconciles have waited because a job or its namespace was over its CPU budget.",
+            "Total time that reports and reconciles have waited because their namespace was over its limits.",
             ["namespace"],
             registry=registry,
         )

@@ -12,15 +12,16 @@ from collections.abc import Callable, Mapping
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
+from ciuic_api.runtime.listener import Limits, Listener
+from ciuic_api.runtime.token_bucket import TokenBucket
 from ciuic_operator.outputs.metrics import Metrics
-from ciuic_operator.runtime.cpu_budget import CpuBudget
-from ciuic_operator.runtime.listener import Limits, Listener
 
 STALL_TIMEOUT_SECONDS = 300.0
 """The liveness probe fails if a watch or a reconcile pass makes no progress for this many seconds."""
 LAG_SECONDS = 1.0
-LIMITS = Limits(connections=64, connections_per_source=16, cores_per_source=0.1)
-RENDERING_CORES = 0.1
+LIMITS = Limits(connections=64, connections_per_source=16, rate_per_source=100)
+RENDERED_BYTES_PER_SECOND = 512 * 1024
+"""Rendering this much takes about a tenth of a core."""
 
 Check = Callable[[], str | None]
 """A liveness check returns an error message, or None if the component is healthy."""
@@ -38,7 +39,7 @@ class Probes:
         }
         self._listener = Listener(routes, LIMITS, functools.partial(metrics.record_drop, "metrics"))
         self._rendering = asyncio.Lock()
-        self._rendering_cpu = CpuBudget(RENDERING_CORES)
+        self._rendering_rate = TokenBucket(RENDERED_BYTES_PER_SECOND, 8 * RENDERED_BYTES_PER_SECOND)
         self._rendered, self._rendered_at = b"", 0.0
 
     def set_liveness_checks(self, checks: Mapping[str, Check]) -> None:
@@ -68,9 +69,10 @@ class Probes:
         requested_at = time.monotonic()
         async with self._rendering:
             if self._rendered_at <= requested_at:
-                await asyncio.sleep(self._rendering_cpu.compute_delay_seconds())
+                await asyncio.sleep(self._rendering_rate.delay_seconds())
                 started_at = time.monotonic()
-                self._rendered = await self._rendering_cpu.measure(self._render_metrics())
+                self._rendered = await self._render_metrics()
+                self._rendering_rate.consume(len(self._rendered))
                 self._rendered_at = started_at
         return web.Response(body=self._rendered, headers={"Content-Type": CONTENT_TYPE_LATEST})
 

@@ -14,16 +14,16 @@ import msgspec
 from aiohttp import web
 
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
+from ciuic_api.runtime.listener import Limits, Listener
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.runtime.errors import OperatorError
 from ciuic_operator.runtime.kube.client import LABEL_WEBHOOK_NAME, JsonObject, Kube
-from ciuic_operator.runtime.listener import Limits, Listener
 
 log = logging.getLogger(__name__)
 
 PATH = "/checkpoint-label"
 CA_SYNC_INTERVAL_SECONDS = 10.0
-LIMITS = Limits(connections=128, connections_per_source=64, request_bytes=7 * 2**20, cores_per_source=0.1)
+LIMITS = Limits(connections=128, connections_per_source=64, request_bytes=7 * 2**20, rate_per_source=50)
 """An AdmissionReview holds the old and the new object, and the API server limits each to 3 MiB."""
 
 

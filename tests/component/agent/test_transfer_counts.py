@@ -1,7 +1,7 @@
 """Counts the bytes, checksums and connections of automatic saves and snapshots, with simulated pods and real servers."""
 
+import asyncio
 import os
-import selectors
 import threading
 import zlib
 from collections import Counter
@@ -123,26 +123,22 @@ def job(nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
     count(transfer, "request", "fetched", lambda _, response: response.length)
     monkeypatch.setattr(space, "NODE_DISK_MARGIN_FRACTION", 0.0)
 
-    identity, selector, is_done = heartbeat.create_identity(), selectors.DefaultSelector(), threading.Event()
-    pods, listeners = [Pod(tmp_path / str(slot), slot, nodes) for slot in range(nodes)], []
-    for pod in pods:
-        server = transfer.ShardServer("127.0.0.1", identity.context, pod)
-        selector.register(server, selectors.EVENT_READ, server)
-        port = server.server_address[1]
-        listeners.append(Listener(address="127.0.0.1:0", certificate=identity.fingerprint, shard_port=port))
+    identity, loop = heartbeat.create_identity(), asyncio.new_event_loop()
+    pods = [Pod(tmp_path / str(slot), slot, nodes) for slot in range(nodes)]
+    servers = [transfer.ShardServer(identity.context, pod) for pod in pods]
 
-    def serve() -> None:
-        while not is_done.is_set():
-            for key, _ in selector.select(0.05):
-                key.data.handle_request()
+    async def start(server: transfer.ShardServer) -> Listener:
+        port = server.start(0, "127.0.0.1")
+        return Listener(address="127.0.0.1:0", certificate=identity.fingerprint, shard_port=port)
 
-    (thread := threading.Thread(target=serve)).start()
+    listeners = [loop.run_until_complete(start(server)) for server in servers]
+    (thread := threading.Thread(target=loop.run_forever)).start()
     yield Job(pods, listeners, counts)
-    is_done.set()
+    loop.call_soon_threadsafe(loop.stop)
     thread.join()
-    for key in selector.get_map().values():
-        key.data.server_close()
-    selector.close()
+    for server in servers:
+        loop.run_until_complete(server.stop(0))
+    loop.close()
 
 
 @pytest.mark.parametrize("nodes", [4, 128])

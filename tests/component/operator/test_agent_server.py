@@ -22,7 +22,7 @@ from ciuic_operator.runtime.agent_server.server import (
     CLOSE_REPLACED_CONNECTION,
     AgentServer,
 )
-from ciuic_operator.runtime.cpu_budget import CpuAccounts
+from ciuic_operator.runtime.tenant_limits import TenantLimits
 from tests.support.builders import exited_report, training_report
 from tests.support.waiting import eventually
 
@@ -44,7 +44,7 @@ class Harness:
     changes: list[bool] = field(default_factory=list)
     """Whether each requested reconcile was urgent."""
     refusals: list[str] = field(default_factory=list)
-    cpu: CpuAccounts = field(default_factory=CpuAccounts)
+    limits: TenantLimits = field(default_factory=TenantLimits)
     port: int = 0
     authority: certificates.KeyPair = field(default_factory=lambda: certificates.make_authority(datetime.now(UTC)))
     session: aiohttp.ClientSession = field(init=False)
@@ -79,7 +79,7 @@ class Harness:
 async def harness() -> AsyncIterator[Harness]:
     instance = Harness()
     instance.agent_server = AgentServer(
-        cpu=instance.cpu,
+        limits=instance.limits,
         admit=instance.admit,
         check=instance.check,
         is_leader=lambda: instance.holds_lease,
@@ -405,16 +405,15 @@ async def test_report_memory_is_limited_per_namespace(harness: Harness, monkeypa
     assert await is_accepted("b")
 
 
-async def test_job_over_its_cpu_budget_is_not_read_and_others_are(
+async def test_namespace_over_its_rate_is_not_read_and_others_are(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "CLOSE_SECONDS", 0.1)
     harness.peers["t0"] = replace(PEER, namespace="hostile", job_uid="flood")
-    account = harness.cpu.open("hostile", "flood")
     socket = await harness.connect()
     await socket.send_bytes(messages.encode(REPORT))
     await eventually("the report is stored", lambda: harness.agent_server.agents("flood"))
-    account.charge(1e6)
+    harness.limits["hostile"].report_bytes.consume(1e12)
     await socket.send_bytes(messages.encode(replace_report(sequence=2)))
     await assert_still_serving(harness)
     assert harness.agent_server.agents("flood")["pod-0"].report.sequence == 1

@@ -10,11 +10,13 @@ from dataclasses import dataclass, field, replace
 import pytest
 from aiohttp import web
 
-from ciuic_operator.runtime import listener
-from ciuic_operator.runtime.listener import Connection, Limits, Listener
+from ciuic_api.runtime import listener
+from ciuic_api.runtime.listener import Connection, Limits, Listener
 from tests.support.waiting import eventually
 
-LIMITS = Limits(connections=12, connections_per_source=8, request_bytes=10_000, total_bytes=25_000, cores_per_source=1)
+LIMITS = Limits(
+    connections=12, connections_per_source=8, request_bytes=10_000, total_bytes=25_000, rate_per_source=1000
+)
 HONEST, HOSTILE = "127.0.0.2", "127.0.0.3"
 
 
@@ -49,10 +51,12 @@ class Harness:
     async def read_body(self, request: web.BaseRequest) -> web.Response:
         self.requests += 1
         await request.content.read()
-        return web.Response(text="ok")
+        response = web.Response(text="ok")
+        response.force_close()
+        return response
 
     async def trust(self, request: web.BaseRequest) -> web.Response:
-        assert Connection.of(request).trust("team", refunds_cpu=True)
+        assert Connection.of(request).trust("team")
         return await self.read_body(request)
 
     async def connect(self, source: str, data: bytes = b"") -> Client:
@@ -125,10 +129,10 @@ async def test_only_anonymous_connections_have_a_deadline(harness: Harness, monk
 
 
 async def test_request_flood_is_refused_by_source(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "CONNECTION_CPU_SECONDS", 1000.0)
-    harness.start(replace(LIMITS, cores_per_source=0.01))
+    monkeypatch.setattr(listener, "BURST_SECONDS", 1000.0)
+    harness.start(replace(LIMITS, rate_per_source=0.0015))
     assert [await harness.is_served(source) for source in (HOSTILE, HOSTILE, HONEST)] == [True, False, True]
-    assert harness.drops == ["cpu"]
+    assert harness.drops == ["rate"]
 
 
 async def test_malformed_requests_are_not_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:

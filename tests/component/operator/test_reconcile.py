@@ -21,9 +21,9 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import World
 from ciuic_operator.outputs import probes
 from ciuic_operator.outputs.metrics import Metrics
-from ciuic_operator.runtime import cpu_budget
-from ciuic_operator.runtime.cpu_budget import CpuAccounts
+from ciuic_operator.runtime import tenant_limits
 from ciuic_operator.runtime.errors import Conflict, LeaseLost, NotFound, Unavailable
+from ciuic_operator.runtime.tenant_limits import TenantLimits
 from tests.support.kube_objects import job_body
 from tests.support.waiting import eventually
 
@@ -34,7 +34,7 @@ NOW = datetime(2026, 11, 30, tzinfo=UTC)
 class Harness:
     jobs: JobCache = field(default_factory=JobCache)
     metrics: Metrics = field(default_factory=Metrics)
-    cpu: CpuAccounts = field(default_factory=CpuAccounts)
+    limits: TenantLimits = field(default_factory=TenantLimits)
     passes: list[str] = field(default_factory=list)
     """This lists the job UID of each reconcile pass, in order."""
     results: list[float | Exception] = field(default_factory=list)
@@ -59,7 +59,7 @@ class Harness:
                 AsyncMock(list_classes=AsyncMock(return_value=[])), self.jobs, AsyncMock(return_value=None)
             ),
             metrics=self.metrics,
-            cpu=self.cpu,
+            limits=self.limits,
             read_job=self.read,
             forget=self.forgotten.append,
             clock=lambda: self.now,
@@ -333,10 +333,10 @@ async def test_urgent_pass_overtakes_the_routine_passes_of_other_jobs(harness: H
     assert [uid for uid in harness.passes if uid != "job39"] == uids[:30] + uids[31:39]
 
 
-async def test_job_over_its_cpu_budget_is_slowed_and_other_namespaces_are_not(
+async def test_namespace_over_its_limit_is_slowed_and_others_are_not(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cpu_budget, "NOTICEABLE_DELAY_SECONDS", 0.0)
+    monkeypatch.setattr(tenant_limits, "NOTICEABLE_DELAY_SECONDS", 0.0)
     slowed: list[bool] = []
 
     def decide(world: World) -> Reason:
@@ -344,14 +344,13 @@ async def test_job_over_its_cpu_budget_is_slowed_and_other_namespaces_are_not(
         return Reason.TRAINING
 
     harness.decide = decide
-    harness.cpu.open("hostile", "a").charge(1e6)
+    harness.limits["hostile"].planning_milliseconds.consume(1e9)
     for uid, namespace in (("a", "hostile"), ("b", "hostile"), ("u", "team")):
         harness.reconciler.on_job_updated(job_body(uid, 5, name=uid, meta={"namespace": namespace}))
     await harness.expect_passes(1)
     assert harness.passes == ["u"]
-    account = harness.cpu.open("team", "u")
     while len(slowed) < 2 or not slowed[-1]:
-        account.charge(0.1)
+        harness.limits["team"].planning_milliseconds.consume(100)
         count = len(slowed)
         harness.reconciler.wake("u")
         await eventually("the next pass", lambda count=count: len(slowed) > count, pause=0.001)  # type: ignore[misc]

@@ -1,6 +1,9 @@
 """Tests of the preflight checks that a pod runs on its own."""
 
+import asyncio
+import socket
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -61,9 +64,17 @@ def test_user_variable_wins_with_a_warning(tmp_path: Path) -> None:
     assert [finding.code for finding in result.findings] == ["InterfaceOverridden"] and not result.errors
 
 
-def test_probe_fails_if_another_agent_answers() -> None:
+async def test_probe_fails_if_another_agent_answers() -> None:
     target = ProbeTarget(interface="lo", host="127.0.0.1", port=start_probe_server("aaa"), boot="bbb")
-    assert run_probe(target).megabits_per_second == 0
+    assert (await asyncio.to_thread(run_probe, target)).megabits_per_second == 0
+
+
+async def test_idle_clients_do_not_fail_a_probe() -> None:
+    target = ProbeTarget(interface="lo", host="127.0.0.1", port=start_probe_server("aaa"), boot="aaa")
+    with ExitStack() as idle:
+        for _ in range(40):
+            idle.enter_context(socket.create_connection((target.host, target.port), source_address=("127.0.0.3", 0)))
+        assert (await asyncio.to_thread(run_probe, target)).megabits_per_second > 0
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from ciuic_operator.runtime.kube.flow_control import FairSemaphore, TokenBucket
+from ciuic_api.runtime.token_bucket import TokenBucket
+from ciuic_operator.runtime.kube.flow_control import FairSemaphore
 
 
 async def use(semaphore: FairSemaphore, tenant: str, served: list[str]) -> None:

@@ -1,12 +1,13 @@
 """A fuzzer that bounds the CPU time and the memory that one pod or job can cost, whatever it contains."""
 
+import asyncio
 import json
 import pickle
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
-from unittest.mock import Mock
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -16,7 +17,6 @@ from hypothesis import strategies as st
 from ciuic_api import names
 from ciuic_api.spec.validation import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.runtime.cpu_budget import ROUTINE_SECONDS, ExcessMeter
 from ciuic_operator.runtime.errors import ResponseTooLarge
 from ciuic_operator.runtime.kube.client import MAX_PAGE_BYTES, PODS, Kube
 from ciuic_operator.runtime.kube.objects import ASCEND_DEVICES_ANNOTATION, parse_pod
@@ -135,11 +135,13 @@ def test_every_pod_is_cheap_to_parse_and_to_keep(text: str) -> None:
         assert len(pickle.dumps(record)) < 48 * 1024, location
 
 
-def test_only_expensive_steps_of_a_write_count_for_the_cpu_budget() -> None:
-    account = Mock()
-    for seconds in (ROUTINE_SECONDS, ROUTINE_SECONDS + 0.1):
-        ExcessMeter(account).charge(seconds)
-    account.charge.assert_called_once_with(pytest.approx(0.1))
+async def test_large_jobs_slow_only_their_own_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
+    kube = Kube(AsyncMock(call=AsyncMock(return_value=b"{}".ljust(OBJECT_BYTES))), lambda: True, 1.0)
+    for namespace in (*["hostile"] * 20, "team"):
+        await kube.get_job(namespace, "large")
+    hostile, team = (call.args[0] for call in sleep.call_args_list[-2:])
+    assert hostile > 5 and team == 0
 
 
 class SizedList:

@@ -5,6 +5,7 @@ longer search, set REPORT_COST_PODS=100.
 """
 
 import os
+import time
 import tracemalloc
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -19,7 +20,6 @@ from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import World
 from ciuic_operator.outputs.records.incidents import build_evidence
 from ciuic_operator.runtime.agent_server.server import extract_triggers
-from ciuic_operator.runtime.cpu_budget import read_cpu_seconds
 from tests.support import builders
 from tests.support.attacks.reports import IDENTITY_FIELDS, REPORT_TYPE, Filler, fill_field, inflate_report, walk_type
 from tests.unit.operator.planner_cases.fixtures import stalled_rank
@@ -79,10 +79,10 @@ def test_cpu_time_is_proportional_to_the_reports(names: list[str], distinct_valu
     values = fill_fields(names, distinct_values)
     for situation in ("stalled",) if "diagnostics" in names else SITUATIONS:
         encoded = inflate_reports(situation, values)
-        started_at = read_cpu_seconds()
+        started_at = time.thread_time()
         run_pass(situation, encoded)
         limit_seconds = CPU_SECONDS_PER_PASS + CPU_SECONDS_PER_MIB * sum(map(len, encoded)) / 2**20
-        assert read_cpu_seconds() - started_at < limit_seconds, situation
+        assert time.thread_time() - started_at < limit_seconds, situation
 
 
 @pytest.mark.parametrize(
@@ -105,6 +105,6 @@ def test_straggler_detection_handles_many_workloads() -> None:
         RankState(rank=n, compute_seconds=1.0, timing=StepTiming(workload=n, usual_compute_seconds=1.0))
         for n in range(8192)
     )
-    started_at = read_cpu_seconds()
+    started_at = time.thread_time()
     assert detect_straggler(None, [builders.training_report(0, ranks=ranks)], builders.NOW) is None
-    assert read_cpu_seconds() - started_at < 2.0
+    assert time.thread_time() - started_at < 2.0

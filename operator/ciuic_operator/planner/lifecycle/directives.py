@@ -39,7 +39,6 @@ from ciuic_operator.planner.checkpoints.snapshots import (
     find_terminating_agents,
     list_replica_uploaders,
     select_snapshot_to_flush,
-    shares_snapshots,
 )
 from ciuic_operator.planner.preflight.gate import get_selected_interface
 from ciuic_operator.planner.recovery.divergence import find_step_to_pin
@@ -241,7 +240,7 @@ def _build_common_directive(world: World, rendezvous: str) -> Directive:
             )
             for rule in get_active_rules(job)
         ),
-        token=_derive_peer_token(world, status.attempt) if shares_snapshots(job) or starts_ray else "",
+        token=_derive_peer_token(world, status.attempt),
         path_key=_derive_path_key(world) if job.capabilities.has_checkpoint_directory else "",
         preflight_mode=job.spec.preflight.mode,
         interface=get_selected_interface(status),

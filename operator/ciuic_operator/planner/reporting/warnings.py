@@ -366,7 +366,7 @@ def _check_operator(world: World, status: JobStatus) -> Notice | None:
 def _check_cpu_budget(world: World, status: JobStatus) -> Notice | None:
     if not world.is_slowed:
         return None
-    return Notice(f"This job or namespace {world.job.namespace} has used more than its share of the operator's CPU.")
+    return Notice(f"The jobs in namespace {world.job.namespace} have used more than their share of the operator's CPU.")
 
 
 DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {

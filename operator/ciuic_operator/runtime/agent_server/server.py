@@ -3,7 +3,7 @@
 It stores only the latest report and directive of each pod. Both contain the complete state, so lost, repeated or late
 messages are harmless, and agents restore the server's state after an operator restart.
 
-Reports are charged to their job's CPU account, and a connection is not read while that account is over its budget.
+A connection is not read while its namespace sends more bytes than its limit allows.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from ciuic_api.runtime.listener import Connection, Limits, Listener
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire import messages
@@ -26,8 +27,7 @@ from ciuic_api.wire.limits import UnknownMessageError
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator.diagnosis.heartbeats import HEARTBEAT_TIMEOUT_SECONDS
 from ciuic_operator.model.world import MAX_REPORT_AGE_SECONDS, Agent
-from ciuic_operator.runtime.cpu_budget import CpuAccounts
-from ciuic_operator.runtime.listener import BYTE_CPU_SECONDS, Connection, Limits, Listener
+from ciuic_operator.runtime.tenant_limits import RateLimit, TenantLimits
 
 from .auth import Claim, Peer, Refused
 
@@ -41,12 +41,13 @@ ROUTINE_REPORTS_PER_SECOND = 2000
 """Agents are asked to slow down their routine reports, as far as they may, to keep the total below this rate."""
 KEEPALIVE_SECONDS = 7.5
 """At the longest report interval, a routine report is answered only after this long. Agents ping after 10 s of silence."""
-FRAME_CPU_SECONDS = 20e-6
-"""The estimated cost of receiving one WebSocket frame, which happens inside the event loop and cannot be measured."""
+MIN_COUNTED_BYTES = 2048
+"""For the rate limit, a smaller frame counts as this size."""
+REPAIR_FACTOR = 32
+"""A report that exceeds the limits of its fields takes this many times as long to decode, and counts accordingly."""
 FRAME_HEADER_BYTES = 14
-MAX_DECODING_SECONDS_PER_BYTE = 0.5e-6
 FREE_RECONNECT_SECONDS = 5.0
-"""A pod that connects more often than this uses up the CPU budget of its source address, like an anonymous client."""
+"""A pod that connects more often than this uses up the rate of its source address, like an anonymous client."""
 NAMESPACE_BUDGET_BYTES = 256 * 1024**2
 """The memory that the latest reports of one namespace may use in total."""
 
@@ -122,7 +123,7 @@ class _Connection:
     answer_due_at: float = 0.0
     """Routine reports that arrive before this time are not answered."""
     paused_handler: asyncio.Task[object] | None = None
-    """The task that reads this connection, while it waits for its job's CPU budget."""
+    """The task that reads this connection, while it waits for its namespace's rate limit."""
 
 
 @dataclass(frozen=True)
@@ -166,11 +167,11 @@ class AgentServer:
         is_leader: Callable[[], bool],
         on_change: Callable[[str, bool], None],
         on_rejection: Callable[[str], None],
-        cpu: CpuAccounts,
+        limits: TenantLimits,
         on_metrics: Callable[[str, Report], None] = lambda job_uid, report: None,
         on_drop: Callable[[str], None] = lambda limit: None,
     ) -> None:
-        self._cpu = cpu
+        self._limits = limits
         self._admit = admit
         self._check = check
         """This callback raises Refused if an agent's pod has been deleted or replaced."""
@@ -312,7 +313,7 @@ class AgentServer:
             return web.Response(status=400, text="this endpoint requires a WebSocket connection")
         stream, now = Connection.of(request), time.monotonic()
         is_rare = now - self._connected_at.get(peer.pod_uid, -math.inf) >= FREE_RECONNECT_SECONDS
-        if not stream.trust(peer.namespace, refunds_cpu=is_rare):
+        if not stream.trust(peer.namespace, refunds_rate=is_rare):
             return web.Response(status=429, text=f"namespace {peer.namespace} has too many connections")
         self._connected_at[peer.pod_uid] = now
         await socket.prepare(request)
@@ -341,26 +342,23 @@ class AgentServer:
 
     async def _receive(self, connection: _Connection, stream: Connection) -> None:
         socket, peer = connection.socket, connection.peer
-        account = self._cpu.open(peer.namespace, peer.job_uid)
+        rate = self._limits[peer.namespace].report_bytes
         while True:
             message = await socket.receive()
             if message.type is aiohttp.WSMsgType.ERROR:
                 self._record_rejection(_build_frame_error(message.data, peer))
             if message.type not in _OPEN_TYPES:
                 return
-            if account.must_wait:
+            if rate.must_wait:
                 connection.paused_handler = asyncio.current_task()
-                await account.wait()
+                await rate.wait()
                 connection.paused_handler = None
             if self._connections.get(peer.pod_uid) is not connection:
                 return
             data = message.data.encode() if isinstance(message.data, str) else message.data
             stream.release_bytes(len(data) + FRAME_HEADER_BYTES)
-            started_at = time.perf_counter()
-            refusal = self._handle_report(connection, data) if message.type in _REPORT_TYPES else None
-            # Reading the CPU clock is a system call. The cap keeps a busy host or a garbage collection from being charged.
-            seconds = min(time.perf_counter() - started_at, MAX_DECODING_SECONDS_PER_BYTE * len(data))
-            account.charge(seconds + FRAME_CPU_SECONDS + BYTE_CPU_SECONDS * len(data))
+            rate.consume(max(len(data), MIN_COUNTED_BYTES))
+            refusal = self._handle_report(connection, data, rate) if message.type in _REPORT_TYPES else None
             if refusal is not None:
                 await self._reject(connection, refusal)
                 return
@@ -371,11 +369,12 @@ class AgentServer:
             if stream.buffered_bytes:
                 await asyncio.sleep(0)  # `receive` does not yield while messages are queued.
 
-    def _handle_report(self, connection: _Connection, data: bytes) -> Refused | None:
+    def _handle_report(self, connection: _Connection, data: bytes, rate: RateLimit) -> Refused | None:
         """Decode and store a report. Return a refusal if the connection must be closed."""
         peer = connection.peer
         try:
-            self._store_report(connection, messages.decode_report(data), _estimate_memory_bytes(data))
+            report = messages.decode_report(data, on_repair=lambda: rate.consume(REPAIR_FACTOR * len(data)))
+            self._store_report(connection, report, _estimate_memory_bytes(data))
         except UnknownMessageError as error:
             self._record_rejection(Refused(400, "unknown-message", f"skipped a message: {error}", str(peer)))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -10,6 +10,7 @@ Invariants:
 - RULES lists every permission. Tests compare it with the calls in this module and with the chart's roles.
 """
 
+import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ import msgspec
 from ciuic_api import GROUP, PLURAL, VERSION
 from ciuic_api.names import LABEL_JOB, LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE, Resource
 from ciuic_api.records import RECORD_PLURAL
+from ciuic_api.runtime.token_bucket import TokenBucket
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.verdicts import NODE_RECORD_NAME, NODE_RECORDS
@@ -54,6 +56,8 @@ TOKEN_REVIEWS = Resource("authentication.k8s.io", "v1", "tokenreviews")
 WEBHOOKS = Resource("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations")
 GROUPS = tuple(scheduler.resource for scheduler in SCHEDULERS.values())
 """The resources with which a job asks a scheduler to admit all of its pods together."""
+LARGE_JOB_BYTES, LARGE_JOB_BYTES_PER_SECOND = 256 * 1024, 1024**2
+"""The responses with large jobs of one namespace are decoded at this rate, because one can take 0.1 s."""
 LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
 
 
@@ -212,6 +216,7 @@ class Kube:
         self.namespaces = namespaces or (ALL_NAMESPACES,)
         """Namespaced resources are listed and watched once for each of these."""
         self._transport = transport
+        self._large_job_rates: dict[str, TokenBucket] = {}
         self._may_write = may_write
         self._write_seconds = write_seconds
         """Writes other than pod creation time out after this long, so that none is in flight when a new leader takes over."""
@@ -242,7 +247,7 @@ class Kube:
     # ---- jobs
 
     async def get_job(self, namespace: str, name: str) -> JsonObject:
-        return _decode_object(await self.get_job_json(namespace, name))
+        return await self._decode_job(namespace, await self.get_job_json(namespace, name))
 
     async def get_job_json(self, namespace: str, name: str) -> bytes:
         return await self._transport.call("GET", JOBS.path(namespace, name))
@@ -274,7 +279,15 @@ class Kube:
             {"op": "add", "path": "/status", "value": status},
         ]
         path = JOBS.path(namespace, name, "status")
-        return _decode_object(await self._write("PATCH", path, patch, content_type="application/json-patch+json"))
+        content = await self._write("PATCH", path, patch, content_type="application/json-patch+json")
+        return await self._decode_job(namespace, content)
+
+    async def _decode_job(self, namespace: str, content: bytes) -> JsonObject:
+        if len(content) > LARGE_JOB_BYTES:
+            rate = self._large_job_rates.setdefault(namespace, TokenBucket(LARGE_JOB_BYTES_PER_SECOND, 4 * 1024**2))
+            rate.consume(len(content))
+            await asyncio.sleep(rate.delay_seconds())
+        return _decode_object(content)
 
     async def list_classes(self) -> list[JsonObject]:
         try:

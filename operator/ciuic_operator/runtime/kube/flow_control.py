@@ -1,9 +1,8 @@
-"""Concurrency and rate limits that share the operator's capacity between tenants."""
+"""A concurrency limit that shares the operator's capacity between tenants."""
 
 import asyncio
-import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 
@@ -48,24 +47,3 @@ class FairSemaphore:
                 waiter.set_result(None)
                 return
         self._free += 1
-
-
-class TokenBucket:
-    """A rate limiter that is charged after the work is done, so its balance can become negative."""
-
-    def __init__(self, per_second: float, burst: float, clock: Callable[[], float] = time.monotonic) -> None:
-        self._per_second = per_second
-        self._burst = burst
-        self._clock = clock
-        self._full_at = clock()
-
-    def consume(self, tokens: float = 1.0) -> None:
-        """Remove tokens from the bucket."""
-        self._full_at = max(self._full_at, self._clock()) + tokens / self._per_second
-
-    def is_full(self) -> bool:
-        return self._full_at <= self._clock()
-
-    def delay_seconds(self) -> float:
-        """Return the time until one token is available, or 0 if one is available now."""
-        return max(0.0, self._full_at - self._clock() - (self._burst - 1) / self._per_second)

@@ -1,4 +1,4 @@
-"""The HTTP listener behind all of the operator's ports. It limits what a client can cost before it is authenticated.
+"""The listener behind all ports of the operator and the agent. It limits what a client can cost before it is authenticated.
 
 A connection starts as anonymous and belongs to its source address. It serves one request, within a deadline and a size limit.
 A handler that has authenticated the client calls `Connection.trust`. The connection then belongs to a tenant,
@@ -6,9 +6,9 @@ and stays open for as long as it receives data.
 
 Invariants:
 
-- The number of anonymous connections, their buffered bytes and their CPU time are limited, from before the TLS handshake.
+- The number of anonymous connections, their buffered bytes and their rate are limited, from before the TLS handshake.
 - When a shared limit is reached, the source that uses the most of it loses a connection. A flood from some addresses therefore
-  does not lock out the API server, the kubelet or agents at other addresses.
+  does not lock out the API server, the kubelet or pods at other addresses.
 - If many sources have a few young connections each, as when all agents reconnect, new ones wait in the kernel's queue.
 - Anonymous clients never displace a trusted connection, and tenants never displace each other's.
 """
@@ -17,6 +17,7 @@ import asyncio
 import logging
 import socket
 import ssl
+import threading
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
@@ -26,9 +27,8 @@ from dataclasses import dataclass, field
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from ciuic_api.runtime.tasks import spawn
-
-from .cpu_budget import CpuBudget
+from .tasks import spawn
+from .token_bucket import TokenBucket
 
 log = logging.getLogger(__name__)
 
@@ -38,18 +38,20 @@ REQUEST_SECONDS = 15.0
 """An anonymous connection is closed after this long, whether it is in the handshake, sending or receiving."""
 GRACE_SECONDS, FEW_CONNECTIONS = 2.0, 4
 """A connection is not displaced in its first seconds, unless the port is full and its source has more than a few."""
-CONNECTION_CPU_SECONDS, HANDSHAKE_CPU_SECONDS, BYTE_CPU_SECONDS = 0.0005, 0.0015, 5e-9
-"""TLS and HTTP are handled inside the event loop and cannot be measured, so sources are charged these estimates."""
-TOTAL_CORES, OVERLOAD_FACTOR = 0.1, 10
-"""While all sources of a port together use more than this share of a core, everything costs this many times as much."""
+BURST_SECONDS = 8.0
+"""An idle source saves up the connections that its rate allows in this time."""
+BYTES_PER_CONNECTION = 400 * 1024
+"""For the rate of a source, receiving this much counts like one more connection."""
+TOTAL_RATE, OVERLOAD_FACTOR = 50.0, 10
+"""While all sources of a port together open more connections per second, each one counts this many times."""
 MAX_SOURCES = 4096
 ACCEPT_BATCH = 64
 ACCEPT_PAUSE_SECONDS = 0.02
 TRUSTED_CONNECTION_BYTES, TENANT_BYTES = 4 * 1024**2, 64 * 1024**2
 """These limit the data that has been received but not handled. Reading pauses long before a connection reaches its limit."""
 TENANT_CONNECTIONS = 16_384
-SILENCE_CHECK_SECONDS, MAX_SILENT_CHECKS = 5.0, 6
-"""A trusted connection is dead after 30 s without data. Counting checks keeps a pause of the operator from being counted."""
+SILENCE_CHECK_SECONDS, MAX_SILENT_CHECKS = 5.0, 10
+"""A trusted connection is dead after 50 s without data. Counting checks keeps a pause of the operator from being counted."""
 _CLIENT_ERRORS = (ConnectionError, TimeoutError, ssl.SSLError, HttpProcessingError, web.RequestPayloadError)
 
 
@@ -62,7 +64,8 @@ class Limits:
     request_bytes: int = 32 * 1024
     """The size of a request, including its headers."""
     total_bytes: int = 16 * 1024**2
-    cores_per_source: float = 0.05
+    rate_per_source: float = 25.0
+    """The new connections per second. A TLS handshake takes about 2 ms of CPU time."""
 
 
 @dataclass(eq=False)
@@ -88,14 +91,15 @@ log.addFilter(_ClientErrorFilter())
 class Connection(web.RequestHandler):
     """One client connection, from before its TLS handshake until it is closed."""
 
-    def __init__(self, listener: "Listener", server: web.Server, client: socket.socket, cpu: CpuBudget) -> None:
+    def __init__(self, listener: "Listener", server: web.Server, client: socket.socket, rate: TokenBucket) -> None:
         loop = asyncio.get_running_loop()
         # Without decompression, the size of a request is also the limit of its memory.
         super().__init__(server, loop=loop, logger=log, access_log=None, auto_decompress=False, lingering_time=0)  # type: ignore[arg-type]
         self._listener = listener
         self._client = client
-        self.cpu = cpu
-        self.charged_seconds = 0.0
+        self.rate = rate
+        self.tokens = 0.0
+        """This connection has used so many tokens of its source's rate."""
         self.owner: _Owner | None = None
         """This is None once the connection has been closed."""
         self.is_trusted = False
@@ -110,9 +114,9 @@ class Connection(web.RequestHandler):
         assert isinstance(request.protocol, Connection)
         return request.protocol
 
-    def trust(self, tenant: str, *, refunds_cpu: bool) -> bool:
+    def trust(self, tenant: str, *, refunds_rate: bool = True) -> bool:
         """Move an authenticated connection to its tenant. Returns False if it is closed or the tenant has too many."""
-        return self._listener.trust(self, tenant, refunds_cpu)
+        return self._listener.trust(self, tenant, refunds_rate)
 
     def release_bytes(self, count: int) -> None:
         """Record that the handler of a trusted connection has processed this many bytes."""
@@ -155,15 +159,15 @@ class Listener:
         self._tenants: dict[str, _Owner] = {}
         self._anonymous: dict[Connection, None] = {}
         self._anonymous_bytes = 0
-        self._source_cpu: OrderedDict[str, CpuBudget] = OrderedDict()
-        self._total_cpu = CpuBudget(TOTAL_CORES)
+        self._source_rates: OrderedDict[str, TokenBucket] = OrderedDict()
+        self._total_rate = _build_bucket(TOTAL_RATE)
         self._socket: socket.socket | None = None
         self._tls: ssl.SSLContext | None = None
 
     def start(self, port: int, host: str | None = None, tls: ssl.SSLContext | None = None) -> int:
         """Start to accept connections and return the port. Port 0 selects a free one. Raises OSError if it is in use."""
         is_dual = host is None and socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if is_dual else socket.AF_INET
+        family = socket.AF_INET6 if is_dual or ":" in (host or "") else socket.AF_INET
         self._socket = socket.create_server((host or "", port), family=family, backlog=4096, dualstack_ipv6=is_dual)
         self._socket.setblocking(False)
         self._server, self._tls = web.Server(self._handle), tls
@@ -193,7 +197,8 @@ class Listener:
             # The request keeps this error. Its traceback would keep the partial body until the next garbage collection.
             error.__traceback__ = None
             response = web.Response(status=400, text="the request is incomplete")
-        response.force_close()
+        if not Connection.of(request).is_trusted:
+            response.force_close()
         return response
 
     # ---- new connections
@@ -230,8 +235,8 @@ class Listener:
         return _find_old_connection(self._anonymous)
 
     def _admit(self, client: socket.socket, address: str, displaced: Connection | None) -> None:
-        cpu = self._get_source_cpu(address)
-        refusal = "cpu" if cpu.compute_delay_seconds() else None
+        rate = self._get_source_rate(address)
+        refusal = "rate" if rate.delay_seconds() else None
         source = self._sources.get(address) or _Owner(address)
         if len(source.connections) >= self._limits.connections_per_source:
             displaced = _find_old_connection(source.connections)
@@ -243,10 +248,10 @@ class Listener:
             return
         if displaced is not None:
             self.drop(displaced, "connections")
-        connection = Connection(self, self._server, client, cpu)
+        connection = Connection(self, self._server, client, rate)
         connection.owner = self._sources[address] = source
         source.connections[connection] = self._anonymous[connection] = None
-        self._charge(connection, CONNECTION_CPU_SECONDS + (HANDSHAKE_CPU_SECONDS if self._tls else 0.0))
+        self._charge(connection, 1.0)
         spawn(self._connect(connection, client), name="handshake", critical=False)
 
     async def _connect(self, connection: Connection, client: socket.socket) -> None:
@@ -256,20 +261,20 @@ class Listener:
             self.forget(connection)
             client.close()
 
-    def _get_source_cpu(self, address: str) -> CpuBudget:
-        cpu = self._source_cpu.pop(address, None) or CpuBudget(self._limits.cores_per_source)
-        self._source_cpu[address] = cpu
-        if len(self._source_cpu) > MAX_SOURCES:
-            self._source_cpu.popitem(last=False)
-        return cpu
+    def _get_source_rate(self, address: str) -> TokenBucket:
+        rate = self._source_rates.pop(address, None) or _build_bucket(self._limits.rate_per_source)
+        self._source_rates[address] = rate
+        if len(self._source_rates) > MAX_SOURCES:
+            self._source_rates.popitem(last=False)
+        return rate
 
-    def _charge(self, connection: Connection, seconds: float) -> None:
-        if self._total_cpu.compute_delay_seconds():
-            seconds *= OVERLOAD_FACTOR
+    def _charge(self, connection: Connection, tokens: float) -> None:
+        if self._total_rate.delay_seconds():
+            tokens *= OVERLOAD_FACTOR
         else:
-            self._total_cpu.charge(seconds)
-        connection.cpu.charge(seconds)
-        connection.charged_seconds += seconds
+            self._total_rate.consume(tokens)
+        connection.rate.consume(tokens)
+        connection.tokens += tokens
 
     # ---- open connections
 
@@ -285,7 +290,7 @@ class Listener:
                 self.drop(connection, "memory")
             return connection.owner is not None
         self._anonymous_bytes += count
-        self._charge(connection, count * BYTE_CPU_SECONDS)
+        self._charge(connection, count / BYTES_PER_CONNECTION)
         if connection.buffered_bytes > self._limits.request_bytes:
             self.drop(connection, "size")
         while self._anonymous_bytes > self._limits.total_bytes:
@@ -293,7 +298,9 @@ class Listener:
             self.drop(max(largest.connections, key=lambda entry: entry.buffered_bytes), "memory")
         return connection.owner is not None
 
-    def trust(self, connection: Connection, tenant: str, refunds_cpu: bool) -> bool:
+    def trust(self, connection: Connection, tenant: str, refunds_rate: bool) -> bool:
+        if connection.is_trusted:
+            return connection.owner is not None
         owner = self._tenants.get(tenant) or _Owner(tenant)
         if connection.owner is None or len(owner.connections) >= TENANT_CONNECTIONS:
             return False
@@ -301,9 +308,9 @@ class Listener:
         connection.owner = self._tenants[tenant] = owner
         connection.is_trusted, connection.buffered_bytes = True, 0
         owner.connections[connection] = None
-        if refunds_cpu:
-            connection.cpu.charge(-connection.charged_seconds)
-            self._total_cpu.charge(-min(connection.charged_seconds, CONNECTION_CPU_SECONDS + HANDSHAKE_CPU_SECONDS))
+        if refunds_rate:
+            connection.rate.consume(-connection.tokens)
+            self._total_rate.consume(-1.0)
         return True
 
     def _close_silent_connections(self) -> None:
@@ -312,7 +319,7 @@ class Listener:
             SILENCE_CHECK_SECONDS, self._close_silent_connections
         )
         for connection in [entry for tenant in self._tenants.values() for entry in tenant.connections]:
-            connection.silent_checks += 1
+            connection.silent_checks += connection.transport is not None  # A thread has its own timeout.
             if connection.silent_checks > MAX_SILENT_CHECKS:
                 self.forget(connection)
                 connection.abort()
@@ -335,6 +342,53 @@ class Listener:
             self._anonymous_bytes -= connection.buffered_bytes
         if not owner.connections:
             del (self._tenants if connection.is_trusted else self._sources)[owner.name]
+
+
+class ThreadedListener(Listener):
+    """Serves each connection in a thread, for transfers that must not delay the event loop.
+
+    `serve` receives a blocking socket, and a function to call once the client is authenticated. That function returns False if
+    `max_trusted` clients are being served already. `serve` must set a timeout, and limit the size of what it reads.
+    """
+
+    def __init__(
+        self, serve: Callable[[socket.socket, Callable[[], bool]], None], limits: Limits, max_trusted: int
+    ) -> None:
+        super().__init__({}, limits)
+        self._serve = serve
+        self._max_trusted = max_trusted
+        self._lock = threading.Lock()
+        self.trusted: set[Connection] = set()
+
+    async def _connect(self, connection: Connection, client: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+
+        def trust() -> bool:
+            with self._lock:
+                if connection not in self.trusted and len(self.trusted) < self._max_trusted:
+                    self.trusted.add(connection)
+                    loop.call_soon_threadsafe(connection.trust, "peers")
+                return connection in self.trusted
+
+        def finish() -> None:
+            self.forget(connection)
+            client.close()
+
+        def run() -> None:
+            try:
+                # TLS takes over the socket that it wraps. The original remains, so that the event loop can abort it.
+                with suppress(OSError), client.dup() as duplicate:
+                    self._serve(duplicate, trust)
+            finally:
+                self.trusted.discard(connection)
+                with suppress(RuntimeError):  # The event loop has been closed.
+                    loop.call_soon_threadsafe(finish)
+
+        threading.Thread(target=run, name="connection", daemon=True).start()
+
+
+def _build_bucket(per_second: float) -> TokenBucket:
+    return TokenBucket(per_second, per_second * BURST_SECONDS)
 
 
 def _find_old_connection(connections: Mapping[Connection, None]) -> Connection | None:

@@ -1,0 +1,65 @@
+"""Limits the rate at which the operator reads the reports of one namespace and plans its jobs.
+
+Work is counted after it has run. While a namespace is over a limit, its next report or pass waits. Nothing else follows from it:
+a slowed job gets a warning, and is never failed or restarted for it. See docs/design/tenants-and-upgrades.md.
+"""
+
+import asyncio
+import functools
+import time
+from collections.abc import Callable
+
+from ciuic_api.runtime.token_bucket import TokenBucket
+
+REPORT_BYTES_PER_SECOND = 16 * 1024**2
+PLANNING_MILLISECONDS_PER_SECOND = 500.0
+"""Passes are limited by their CPU time, because the size of a job and its reports does not predict that."""
+BURST_SECONDS = 8.0
+NOTICEABLE_DELAY_SECONDS = 1.0
+SLOWED_SECONDS = 60.0
+"""A namespace counts as slowed for this long after a noticeable wait."""
+
+
+class RateLimit(TokenBucket):
+    """A token bucket that serves its waiters one at a time, in the order of their arrival."""
+
+    def __init__(self, per_second: float, on_delay: Callable[[float], None]) -> None:
+        super().__init__(per_second, per_second * BURST_SECONDS)
+        self._on_delay = on_delay
+        self._queue = asyncio.Lock()
+        self.slowed_until = 0.0
+
+    @property
+    def must_wait(self) -> bool:
+        return self._queue.locked() or self.delay_seconds() > 0
+
+    async def wait(self) -> None:
+        if not self.must_wait:
+            return
+        started_at = time.monotonic()
+        async with self._queue:
+            await asyncio.sleep(self.delay_seconds())
+        now = time.monotonic()
+        self._on_delay(now - started_at)
+        if now - started_at >= NOTICEABLE_DELAY_SECONDS:
+            self.slowed_until = now + max(SLOWED_SECONDS, 2 * (now - started_at))
+
+
+class NamespaceLimits:
+    def __init__(self, on_delay: Callable[[float], None]) -> None:
+        self.report_bytes = RateLimit(REPORT_BYTES_PER_SECOND, on_delay)
+        self.planning_milliseconds = RateLimit(PLANNING_MILLISECONDS_PER_SECOND, on_delay)
+
+    @property
+    def is_slowed(self) -> bool:
+        return time.monotonic() < max(self.report_bytes.slowed_until, self.planning_milliseconds.slowed_until)
+
+
+class TenantLimits(dict[str, NamespaceLimits]):
+    """The limits of each namespace. `on_delay` receives the namespace and the duration in seconds of each wait."""
+
+    def __init__(self, on_delay: Callable[[str, float], None] = lambda namespace, seconds: None) -> None:
+        self._on_delay = on_delay
+
+    def __missing__(self, namespace: str) -> NamespaceLimits:
+        return self.setdefault(namespace, NamespaceLimits(functools.partial(self._on_delay, namespace)))
