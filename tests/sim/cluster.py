@@ -43,6 +43,8 @@ END_SECONDS = (0.2, 5.0)
 """The range of delays between a pod's deletion and its removal."""
 WAIT_CHECK_SECONDS = 5.0
 LONG_WAIT_SECONDS = 30.0
+QUOTA_LAG_SECONDS = 0.5
+QUOTA_RESYNC_SECONDS = 300.0
 
 
 @dataclass
@@ -116,7 +118,11 @@ class Cluster:
     name: str = "tiny"
     """The simulated time at which the job was created."""
     pod_quota: int | None = None
-    """The most unfinished pods that the namespace may have."""
+    """The most unfinished pods that the namespace's ResourceQuota allows. Terminating pods count until they are removed."""
+    has_slow_removal: bool = False
+    """Whether the pod of a lost node stays for as long as the quota controller counts it. Otherwise its node soon returns."""
+    quota_freed_at: float = -math.inf
+    """When a pod was last removed. The quota controller needs a moment to notice that."""
     pull_seconds: float = 0.0
     """The time that each pod needs to pull its image."""
     sizes: dict[int, int] = field(default_factory=dict)
@@ -376,6 +382,8 @@ class Cluster:
                 self.promote_spare(operator, action)
             elif isinstance(action, DeletePod) and action.uid in self.pods:
                 self.delete_pod(action.uid)
+                if action.grace_seconds == 0:
+                    self._force_delete_pod(action.uid)
             elif isinstance(action, DeletePod):
                 operator.pods.pop(action.uid, None)  # The API server returned 404.
         if plan.urgent and self.crash_next == "after-act":
@@ -411,7 +419,8 @@ class Cluster:
     # --- pods -------------------------------------------------------------------------------------------------
 
     def create_pod(self, operator: Operator, action: CreatePod) -> None:
-        if self.pod_quota is not None and len(self._list_unfinished_pods()) >= self.pod_quota:
+        used = len(self._list_unfinished_pods()) + (self.clock.now - self.quota_freed_at < QUOTA_LAG_SECONDS)
+        if self.pod_quota is not None and used >= self.pod_quota:
             operator.refused_at = self.clock.now
             return
         operator.refused_at = -math.inf
@@ -522,7 +531,18 @@ class Cluster:
         if actor is not None:
             self.unreachable[uid] = actor
         self._mark_terminating(pod)
-        self.clock.after(self.random.uniform(0.2, 30.0), lambda: self._remove_pod(uid))
+        seconds = self.random.uniform(0.2, 30.0)
+        if self.has_slow_removal:
+            seconds = 2 * termination_grace_seconds(self.job()) + QUOTA_RESYNC_SECONDS
+        self.clock.after(seconds, lambda: self._remove_pod(uid))
+
+    def _force_delete_pod(self, uid: str) -> None:
+        """Remove a pod from the API server. Its processes continue until its kubelet has ended them."""
+        if (actor := self.actors.pop(uid, None)) is not None:
+            self.unreachable[uid] = actor
+            self.clock.after(termination_grace_seconds(self.job()), actor.kill)
+        self.stuck_pods.discard(uid)
+        self._remove_pod(uid)
 
     def _mark_terminating(self, pod: Pod) -> None:
         grace_seconds = pod.deletion_grace_seconds or termination_grace_seconds(self.job())
@@ -557,8 +577,8 @@ class Cluster:
             self.clock.after(END_SECONDS[0], lambda: self._remove_pod(uid))
 
     def _remove_pod(self, uid: str) -> None:
-        if uid not in self.stuck_pods:
-            self.pods.pop(uid, None)
+        if uid not in self.stuck_pods and self.pods.pop(uid, None) is not None:
+            self.quota_freed_at = self.clock.now
         actor = self.actors.pop(uid, None)
         if actor is not None:
             actor.kill()

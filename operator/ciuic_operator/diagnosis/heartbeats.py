@@ -91,6 +91,14 @@ def disconnected_seconds(world: World, pod: Pod) -> float:
     return min(heartbeat_age, (world.now - pod.running_since).total_seconds())
 
 
+def is_silent(world: World, pod: Pod) -> bool:
+    """Return whether the operator has been listening for a heartbeat timeout without hearing from a pod's agent."""
+    if world.server_uptime_seconds < RECONNECT_SECONDS or world.is_slowed:
+        return False
+    agent = world.agents.get(pod.uid)
+    return agent is None or (not agent.fresh and agent.heartbeat_age_seconds >= HEARTBEAT_TIMEOUT_SECONDS)
+
+
 def find_disconnected_pods(world: World) -> list[Pod]:
     """Return the running pods that have sent no heartbeat to the operator for a minute, regardless of the cause."""
     # Pods that belong to another operator installation have their own warning.

@@ -571,6 +571,16 @@ class World:
         """
         return pod.deleting and (self.is_on_lost_node(pod) or pod.is_stuck(self.now))
 
+    @property
+    def exceeds_quota(self) -> bool:
+        """Return whether a ResourceQuota has refused the last pod. The API server has no reason code for that."""
+        return "exceeded quota" in self.pod_rejection
+
+    @property
+    def is_quota_bound(self) -> bool:
+        """Return whether a queue or a ResourceQuota leaves no room for a replacement before the old pod is gone."""
+        return self.job.quota_scheduler is not None or self.exceeds_quota
+
     def get_group(self, scheduler: AnyScheduler) -> Group | None:
         """Return the job's Workload or PodGroup in a scheduler, or None if it is not known to have one."""
         state = self.schedulers.get(scheduler)

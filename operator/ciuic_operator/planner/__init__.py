@@ -182,6 +182,7 @@ def plan(world: World) -> Plan:
     result = capacity.track_capacity_wait(observed, result)
     result = spares.reconcile_spares(observed, result)
     result = quota.limit_to_quota(observed, result)
+    result = quota.free_resource_quota(observed, result)
     result = admission.reconcile_groups(observed, result)
     result = transport.update_transport(observed, result)
     result = resume.conclude_resume(result)

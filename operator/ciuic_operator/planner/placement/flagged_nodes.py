@@ -7,6 +7,7 @@ These exclusions follow the state of the node instead of a timer. The move itsel
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 
+from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import INACTIVE_STATES, MAX_SIGNALED_NODES, ExcludedNode, ExclusionReason, JobStatus, State
 from ciuic_api.status.problems import MAX_FINDINGS
@@ -93,7 +94,10 @@ def is_flagged(world: World, pod: Pod) -> bool:
 def should_leave_now(world: World, pods: Sequence[Pod]) -> bool:
     """Return whether pods that must move should not wait for their replacements to become ready, because of a signal."""
     signals = [world.nodes[pod.node or ""].fault_signal for pod in pods if is_flagged(world, pod)]
-    if world.job.quota_scheduler is not None:  # The quota allows no replacements in advance.
+    # A pod that has left its node before and is back there had nowhere to go, although a node seemed free.
+    left = {entry.node for entry in world.job.status.failure_history if entry.reason == Reason.POD_DELETED}
+    has_returned = world.job.quota_scheduler is None and any(pod.node in left for pod in pods)
+    if world.is_quota_bound and not has_returned:
         return bool(signals) and _count_destinations(world, pods) >= len(pods)
     is_urgent = any(signal is not None and signal.action is Response.LEAVE for signal in signals)
     return is_urgent and len(_list_placed_spares(world)) >= len(pods)

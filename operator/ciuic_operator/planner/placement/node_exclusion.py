@@ -86,7 +86,7 @@ def needs_free_nodes(world: World) -> bool:
 
 def _may_leave_flagged_node(world: World) -> bool:
     """Return whether a pod is on a flagged node while no spare can be created to find out whether there is room."""
-    if world.job.status.ranks_started and world.job.quota_scheduler is None:
+    if world.job.status.ranks_started and not world.is_quota_bound:
         return False
     flagged = {name for name, node in world.nodes.items() if node.signals and node.fault_signal is not None}
     return bool(flagged) and any(pod.node in flagged for pod in world.current_pods.values())

@@ -28,7 +28,7 @@ from ciuic_operator.model.plan_builders import (
     make_wait_plan,
     starting_state,
 )
-from ciuic_operator.model.status import update_status
+from ciuic_operator.model.status import seconds_since, update_status
 from ciuic_operator.model.world import STUCK_POD_SECONDS, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import (
     find_terminating_agents,
@@ -64,6 +64,7 @@ KUBELET_RESTART_SECONDS = 2.0
 """The kubelet restarts a container within this time unless it is applying crash-loop backoff."""
 KUBELET_BACKOFF_RESET_SECONDS = 600.0
 """The kubelet resets its crash-loop backoff after a container has run for this long."""
+QUOTA_UPDATE_SECONDS = 10.0
 MAX_LISTED_SLOTS = 8
 
 
@@ -193,16 +194,29 @@ def create_missing_pods(world: World) -> Plan | None:
     if not world.pod_rejection:
         state, message = starting_state(status), f"Creating {description}."
         return make_plan(world, status, state, Reason.CREATING_PODS, message, actions=tuple(actions), urgent=True)
+    kind, reason = WaitKind.INTERVENTION, Reason.POD_CONFIG_ERROR
+    message = join_sentences(f"Cannot create {description}: {world.pod_rejection}")
+    if _may_quota_be_outdated(world):
+        kind, reason, message = WaitKind.PODS, Reason.CREATING_PODS, f"Creating {description}."
     return make_wait_plan(
         world,
-        WaitKind.INTERVENTION,
-        Reason.POD_CONFIG_ERROR,
-        join_sentences(f"Cannot create {description}: {world.pod_rejection}"),
+        kind,
+        reason,
+        message,
         status=status,
         actions=tuple(actions),
         urgent=True,
         recheck_after=1.0,
     )
+
+
+def _may_quota_be_outdated(world: World) -> bool:
+    """Return whether a ResourceQuota may still be counting a pod that the job has just waited for."""
+    wait = world.job.status.wait
+    if wait is None or not world.exceeds_quota:
+        return False
+    is_retrying = wait.kind is WaitKind.PODS and seconds_since(wait.since, world.now) < QUOTA_UPDATE_SECONDS
+    return is_retrying or wait.kind is WaitKind.TERMINATION
 
 
 def _format_slots(slots: Sequence[int]) -> str:

@@ -1,10 +1,12 @@
-"""Keeps a job's pods within the quota that a scheduler has admitted.
+"""Keeps a job's pods within the quota that a scheduler has admitted, and makes room for them in a ResourceQuota.
 
 A group for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created without
 one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot. See docs/design/placement.md.
 
 A pod is also created only if its requests and placement are those in the group's spec. They can differ after an edit, or after
 an operator upgrade that builds pods differently. The latter stops no job: it is admitted again only when it needs a new pod.
+
+A ResourceQuota is not read. Once it has refused a pod, the job removes those of its own pods that count without being of use.
 """
 
 from dataclasses import replace
@@ -14,7 +16,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.schedulers import SCHEDULERS, encode_fixed_settings
 from ciuic_api.schedulers.adapter import AnyScheduler, Group, Json
 from ciuic_api.spec.job import JobSpec
+from ciuic_api.status.job import TERMINAL
 from ciuic_api.status.waits import WaitKind
+from ciuic_operator.diagnosis.heartbeats import is_silent
 from ciuic_operator.model.memoization import cache_per_instance
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan import Action, CreatePod, DeletePod, Plan, PromoteSpare
@@ -105,21 +109,24 @@ def list_unapplied_settings(world: World) -> list[str]:
 def wait_for_quota(world: World) -> Plan | None:
     """Delay the replacement of a pod while its predecessor still uses the quota, or while a scheduler cannot be used."""
     job = world.job
-    if not job.schedulers or len(world.current_pods) >= job.nodes:
+    if len(world.current_pods) >= job.nodes:
         return None
     if api_error := find_api_error(world):
         return make_blocked_plan(
             world, Reason.SCHEDULER_UNAVAILABLE, join_sentences(f"Cannot create pods: {api_error}")
         )
-    if job.quota_scheduler is None or _list_free_indexes(world):
+    is_admission_used = job.quota_scheduler is not None and not _list_free_indexes(world)
+    if not is_admission_used and not world.exceeds_quota:
         return None
     holders = list_quota_holders(world)
     stopping = [pod for pod in holders if not pod.active]
     # Ranks come before spares, and a sidecar can keep a pod running after its agent has exited.
     victims = [pod for pod in stopping if not pod.deleting] if stopping else list(world.spares[-1:])
+    if not (stopping or victims or is_admission_used):
+        return None  # Other workloads fill the ResourceQuota, or it is too small.
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="a new pod needs its quota") for pod in victims)
     name = (stopping or victims or holders)[0].name
-    message = f"Waiting for pod {name} to terminate, because the admitted quota has no room for an additional pod."
+    message = f"Waiting for pod {name} to terminate, because the quota has no room for an additional pod."
     return make_wait_plan(
         world,
         WaitKind.TERMINATION,
@@ -129,6 +136,23 @@ def wait_for_quota(world: World) -> Plan | None:
         actions=actions,
         recheck_after=1.0,
     )
+
+
+def free_resource_quota(world: World, plan: Plan) -> Plan:
+    """Remove the pods that fill a ResourceQuota although they do no work.
+
+    A terminating pod counts until its kubelet confirms its end, or else for twice its grace period and up to five more
+    minutes. Removing it does not shorten that grace period on a node that is alive. `count/pods` also counts finished pods.
+    """
+    if not world.exceeds_quota:
+        return plan
+    actions = list(plan.actions)
+    for pod in world.pods:
+        is_abandoned = pod.deleting and (world.is_gone(pod) or is_silent(world, pod))
+        is_counted = pod.has_terminated and "count/pods" in world.pod_rejection and plan.status.state not in TERMINAL
+        if is_abandoned or is_counted:
+            actions.append(DeletePod(name=pod.name, uid=pod.uid, grace_seconds=0, message="a new pod needs its quota"))
+    return replace(plan, actions=tuple(actions))
 
 
 def limit_to_quota(world: World, plan: Plan) -> Plan:

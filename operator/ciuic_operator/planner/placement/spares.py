@@ -222,12 +222,8 @@ def list_planned_moves(world: World) -> list[Pod]:
 
 def must_leave_first(world: World, pods: list[Pod]) -> bool:
     """Return whether a user has requested a move for which a quota allows no replacements in advance."""
-    job = world.job
-    return (
-        job.quota_scheduler is not None
-        and len(world.spares) < len(pods)
-        and any(pod.node in job.avoid_nodes for pod in pods)
-    )
+    is_requested = any(pod.node in world.job.avoid_nodes for pod in pods)
+    return is_requested and world.is_quota_bound and len(world.spares) < len(pods)
 
 
 def has_time_to_prepare(world: World, pod: Pod) -> bool:
