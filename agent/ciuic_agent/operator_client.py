@@ -10,6 +10,7 @@ import ssl
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 
 import aiohttp
@@ -98,6 +99,18 @@ class OperatorClient:
                 await self._report_sent.wait_for(lambda: self._sent_count >= target_count)
         except TimeoutError:
             return
+
+    async def announce_exit(self, timeout_seconds: float) -> bool:
+        """Tell the operator that this agent exits for good. Return whether it will remove the pod while sidecars still run.
+
+        This is a request of its own, because the operator refuses the reports of a replaced pod and of a deleted job.
+        """
+        url = self._config.server_url.replace("ws", "http", 1)
+        with suppress(aiohttp.ClientError, OSError, TimeoutError):
+            async with asyncio.timeout(timeout_seconds), aiohttp.ClientSession() as session:
+                response = await session.delete(url, headers=self._build_headers(), ssl=self._create_tls_context())
+                return response.status == HTTPStatus.ACCEPTED
+        return False
 
     async def run(self) -> None:
         """Connect to the operator and reconnect with exponential backoff until the task is canceled."""

@@ -28,6 +28,7 @@ The memory tier survives a container restart, and holds all that a new agent nee
 import asyncio
 import logging
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable, Sequence
@@ -59,6 +60,7 @@ from ciuic_store.redaction import redact_bytes
 logger = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT_SECONDS = 1.0
+ANNOUNCE_TIMEOUT_SECONDS = 3.0
 ARCHIVE_TIMEOUT_SECONDS = 10.0
 POLL_SECONDS = 0.5
 FAST_POLL_SECONDS = 0.05
@@ -215,9 +217,17 @@ async def serve(
         code = await runtime.run(client.request_report, early_signals)
         runtime.build_report()  # The archive needs the job's outcome even if the operator is not connected.
         await client.send_final_report(FLUSH_TIMEOUT_SECONDS)
+        if code != supervisor.RESTART_EXIT_CODE and await client.announce_exit(ANNOUNCE_TIMEOUT_SECONDS):
+            await asyncio.to_thread(_free_snapshots, setup.launcher.memory_dir)
         return code
     finally:
         connection.cancel()
+
+
+def _free_snapshots(memory_dir: Path) -> None:
+    """Return the memory to the node. It is about to be given to another pod, but a sidecar keeps the volume mounted."""
+    for path in memory_dir.iterdir():
+        shutil.rmtree(path, ignore_errors=True)  # This keeps plain files, such as the number of the last attempt.
 
 
 def redact_termination_message(path: Path) -> None:

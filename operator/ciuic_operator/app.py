@@ -12,6 +12,7 @@ from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache, JobIntake, Resync
 from ciuic_operator.controller.node_health import NodeHealth
 from ciuic_operator.controller.observe import CreationErrors, Observer
+from ciuic_operator.controller.pod_collector import PodCollector
 from ciuic_operator.controller.reconcile import Reconciler
 from ciuic_operator.controller.scheduling import GroupController
 from ciuic_operator.model.node_signals import Source
@@ -24,7 +25,7 @@ from ciuic_operator.outputs.probes import STALL_TIMEOUT_SECONDS, Check, make_pro
 from ciuic_operator.outputs.records.recorder import Recorder
 from ciuic_operator.outputs.records.verdict_publisher import VerdictPublisher
 from ciuic_operator.pods.builder import Platform, build_rank_pod
-from ciuic_operator.runtime.agent_server.auth import Authenticator
+from ciuic_operator.runtime.agent_server.auth import Authenticator, Claim
 from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
 from ciuic_operator.runtime.agent_server.server import AgentServer
 from ciuic_operator.runtime.clock import SteadyClock, system_time
@@ -54,6 +55,7 @@ class Components:
     reconciler: Reconciler
     intake: JobIntake
     resync: Resync
+    collector: PodCollector
     alerts: AlertDispatcher
     events: EventRecorder
     recorder: Recorder
@@ -82,6 +84,7 @@ def build_components(
             return
         for record in (before, after):
             if record is not None:
+                collector.assess(record.uid)
                 wake_job_of(record)
 
     def wake_job_of(pod: PodRecord) -> None:
@@ -94,12 +97,18 @@ def build_components(
         assert record is not None
         if before is None or after is None or before.node != after.node:
             for pod in pods.by_index("node", record.node.name):
+                collector.assess(pod.uid)
                 wake_job_of(pod)
 
     def ascend_devices_changed(before: AscendRecord | None, after: AscendRecord | None) -> None:
         if after is not None and after.signals != (before.signals if before is not None else ()):
             for pod in pods.by_index("node", after.node):
                 wake_job_of(pod)
+
+    async def record_exit(claim: Claim) -> bool:
+        record = await authenticator.identify(claim)
+        collector.record_exit(record)
+        return record.pod.has_sidecars
 
     def forget(job_uid: str) -> None:
         agent_server.forget_job(job_uid)
@@ -147,6 +156,12 @@ def build_components(
     nodes: Store[NodeRecord] = Store({"name": lambda record: record.node.name}, node_changed)
     ascend_devices: Store[AscendRecord] = Store({"node": lambda record: record.node}, ascend_devices_changed)
     node_health = NodeHealth(nodes, ascend_devices, config.node_signals, config.max_flagged_percent)
+    collector = PodCollector(
+        find_pod=pods.get,
+        is_node_lost=lambda name: any(record.node.unreachable for record in nodes.by_index("name", name)),
+        delete_pod=kube.delete_pod,
+        server_identity=platform.server_url,
+    )
     authenticator = Authenticator(
         review=kube.review_token,
         find_pod=pods.get,
@@ -165,6 +180,7 @@ def build_components(
         on_change=lambda uid, urgent: reconciler.wake(uid, urgent),
         on_rejection=metrics.record_rejection,
         on_metrics=recorder.add_metrics,
+        on_exit=record_exit,
     )
     events = EventRecorder(kube.create_event, system_time)
     alerts_dir = Path(config.alerts_dir)
@@ -271,6 +287,7 @@ def build_components(
         reconciler=reconciler,
         intake=intake,
         resync=resync,
+        collector=collector,
         alerts=alerts,
         events=events,
         recorder=recorder,

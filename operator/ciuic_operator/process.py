@@ -204,6 +204,7 @@ async def run_as_leader(
         await run_unless_stopped(stop, components.verdicts.synchronize())
         start("resync", components.resync.run())
         start("certificates", rotator.run(components.list_pods))
+        start("pod collector", components.collector.run())
         start("alerts", components.alerts.run())
         start("events", components.events.run())
         start("records", components.recorder.run())

@@ -217,6 +217,8 @@ class Pod:
     """The trainer container's exit code is set only while it is terminated. The kubelet restarts it unless the code is 0."""
     ran_seconds: float = 0.0
     """The terminated trainer container ran for this many seconds after its last start."""
+    has_sidecars: bool = False
+    """Whether other containers than the trainer are running, and none of them has GPUs of its own."""
     stop_requested: bool = False
     """Whether a StopPod action has been applied to this pod."""
     restarts: int = 0

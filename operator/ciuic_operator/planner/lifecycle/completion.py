@@ -29,7 +29,9 @@ from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint
 
 EXIT_TIMEOUT_SECONDS = 30.0
-"""An agent has this long to exit after its job finishes. Then its pod is deleted. Sidecars are stopped after this time."""
+"""An agent has this long to exit after its job finishes. Then its pod is deleted."""
+SIDECAR_SECONDS = 10.0
+"""Sidecars are stopped this long after the job has finished, so that they can ship its last output."""
 
 
 def handle_deletion(world: World) -> Plan:
@@ -42,7 +44,8 @@ def clean_up_finished_job(world: World) -> Plan:
     """Apply the pod cleanup policy and the TTL to a finished job.
 
     Agents normally exit on request, which preserves the pod logs. Pods that keep running are deleted after a timeout. If
-    only a sidecar keeps running, the pod is stopped instead, which also preserves its logs.
+    only a sidecar keeps running, the pod is stopped instead, which also preserves its logs. The pod collector deletes
+    it if the sidecar ignores that.
     """
     job, status = world.job, world.job.status
     elapsed_seconds = seconds_since(status.completion_time, world.now)
@@ -56,13 +59,13 @@ def clean_up_finished_job(world: World) -> Plan:
         is_overdue = policy is not CleanPodPolicy.NONE and not pod.has_terminated and is_late
         if pod.deleting:
             continue
-        if is_overdue and pod.done and policy is CleanPodPolicy.RUNNING:
-            if not pod.stop_requested:
+        if pod.done and not pod.has_terminated and policy is CleanPodPolicy.RUNNING:
+            if elapsed_seconds >= SIDECAR_SECONDS and not pod.stop_requested:
                 actions.append(StopPod(name=pod.name, uid=pod.uid))
         elif is_overdue or (policy is CleanPodPolicy.ALL and pod.has_terminated):
             actions.append(DeletePod(name=pod.name, uid=pod.uid, message="the job has finished"))
     has_active_pods = any(not pod.deleting and not pod.has_terminated for pod in world.pods)
-    recheck = EXIT_TIMEOUT_SECONDS / 2 if has_active_pods else 3600.0
+    recheck = SIDECAR_SECONDS / 2 if has_active_pods else 3600.0
     if ttl is not None:
         recheck = min(recheck, max(ttl - elapsed_seconds, 1.0))
     return keep_state(world, actions=tuple(actions), recheck_after=recheck)

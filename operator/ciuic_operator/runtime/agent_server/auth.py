@@ -102,8 +102,8 @@ class Authenticator:
         self._failures: dict[tuple[str, str], TokenBucket] = {}
         self._reviews = FairSemaphore(MAX_CONCURRENT_REVIEWS)
 
-    async def admit(self, claim: Claim) -> Peer:
-        """Return the verified identity of a new connection, or raise Refused."""
+    async def identify(self, claim: Claim) -> PodRecord:
+        """Return the pod that a token is bound to, even if it has been replaced or its job is gone. Raises Refused."""
         if not (claim.namespace and claim.job and claim.job_uid and claim.token):
             raise Refused(401, "unauthenticated", "a token and the job headers are required", claim.remote)
         # Pod UIDs cannot be guessed, so this rejects invented tokens without a call to the API server.
@@ -111,6 +111,11 @@ class Authenticator:
         if pod is None:
             raise Refused(403, "gone-pod", "the token's pod was deleted or is not known yet", claim.remote)
         await self._authenticate(claim, pod)
+        return pod
+
+    async def admit(self, claim: Claim) -> Peer:
+        """Return the verified identity of a new connection, or raise Refused."""
+        pod = await self.identify(claim)
         peer = Peer(
             pod_uid=pod.uid,
             pod_name=pod.pod.name,

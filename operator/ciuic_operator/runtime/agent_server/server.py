@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from http import HTTPStatus
 
 import aiohttp
 import msgspec
@@ -170,8 +171,11 @@ class AgentServer:
         limits: TenantLimits,
         on_metrics: Callable[[str, Report], None] = lambda job_uid, report: None,
         on_drop: Callable[[str], None] = lambda limit: None,
+        on_exit: Callable[[Claim], Awaitable[bool]] | None = None,
     ) -> None:
         self._limits = limits
+        self._on_exit = on_exit
+        """This callback records that an agent exits, and returns whether its pod has sidecars. It raises Refused."""
         self._admit = admit
         self._check = check
         """This callback raises Refused if an agent's pod has been deleted or replaced."""
@@ -190,7 +194,9 @@ class AgentServer:
         self._rejections = OnceLogger(log, MAX_LOGGED_REJECTIONS)
         self._closing: set[asyncio.Task[bool]] = set()
         self._connected_at: dict[str, float] = {}
-        self._listener = Listener({("GET", messages.PATH): self._serve}, Limits(), on_drop)
+        self._listener = Listener(
+            {("GET", messages.PATH): self._serve, ("DELETE", messages.PATH): self._serve}, Limits(), on_drop
+        )
         self._is_paused = False
         self.started_at: float | None = None
 
@@ -299,6 +305,8 @@ class AgentServer:
             remote=remote,
         )
         try:
+            if request.method == "DELETE" and self._on_exit is not None:
+                return web.Response(status=HTTPStatus.ACCEPTED if await self._on_exit(claim) else HTTPStatus.NO_CONTENT)
             peer = await self._admit(claim)
         except Refused as refusal:
             self._record_rejection(refusal)

@@ -115,6 +115,7 @@ class _Resources(_Json, frozen=True):
 
 
 class _ContainerSpec(_Json, frozen=True):
+    name: str = ""
     resources: _Resources = _Resources()
 
 
@@ -297,6 +298,7 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
             else 0.0,
             image_digest=container.image_id.partition("@")[2],
             restarts=container.restart_count,
+            has_sidecars=_has_sidecars(pod),
             stop_requested=pod.spec.active_deadline_seconds == STOP_DEADLINE_SECONDS,
             gpus=sum(max(0, _parse_number(spec.resources.limits.gpus)) for spec in pod.spec.containers),
             device_states=tuple(
@@ -399,6 +401,14 @@ def _split_names(text: str) -> tuple[str, ...]:
 def _get_trainer_status(pod: _Pod) -> _Container:
     matches = (c for c in pod.status.container_statuses if c.name == names.CONTAINER)
     return next(matches, _Container(name=names.CONTAINER))
+
+
+def _has_sidecars(pod: _Pod) -> bool:
+    statuses = (*pod.status.container_statuses, *pod.status.init_container_statuses)
+    running = {status.name for status in statuses if status.state.running} - {names.CONTAINER}
+    return bool(running) and not any(
+        spec.name in running and spec.resources.limits.gpus for spec in pod.spec.containers
+    )
 
 
 def _find_blocking_init_container(pod: _Pod, trainer: _Container) -> _Container | None:
