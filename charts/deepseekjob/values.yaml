@@ -146,6 +146,10 @@ nodeHealth:
   #   action: Move
   # A signal on more than this share of the nodes with the same devices moves no pod and only alerts. 100 turns this off.
   maxFlaggedPercent: 50
+  # A signal interrupts a running job only after it has lasted this long. Terminations and failures do not wait.
+  minSignalSeconds: 60
+  # In the whole cluster, at most this many pods begin to leave flagged nodes within five minutes.
+  maxMovingPods: 8
 
 # Setting `enabled` or `defrag` installs a DaemonSet that changes the file of that name in /sys/kernel/mm/transparent_hugepage
 # and restores it when removed. This affects every workload on the selected nodes. See docs/cpus-and-memory.md.

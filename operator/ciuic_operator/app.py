@@ -10,6 +10,7 @@ from ciuic_api.status.job import JobStatus
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache, JobIntake, Resync
+from ciuic_operator.controller.move_permits import MovePermits
 from ciuic_operator.controller.node_health import NodeHealth
 from ciuic_operator.controller.observe import CreationErrors, Observer
 from ciuic_operator.controller.pod_collector import PodCollector
@@ -194,6 +195,7 @@ def build_components(
         pods=pods,
         nodes=nodes,
         node_health=node_health,
+        move_permits=MovePermits(config.min_signal_seconds, config.max_moving_pods),
         agents=agent_server.agents,
         server_uptime=agent_server.uptime_seconds,
         list_jobs=kube.list_job_keys,

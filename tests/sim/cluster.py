@@ -19,6 +19,7 @@ from ciuic_api.status.job import JobStatus, Revision
 from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator import planner
+from ciuic_operator.controller.move_permits import MovePermits
 from ciuic_operator.controller.observe import REJECTION_TTL_SECONDS
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.model.node_signals import Signal
@@ -97,6 +98,7 @@ class Cluster:
     """Nodes that have a termination taint and accept no new pods."""
     flagged_nodes: dict[str, tuple[Signal, ...]] = field(default_factory=dict)
     """The health signals of nodes. These nodes still accept pods."""
+    move_permits: MovePermits = field(default_factory=lambda: MovePermits(min_seconds=0, max_pods=1000))
     deleting: bool = False
     """Whether the job is deleted, but a finalizer keeps it."""
     stuck_pods: set[str] = field(default_factory=set)
@@ -330,7 +332,8 @@ class Cluster:
             server_uptime_seconds=self.clock.now - operator.started_at,
         )
         free = self._free() if needs_free_nodes(world) else ()
-        return replace(world, free_nodes={name: nodes[name] for name in free})
+        delays = self.move_permits.request(world, self.clock.now)
+        return replace(world, free_nodes={name: nodes[name] for name in free}, move_delays=delays)
 
     def job(self) -> Job:
         spec = self.spec  # The operator caches what it derives from a spec for as long as the object stays the same.

@@ -127,7 +127,8 @@ class RunPolicy(Schema):
     """The job is deleted this many seconds after it finishes. By default, it is kept."""
     clean_pod_policy: CleanPodPolicy = CleanPodPolicy.RUNNING
     """Selects the pods to delete when the job finishes: those that are still running, all, or none. With `Running`, a pod
-    in which only a sidecar is running is stopped but not deleted, so that its logs are kept, unless the sidecar ignores SIGTERM."""
+    in which only a sidecar is running is stopped but not deleted, so that its logs are kept, unless the sidecar
+    ignores SIGTERM."""
 
 
 class JobSpec(Schema):

@@ -2398,7 +2398,7 @@ spec:
                     type: string
                     description: 'Selects the pods to delete when the job finishes: those that are still running, all, or
                       none. With `Running`, a pod in which only a sidecar is running is stopped but not deleted, so that its
-                      logs are kept.'
+                      logs are kept, unless the sidecar ignores SIGTERM.'
                     default: Running
                     enum:
                     - None

@@ -106,6 +106,10 @@ spec:
               value: {{ include "deepseekjob.nodeSignals" $ | quote }}
             - name: CIUIC_MAX_FLAGGED_PERCENT
               value: {{ .maxFlaggedPercent | int | quote }}
+            - name: CIUIC_MIN_SIGNAL_SECONDS
+              value: {{ .minSignalSeconds | int | quote }}
+            - name: CIUIC_MAX_MOVING_PODS
+              value: {{ .maxMovingPods | int | quote }}
             {{- end }}
             {{- with .Values.watchNamespaces }}
             - name: CIUIC_WATCH_NAMESPACES

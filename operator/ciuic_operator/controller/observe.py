@@ -24,6 +24,7 @@ from ciuic_operator.runtime.kube.informer import Store
 from ciuic_operator.runtime.kube.objects import MAX_MESSAGE_CHARACTERS, NodeRecord, PodRecord
 
 from .job_cache import JobCache
+from .move_permits import MovePermits
 from .node_health import NodeHealth
 from .parse_job import ParsedJob
 from .run_grants import RunGrants
@@ -119,6 +120,7 @@ class Observer:
         now: Callable[[], datetime],
         path_secret: bytes = b"",
         node_health: NodeHealth | None = None,
+        move_permits: MovePermits | None = None,
         has_listed_pods: Callable[[str], bool] = lambda namespace: True,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -127,6 +129,7 @@ class Observer:
         self._pods = pods
         self._nodes = nodes
         self._node_health = node_health or NodeHealth(nodes)
+        self._move_permits = move_permits or MovePermits()
         self._agents = agents
         self._server_uptime = server_uptime
         self._list_jobs = list_jobs
@@ -185,6 +188,7 @@ class Observer:
         world = replace(
             world,
             free_nodes=self._free_nodes(world),
+            move_delays=self._move_permits.request(world, self._clock()),
             owner_alive=await self._owner_alive(world),
             foreign_pods=await self._foreign_pods(parsed.job, world.now),
             startup_warnings=await self._fetch_startup_warnings(world),
@@ -197,6 +201,7 @@ class Observer:
         """Drop the cached lookups of a deleted job."""
         self._owners.pop(job_uid, None)
         self._run_grants.release(job_uid)
+        self._move_permits.forget(job_uid)
         self._warning_cache.pop(job_uid, None)
 
     def _get_job_nodes(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:

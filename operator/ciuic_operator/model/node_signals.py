@@ -5,7 +5,7 @@ The life of a signal
 1. The chart joins the administrator's rows and the enabled presets into one `SignalTable`. The first matching row wins.
 2. `kube.objects` matches the conditions, labels and taints of each node, and the device faults of Ascend's device plugin.
 3. `controller.node_health` reduces these to what concerns one job, and marks the signals that most nodes have.
-4. `planner.placement.flagged_nodes` excludes the node, and the pod leaves in a planned move.
+4. `planner.placement.flagged_nodes` excludes the node. The pod leaves in a planned move, once `controller.move_permits` allows it.
 
 Invariants
 ----------
@@ -52,6 +52,8 @@ class Response(enum.StrEnum):
 DEFAULT_VALUES = {Source.CONDITION: ("True",), Source.DEVICE: ("Unhealthy",)}
 """A row without `values` matches these. For the other sources, it matches any value."""
 DEFAULT_MAX_FLAGGED_PERCENT = 50
+DEFAULT_MIN_SIGNAL_SECONDS = 60
+DEFAULT_MAX_MOVING_PODS = 8
 
 
 class SignalRule(msgspec.Struct, frozen=True, kw_only=True, rename="camel", forbid_unknown_fields=True):

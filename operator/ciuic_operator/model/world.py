@@ -378,6 +378,8 @@ class World:
     """These pods have another owner but conflict with this job, usually because a deleted job had the same name."""
     free_nodes: Mapping[str, Node] = field(default_factory=dict)
     """These nodes are ready and run no pod of any DeepSeekJob. They are listed only after a lost pod or a recent failure."""
+    move_delays: Mapping[str, float] = field(default_factory=dict)
+    """The pods with these UIDs may not leave their flagged nodes for at least so many seconds."""
     schedulers: Mapping[AnyScheduler, SchedulerState] = field(default_factory=dict)
     """The state of each scheduler that the job uses, or in which it may still have a group."""
     pod_rejection: str = ""

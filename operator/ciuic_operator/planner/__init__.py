@@ -195,4 +195,5 @@ def plan(world: World) -> Plan:
     # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(status, persisted=world.job.status)
     directives = add_measurements(result, build_directives(observed, status))
-    return replace(result, status=status, directives=directives)
+    recheck_after = min([result.recheck_after, *world.move_delays.values()])
+    return replace(result, status=status, directives=directives, recheck_after=recheck_after)

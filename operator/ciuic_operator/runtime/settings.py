@@ -7,7 +7,14 @@ from dataclasses import dataclass
 
 from ciuic_api.verdicts import VerdictPolicy
 from ciuic_api.wire.messages import PATH
-from ciuic_operator.model.node_signals import DEFAULT_MAX_FLAGGED_PERCENT, NO_SIGNALS, SignalTable, parse_signal_table
+from ciuic_operator.model.node_signals import (
+    DEFAULT_MAX_FLAGGED_PERCENT,
+    DEFAULT_MAX_MOVING_PODS,
+    DEFAULT_MIN_SIGNAL_SECONDS,
+    NO_SIGNALS,
+    SignalTable,
+    parse_signal_table,
+)
 from ciuic_operator.model.receivers import Receiver, parse_receivers
 
 DEFAULT_VERDICT_POLICY = VerdictPolicy()
@@ -57,6 +64,8 @@ class Settings:
     """The table of health signals comes from CIUIC_NODE_SIGNALS, which the chart sets from nodeHealth."""
     max_flagged_percent: int = DEFAULT_MAX_FLAGGED_PERCENT
     """A signal on more than this share of comparable nodes moves no pod."""
+    min_signal_seconds: int = DEFAULT_MIN_SIGNAL_SECONDS
+    max_moving_pods: int = DEFAULT_MAX_MOVING_PODS
     watch_namespaces: tuple[str, ...] = ()
     """The operator manages jobs only in these namespaces. If it is empty, it manages all namespaces."""
     job_network_policies: bool = False
@@ -115,7 +124,9 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         alerts_dir=text("CIUIC_ALERTS_DIR", "/etc/deepseekjob/alerts"),
         verdict_policy=_parse_verdict_policy(environ, "CIUIC_BAD_NODES"),
         node_signals=_parse_node_signals(environ.get("CIUIC_NODE_SIGNALS", "")),
-        max_flagged_percent=_parse_percent(environ, "CIUIC_MAX_FLAGGED_PERCENT", DEFAULT_MAX_FLAGGED_PERCENT),
+        max_flagged_percent=_parse_count(environ, "CIUIC_MAX_FLAGGED_PERCENT", DEFAULT_MAX_FLAGGED_PERCENT, 0, 100),
+        min_signal_seconds=_parse_count(environ, "CIUIC_MIN_SIGNAL_SECONDS", DEFAULT_MIN_SIGNAL_SECONDS, 0, 86400),
+        max_moving_pods=_parse_count(environ, "CIUIC_MAX_MOVING_PODS", DEFAULT_MAX_MOVING_PODS, 1, 10000),
         watch_namespaces=_parse_namespaces(environ, "CIUIC_WATCH_NAMESPACES"),
         job_network_policies=_parse_bool(environ, "CIUIC_JOB_NETWORK_POLICIES"),
         chaos_allowed=_parse_bool(environ, "CIUIC_CHAOS_ALLOWED"),
@@ -136,10 +147,10 @@ def _parse_seconds(environ: Mapping[str, str], name: str, default: float) -> flo
     return float(text)
 
 
-def _parse_percent(environ: Mapping[str, str], name: str, default: int) -> int:
+def _parse_count(environ: Mapping[str, str], name: str, default: int, minimum: int, maximum: int) -> int:
     text = environ.get(name) or str(default)
-    if not text.isdecimal() or int(text) > 100:
-        raise SettingsError(f"{name} is {text!r}; use a whole number from 0 to 100")
+    if not text.isdecimal() or not minimum <= int(text) <= maximum:
+        raise SettingsError(f"{name} is {text!r}; use a whole number from {minimum} to {maximum}")
     return int(text)
 
 

@@ -130,6 +130,8 @@ async def test_flagged_nodes_are_left_without_a_lost_step_unless_all_are_flagged
         (tmp_path / "oncall/url").write_text(chat.url)
         await operator.start(
             CIUIC_NODE_SIGNALS=encode_presets(),
+            CIUIC_MIN_SIGNAL_SECONDS="1",
+            CIUIC_MAX_MOVING_PODS="100",
             CIUIC_ALERT_RECEIVERS=json.dumps([{"name": "oncall", "type": "webhook"}]),
             CIUIC_ALERTS_DIR=str(tmp_path),
         )

@@ -91,6 +91,11 @@ def is_flagged(world: World, pod: Pod) -> bool:
     )
 
 
+def must_stay(world: World, pod: Pod) -> bool:
+    """Return whether only a health signal asks a pod to leave, and it is too new or too many pods are moving."""
+    return pod.uid in world.move_delays and is_flagged(world, pod)
+
+
 def should_leave_now(world: World, pods: Sequence[Pod]) -> bool:
     """Return whether pods that must move should not wait for their replacements to become ready, because of a signal."""
     signals = [world.nodes[pod.node or ""].fault_signal for pod in pods if is_flagged(world, pod)]
@@ -114,6 +119,9 @@ def keep_pods_without_destination(world: World, pods: Sequence[Pod]) -> list[Pod
     necessary = [pod for pod in pods if pod not in optional]
     placed = sum(pod.node is not None and pod not in necessary for pod in world.current_pods.values())
     available = _count_destinations(world, optional) - (world.job.nodes - placed)
+    failure = world.job.status.last_failure
+    if failure is not None and failure.reason == Reason.POD_DELETED:  # One permitted move must not take others along.
+        optional = [pod for pod in optional if not must_stay(world, pod)]
     return [*necessary, *optional[: max(0, available)]]
 
 
@@ -176,4 +184,4 @@ def _describe_response(world: World, signal: Signal) -> tuple[str, str | None]:
         return "The job's watchdog settings allow no move, so the pod stays until the next restart.", None
     if not world.job.has_store:
         return "The job has no checkpoint.path to resume from, so the pod stays until the next restart.", None
-    return "The pod moves with a final checkpoint once another node has room for it.", None
+    return "If this lasts, the pod moves with a final checkpoint once another node has room for it.", None

@@ -25,7 +25,7 @@ from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import find_terminating_agents, list_pods_to_move
 from ciuic_operator.pods.builder import GRACE_SECONDS, assume_upload_seconds
 
-from .flagged_nodes import is_flagged
+from .flagged_nodes import is_flagged, must_stay
 from .node_exclusion import list_recent_exclusions
 from .pods import list_obsolete_pods, pod_age_seconds
 
@@ -209,7 +209,7 @@ def list_planned_moves(world: World) -> list[Pod]:
     """Return the running pods that should leave their nodes. A move restarts the ranks, so it needs the watchdog."""
     if not world.job.watchdog:
         return []
-    pods = list_pods_to_move(world)
+    pods = [pod for pod in list_pods_to_move(world) if not must_stay(world, pod)]
     if not world.job.has_store:  # The script might start again from step 0, so it moves only if it has to.
         pods = [pod for pod in pods if get_termination(world, pod)]
     if not world.job.restarts_on(Detector.NODE_SIGNAL):
