@@ -14,6 +14,7 @@ from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
+from ciuic_agent.fence import Fence
 from ciuic_agent.health.gpu import GpuMonitor
 from ciuic_agent.interpreter import activate_packages
 from ciuic_agent.log_upload import LogUploader
@@ -82,6 +83,7 @@ class AttemptRunner:
             threads=threads,
             on_change=wakeup.set,
         )
+        self.fence = Fence()
         self.gpus = GpuMonitor(wakeup.set_threadsafe)
         self.diagnostics = DiagnosticsRecorder(checkpoints.store, threads, wakeup.set, self.gpus.get_diagnostics)
         self._log_uploader: LogUploader | None = None
@@ -117,6 +119,7 @@ class AttemptRunner:
             upload_seconds=self._checkpoints.get_upload_state().duration_seconds if self._pod.is_terminating else 0.0,
             unsaved=self._pod.is_terminating and self._checkpoints.has_unsaved_checkpoint(),
             must_restart=self._pod.directive is not None and self._pod.directive.restart_boot == self._pod.boot_id,
+            is_fenced=self.fence.is_closed,
             checking=not self.preflight.has_checked,
             importing=self.ranks.is_importing(time.monotonic()),
         )

@@ -114,6 +114,7 @@ class Runtime:
                 exit_code = self._reconcile(time.monotonic())
                 if exit_code is not None:
                     return exit_code
+                self._update_fence()
                 self._runner.collect_diagnostics()
                 if self.reporter.poll_urgent_change():
                     request_report()
@@ -149,6 +150,7 @@ class Runtime:
         if directive.restart_boot == self._pod.boot_id and (previous is None or not previous.restart_boot):
             logger.warning("restarting this container, because restarting the ranks is not enough")
         self._pod.directive = directive
+        self._runner.fence.directive_at = time.monotonic()
         self._runner.ranks.log.set_rules(directive.log_patterns)
         self._checkpoints.apply_directive(directive, changed=directive != previous)
         self._wakeup.set()
@@ -190,6 +192,11 @@ class Runtime:
                 self._runner.execute(effect)
             if pod.local == before:
                 return None
+
+    def _update_fence(self) -> None:
+        fence, peers = self._runner.fence, self._checkpoints.peers
+        if self._pod.config.command and (fence.is_closed or self._runner.ranks.processes.count_alive()):
+            fence.update(time.monotonic(), peers.get_silent_seconds(), peers.are_in_same_attempt())
 
     def _choose_poll_seconds(self) -> float:
         ranks = self._runner.ranks

@@ -52,6 +52,8 @@ class Facts:
     """Whether the preflight checks, which provide variables for the ranks, are still running."""
     must_restart: bool = False
     """Whether the operator has ordered a restart of this container."""
+    is_fenced: bool = False
+    """Whether the ranks are paused because the pod may have been replaced. They must not write a final checkpoint."""
     importing: bool = False
     """Whether the parents of the next ranks are still importing modules."""
 
@@ -242,9 +244,9 @@ def _drain_pod(
 ) -> tuple[SupervisorState, tuple[Effect, ...]]:
     """Drain a terminating pod: let the ranks write a final checkpoint, then upload it until the kubelet sends SIGKILL."""
     grace_seconds = directive.grace_seconds if directive is not None else DEFAULT_GRACE_SECONDS
-    if facts.ranks_alive:
+    if facts.ranks_alive and not facts.is_fenced:
         return _end_ranks(local, directive, facts, now)
-    if facts.leftovers:
+    if facts.ranks_alive or facts.leftovers:
         return local, (Kill(),)
     local = _detect_exit(local, facts, now)
     waited_seconds = now - max(local.since, local.terminated_at or 0.0)
