@@ -50,9 +50,14 @@ def publish_wheel(index_dir: Path, name: str, version: str, requires: str | None
 
 
 @contextmanager
-def serve_index(index_dir: Path, host: str = "127.0.0.1") -> Iterator[str]:
-    """Serve a directory of wheels on a local address and yield its URL."""
-    with ThreadingHTTPServer((host, 0), partial(SimpleHTTPRequestHandler, directory=index_dir)) as server:
+def serve_index(index_dir: Path, host: str = "127.0.0.1", error_status: int | None = None) -> Iterator[str]:
+    """Serve a directory of wheels on a local address, or answer every request with an error, and yield the URL."""
+
+    class Handler(SimpleHTTPRequestHandler):
+        def do_GET(self) -> None:
+            return super().do_GET() if error_status is None else self.send_error(error_status)
+
+    with ThreadingHTTPServer((host, 0), partial(Handler, directory=index_dir)) as server:
         threading.Thread(target=partial(server.serve_forever, 0.05), daemon=True).start()
         try:
             yield f"http://{host}:{server.server_port}"

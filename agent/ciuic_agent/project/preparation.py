@@ -10,7 +10,7 @@ Lifecycle:
 
 The pod reports no preflight result until then, so the operator starts no ranks and the watchdog has nothing to watch. It reports
 its activity or its problem instead. A step that fails is repeated until the attempt ends, and the operator fails the job only if
-the problem is permanent: a package index that is down must not fail a job that has installed the same packages before.
+the problem is permanent: a package index that is down must not fail a job.
 
 The end of an attempt kills pip like any other child of the agent, and the next attempt starts the installation again.
 """

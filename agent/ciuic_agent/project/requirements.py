@@ -52,6 +52,11 @@ _TORCH_PACKAGES = re.compile(
     r"|nvidia-(cublas|cuda|cudnn|cufft|cufile|curand|cusolver|cusparse|cusparselt|nccl|nvjitlink|nvshmem|nvtx)(-.*)?"
 )
 _ACTIVITY = re.compile(r"\s*(Collecting|Downloading|Building wheel for|Installing collected packages:) ")
+_SERVER_ERROR = re.compile(r"(?:HTTP error|too many|returned error:|Could not fetch URL \S+) (5\d\d|408|429)\b")
+_BROKEN_TRANSFER = re.compile(
+    r"Read timed out|IncompleteRead|Connection reset|Connection aborted|Could not resolve host|Failed to connect to"
+    r"|incomplete-download|Max retries exceeded"
+)
 _SUCCESS = "ciuic: pip has succeeded"
 
 # These programs run in the image's interpreter. They first remove the project's modules from the search path.
@@ -69,6 +74,7 @@ print("\\n" + json.dumps({
 }))
 """
 # Only pip is loaded from the agent's packages. It reports its own success, because the agent reaps all children centrally.
+# pip treats an index that fails like one that lacks the package, and says what happened only at the debug level.
 _RUN_PIP = f"""
 import sys
 sys.path = [entry for entry in sys.path if entry]
@@ -76,6 +82,11 @@ sys.path.insert(0, sys.argv[1])
 import pip
 del sys.path[0]
 from pip._internal.cli.main import main
+import logging
+handler, collector = logging.StreamHandler(sys.stdout), logging.getLogger("pip._internal.index.collector")
+handler.addFilter(lambda record: str(record.msg).startswith("Could not fetch URL"))
+collector.addHandler(handler)
+collector.setLevel(logging.DEBUG)
 if main(sys.argv[2:]) == 0:
     print("\\n{_SUCCESS}")
 """
@@ -214,7 +225,7 @@ class Installer:
             raise explain_pip_failure(output, self._name, protected, self._environ)
 
     def _log_pip_line(self, line: str) -> None:
-        if line != _SUCCESS and not line.startswith("Requirement already satisfied"):
+        if line != _SUCCESS and not line.startswith("Requirement already satisfied") and "404 Client Error" not in line:
             logger.info("pip: %s", line)
         if _ACTIVITY.match(line):
             self._on_activity(line.strip().partition(" (from ")[0])
@@ -314,6 +325,22 @@ def copy_console_scripts(python: Path, search_path: str, destination: Path) -> N
                 (destination / path.name).chmod(0o755)
 
 
+def _describe_outage(text: str, index: str, name: str) -> str | None:
+    """Return the sentence for an error of a server or the network in pip's output, or None if there is none."""
+    if status := _SERVER_ERROR.search(text):
+        return f"The package index {index} or one of its download servers answered with HTTP {status[1]}."
+    # pip repeats a request itself, and its warnings about that are no cause if a later step has failed.
+    if broken := _BROKEN_TRANSFER.search(re.sub(r"(?m)^\s*WARNING: .*", "", text)):
+        return f"A download for {name} was interrupted ({broken[0]})."
+    # Another pip process installs build dependencies, and it does not say why an index has listed nothing.
+    unlisted = re.search(
+        r"(?m)^\s+ERROR: Could not find a version .* requirement (\S+).* \(from versions: none\)", text
+    )
+    if unlisted and "Looking in links" not in text:
+        return f"The package index {index} listed no version of {unlisted[1]}, which is needed to build a package."
+    return None
+
+
 def explain_pip_failure(
     output: Sequence[str], name: str, protected: Mapping[str, str], environ: Mapping[str, str]
 ) -> PreparationError:
@@ -336,11 +363,16 @@ def explain_pip_failure(
     if (broken := re.findall(r"after connection broken by '(\w+)", text)) and (missing or "Impossible" in text):
         return PreparationError(
             f"The package index {index} cannot be reached from the pod ({broken[-1]}).",
-            "Set packageIndex.url to a mirror that the cluster can reach, in the job or in its class."
+            "The pod keeps trying. If this lasts, set packageIndex.url to a mirror that the cluster can reach, in the"
+            " job or in its class."
             f" Without a mirror, run `pip download -d wheels -r {name}` for the image's Python and platform, and add"
             " `-e PIP_NO_INDEX=1 -e PIP_FIND_LINKS=wheels` to `kubectl deepseek run`.",
+            is_permanent=False,
         )
-    if re.search(r"\b401 Error|HTTP error 40[13]", text):
+    if outage := _describe_outage(text, index, name):
+        remedy = "The pod keeps trying. If this lasts, ask the administrator of that server."
+        return PreparationError(outage, remedy, is_permanent=False)
+    if re.search(r"\b401 Error|HTTP error 40[13]|\b40[13] Client Error", text):
         return PreparationError(
             f"The package index {index} refused the credentials.", "Check the Secret in packageIndex.secretName."
         )

@@ -42,14 +42,21 @@ SCHEDULING_REMEDIES = {
     ),
     r"untolerated taint": "Add a toleration to podTemplate.spec.tolerations, or free or add nodes without the taint.",
 }
-IMAGE_REMEDIES = {
+REGISTRY_REMEDIES = {
+    r"(?i)\b(429|5\d\d) [A-Z]|toomanyrequests|QPS exceeded|handshake timeout|deadline exceeded|connection reset|\bEOF\b": (
+        "The registry is failing or limiting requests. The kubelet keeps trying; if this lasts, ask the registry's administrator."
+    ),
+    r"no such host|i/o timeout|connection refused": (
+        "The kubelet keeps trying. If this lasts, check the registry's address in the image's name, or use a mirror that the"
+        " nodes can reach."
+    ),
+}
+"""These come first, because the runtime also says "failed to authorize" if a registry's token service is down."""
+IMAGE_REMEDIES = REGISTRY_REMEDIES | {
     r"(?i)unauthorized|denied|forbidden|authoriz": (
         "Check the name in spec.image. For a private registry, add its Secret to podTemplate.spec.imagePullSecrets."
     ),
     r"not found|manifest unknown|invalid reference": "Correct the name and the tag in spec.image, or push the image.",
-    r"no such host|i/o timeout|connection refused": (
-        "Check the registry's address in spec.image. If the nodes cannot reach that registry, use a mirror."
-    ),
 }
 AGENT_IMAGE_REMEDY = (
     "Check the pod's imagePullSecrets and the chart value agentImage; after changing the chart value, suspend and resume"
@@ -69,7 +76,9 @@ def explain_pending_pod(world: World, pod: Pod) -> Delay:
     """Explain why a pod's agent has not connected."""
     if pod.waiting_reason in IMAGE_REASONS and pod.init_container == AGENT_INIT_CONTAINER:
         cause = f"the agent image of pod {pod.name} cannot be pulled: {pod.waiting_message}"
-        return Delay(Reason.IMAGE_UNAVAILABLE, cause, AGENT_IMAGE_REMEDY)
+        return Delay(
+            Reason.IMAGE_UNAVAILABLE, cause, _find_remedy(REGISTRY_REMEDIES, pod.waiting_message) or AGENT_IMAGE_REMEDY
+        )
     if pod.waiting_reason in IMAGE_REASONS:
         cause = f"the image of pod {pod.name} cannot be pulled: {pod.waiting_message}"
         return Delay(Reason.IMAGE_UNAVAILABLE, cause, _find_remedy(IMAGE_REMEDIES, pod.waiting_message))

@@ -250,7 +250,15 @@ def test_failed_installation_names_its_cause(
     with pytest.raises(PreparationError) as raised:
         install(image, run, requirements, **environ)
     assert raised.value.cause.startswith(cause)
-    assert raised.value.is_permanent
+    assert raised.value.is_permanent == ("cannot be reached" not in cause)
+
+
+@pytest.mark.parametrize("status", [503, *(pytest.param(status, marks=MORE) for status in (429, 504, 403))])
+def test_error_of_the_index_is_not_blamed_on_the_package(image: Image, run: CheckpointRepository, status: int) -> None:
+    with serve_index(image.index_dir, error_status=status) as url, pytest.raises(PreparationError) as raised:
+        install(image, run, "helper", PIP_INDEX_URL=url, PIP_RETRIES="0")
+    assert raised.value.cause.endswith("refused the credentials." if status == 403 else f"HTTP {status}.")
+    assert raised.value.is_permanent == (status == 403)
 
 
 def test_torch_of_the_image_is_not_replaced(image: Image, run: CheckpointRepository) -> None:

@@ -43,6 +43,9 @@ def test_remedy_of_an_unschedulable_pod(message: str, remedy: str) -> None:
         ("CreateContainerConfigError", 'configmap "code" not found', "Create the ConfigMap code "),
         ("CreateContainerConfigError", "couldn't find key token in Secret x/hub", "Add the key token to the Secret"),
         ("ErrImagePull", "a.io/b:1: not found", "Correct the name and the tag in spec.image"),
+        ("ErrImagePull", "failed to authorize: unexpected status: 503 Service Unavailable", "keeps trying"),
+        ("ImagePullBackOff", "toomanyrequests: You have reached your pull rate limit", "keeps trying"),
+        ("ErrImagePull", "failed to authorize: dial tcp 10.0.0.1:443: i/o timeout", "keeps trying"),
         ("ErrImagePull", "pull access denied", "podTemplate.spec.imagePullSecrets"),
     ],
 )

@@ -201,7 +201,7 @@ def _list_preparations(world: World) -> dict[int, Preparation]:
 
 
 def report_failed_preparation(world: World) -> Plan | None:
-    """Fail a job whose code or packages are unusable, or wait if they have worked before. Other pods may be pending."""
+    """Fail a job whose code or packages are unusable, or wait if that may pass. Other pods may be pending."""
     preparations = _list_preparations(world)
     for slot in sorted(preparations, key=lambda slot: not preparations[slot].is_permanent):
         preparation = preparations[slot]
