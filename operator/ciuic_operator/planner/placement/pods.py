@@ -211,12 +211,13 @@ def create_missing_pods(world: World) -> Plan | None:
 
 
 def _may_quota_be_outdated(world: World) -> bool:
-    """Return whether a ResourceQuota may still be counting a pod that the job has just waited for."""
+    """Return whether a ResourceQuota may still be counting a pod of the previous attempt that has just been removed."""
     wait = world.job.status.wait
-    if wait is None or not world.exceeds_quota:
+    if wait is None or not world.exceeds_quota or world.job.status.attempt <= 1:
         return False
-    is_retrying = wait.kind is WaitKind.PODS and seconds_since(wait.since, world.now) < QUOTA_UPDATE_SECONDS
-    return is_retrying or wait.kind is WaitKind.TERMINATION
+    if wait.kind is WaitKind.PODS:
+        return seconds_since(wait.since, world.now) < QUOTA_UPDATE_SECONDS
+    return wait.kind is not WaitKind.INTERVENTION
 
 
 def _format_slots(slots: Sequence[int]) -> str:
