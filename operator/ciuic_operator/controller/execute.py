@@ -67,6 +67,7 @@ CREATION_BUDGET_SECONDS = 30.0
 MAX_REFUSAL_CHARACTERS = 600
 POD_SECURITY_TEXT = "violates PodSecurity"
 """The API server gives these rejections no reason code of their own. If the text changes, they are treated like a full quota."""
+LIMIT_RANGE_TEXTS = (" usage per ", " ratio per ")
 
 PROGRESS_FIELDS = (
     "message",
@@ -403,11 +404,12 @@ class Executor:
 
 
 async def _submit_pod(send: Callable[[PodBody], Awaitable[T]], body: PodBody) -> T:
-    """Send a pod. The default limit of a LimitRange makes a larger request invalid, so estimated requests give way."""
+    """Send a pod. Estimated requests give way to a LimitRange: its default limit, its minimum and its ratio."""
     try:
         return await send(body)
-    except Invalid:
-        if (reduced := remove_default_requests(body)) is None:
+    except (Invalid, Forbidden) as error:
+        may_fit = isinstance(error, Invalid) or any(text in error.server_message for text in LIMIT_RANGE_TEXTS)
+        if not may_fit or (reduced := remove_default_requests(body)) is None:
             raise
     return await send(reduced)
 

@@ -63,6 +63,8 @@ STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
 RDMA_CLAIM = "ciuic-rdma"
 MARKER_BYTES = 16 * 1024**2
 """Pods without managed checkpoints get a memory volume of this size, where the agent records the attempt it started."""
+SMALL_TIER_BYTES = 1024**3
+"""The request for a smaller memory tier counts as an estimate, because it may be below the minimum of a LimitRange."""
 EXCLUDED_DOMAINS = (
     "ciuic.io",
     # These schedulers would treat each pod as a workload of its own.
@@ -275,8 +277,10 @@ def build_common_pod(job: Job) -> PodBody:
     _add_store_volume(job, pod)
     _add_default_tolerations(pod)
     _add_to_memory_limit(pod, tier)
-    _request_memory_tier(job, pod)
-    add_default_requests(job, pod, _get_trainer_container(pod), _estimate_unreserved_bytes(job))
+    if memory_tier_bytes(job) >= SMALL_TIER_BYTES or job.quota_scheduler is not None:
+        _request_memory_tier(job, pod)
+    snapshot_bytes = memory_tier_bytes(job) or _estimate_unreserved_bytes(job)
+    add_default_requests(job, pod, _get_trainer_container(pod), snapshot_bytes)
     _mark_secret_env(_get_trainer_container(pod))
     pod["spec"] = inject_agent(pod["spec"], _get_trainer_container(pod), job.agent_image)
     directory = job.spec.checkpoint.directory if job.spec.checkpoint else None

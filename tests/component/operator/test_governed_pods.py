@@ -88,3 +88,15 @@ async def test_orphaned_pod_is_deleted_and_its_sidecar_holds_it_only_until_the_a
     await job.wait_for_pods("tiny-0-0")
     job.agents["tiny-0-0"].token = job.agents["tiny-0-0"].token[:-8] + "A" * 8
     assert not await announce_exit(job.agents["tiny-0-0"], tmp_path), "a forged token is refused"
+
+
+async def test_request_for_small_snapshots_gives_way_to_the_minimum_of_a_limit_range(
+    operator: OperatorProcess, job: LiveJob
+) -> None:
+    spec = {"limits": [{"type": "Container", "min": {"memory": "256Mi"}}]}
+    body = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "team"}, "spec": spec}
+    job.api.kubectl("apply", "-n", job.namespace, "-f", "-", stdin=body)
+    await operator.start()
+    job.apply(training={"steps": 10}, checkpoint={"path": "s3://ckpt/runs", "memory": {"sizeLimit": "16Mi"}})
+    await job.wait_for_pods("tiny-0-0", "tiny-1-1")
+    assert job.pods()["tiny-0-0"]["spec"]["containers"][0]["resources"]["requests"] == {"memory": "256Mi"}
