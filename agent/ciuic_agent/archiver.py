@@ -61,6 +61,8 @@ class Archiver:
         self._state: tuple[object, ...] = ()
         self._slot = SPARE
         self._summary: RunSummary | None = None
+        self._failed_pods: tuple[tuple[int, int], ...] = ()
+        self._stored_failed_pods = self._failed_pods
         self._metrics: Metrics | None = None
         self._pending = History()
         self._last_commit: object = None
@@ -96,6 +98,7 @@ class Archiver:
         if report.metrics is not None and report.attempt == directive.attempt:
             self._record_metrics(directive, report, report.metrics, now)
         self._summary = self._summarize(directive, now) if directive.slot == 0 else None
+        self._failed_pods = directive.failed_pods or self._failed_pods
         has_exited = report.state is AgentState.EXITED
         state = directive.slot, report.attempt, has_exited, report.terminating, directive.outcome
         if state != self._state:
@@ -186,6 +189,7 @@ class Archiver:
             (self._write_log, 0.0, True),
             (self._write_history, HISTORY_SECONDS, True),
             (self._write_summary, SUMMARY_SECONDS, True),
+            (self._write_failed_pods, 0.0, True),
             (self._trim_log, TRIM_SECONDS, False),
         ):
             now = time.monotonic()
@@ -249,6 +253,11 @@ class Archiver:
     def _write_summary(self) -> None:
         if (summary := self._summary) is not None:
             self._archive.put_summary(summary)
+
+    def _write_failed_pods(self) -> None:
+        if (pods := self._failed_pods) != self._stored_failed_pods:
+            self._archive.add_failed_pods(pods)
+            self._stored_failed_pods = pods
 
     def _trim_log(self) -> None:
         if self._slot == 0 and not self._is_exiting:

@@ -3,6 +3,7 @@
 archive/jobs/<uid>.json                 the summary of a job; slot 0 replaces it
 archive/history/<uid>.json.gz           the curves of a job; the pod with rank 0 extends them
 archive/log/<uid>/<segment>.gz          consecutive lines of one container, each preceded by its Unix time
+archive/failed.json                     the attempts and slots in which failures began; their logs are deleted last
 archive/dropped.json                    the period from which log segments were deleted to meet the size limit
 
 A segment is named `p<incarnation>.<boot>.<first line>.a<attempt>.s<slot>`. It has one writer, which replaces it with a longer
@@ -15,7 +16,7 @@ Tenants can write these objects, so readers bound what they decompress and skip 
 import gzip
 import re
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -33,7 +34,8 @@ from ciuic_store.backends.base import ObjectInfo, ObjectNotFoundError, Store
 
 MAX_LOG_BYTES = 1024**3
 MAX_SEGMENTS = 10_000
-"""The compressed log of a run is kept within these limits. Its first quarter and its newest part are retained."""
+"""The compressed log of a run is kept within these limits. See `select_excess`."""
+MAX_FAILED_PODS = 2000
 SEGMENT_BYTES = 1024**2
 """A segment is full once its uncompressed lines have this size."""
 MAX_DECODED_BYTES = 8 * 1024**2
@@ -210,14 +212,24 @@ class RunArchive:
         if period is None:
             return []
         text = (
-            f"The log reached its limit of {MAX_LOG_BYTES // 1024**3} GiB or {MAX_SEGMENTS} objects, so about"
-            f" {(period.until - period.since) / 60:.0f} minutes of it were deleted here."
+            f"The log reached its limit of {MAX_LOG_BYTES // 1024**3} GiB or {MAX_SEGMENTS} objects, so lines"
+            f" of the next {(period.until - period.since) / 60:.0f} minutes were deleted. Those of rank 0 and of failed"
+            " ranks are deleted last."
         )
         return [LogLine(period.since, None, None, None, text, is_notice=True)]
 
+    def add_failed_pods(self, pods: Iterable[tuple[int, int]]) -> None:
+        """Record the attempt and the slot of pods in which a failure began. The call can be repeated."""
+        recorded = sorted({*self._read_failed_pods(), *pods})
+        self._store.put(f"{self._prefix}/failed.json", msgspec.json.encode(recorded[-MAX_FAILED_PODS:]))
+
+    def _read_failed_pods(self) -> set[tuple[int, int]]:
+        return self._read(f"{self._prefix}/failed.json", set[tuple[int, int]]) or set()
+
     def trim_log(self) -> None:
-        """Delete the middle of the run's log if it exceeds a limit."""
-        excess = select_excess(self._store.list(f"{self._prefix}/log/"), MAX_LOG_BYTES, MAX_SEGMENTS)
+        """Delete a part of the run's log if it exceeds a limit."""
+        segments = self._store.list(f"{self._prefix}/log/")
+        excess = select_excess(segments, MAX_LOG_BYTES, MAX_SEGMENTS, self._read_failed_pods())
         if not excess:
             return
         key = f"{self._prefix}/dropped.json"
@@ -229,14 +241,46 @@ class RunArchive:
         self._store.put(key, msgspec.json.encode(_DroppedPeriod(min(times), max(times))))
 
 
-def select_excess(objects: Sequence[ObjectInfo], max_bytes: int, max_count: int) -> list[ObjectInfo]:
-    """Return the objects to delete. The oldest ones may use a quarter of each limit, and the newest ones the rest."""
+def select_excess(
+    objects: Sequence[ObjectInfo], max_bytes: int, max_count: int, failed_pods: Collection[tuple[int, int]] = ()
+) -> list[ObjectInfo]:
+    """Return the segments to delete: first those of ordinary pods, then of the pod with rank 0, then of failed pods.
+
+    Each of the three groups may keep a quarter of each limit. Otherwise a talkative rank 0 would displace the newest lines of a
+    pod that is about to fail. `failed_pods` has pairs of an attempt and a slot.
+    """
+    ordinary, first, failed = list[ObjectInfo](), list[ObjectInfo](), list[ObjectInfo]()
+    for entry in objects:
+        match = _SEGMENT.search(entry.key)
+        if match and (int(match[5]), int(match[6])) in failed_pods:
+            failed.append(entry)
+        elif match and int(match[6]) == 0:
+            first.append(entry)
+        else:
+            ordinary.append(entry)
+    excess: list[ObjectInfo] = []
+    total_bytes = _sum_bytes(objects)
+    for group in (ordinary, first, failed):
+        free_bytes = max_bytes - (total_bytes - _sum_bytes(group))
+        free_count = max_count - (len(objects) - len(excess) - len(group))
+        middle = _select_middle(group, max(free_bytes, max_bytes // 4), max(free_count, max_count // 4))
+        excess += middle
+        total_bytes -= _sum_bytes(middle)
+    return excess
+
+
+def _sum_bytes(objects: Iterable[ObjectInfo]) -> int:
+    return sum(entry.size_bytes for entry in objects)
+
+
+def _select_middle(objects: Sequence[ObjectInfo], max_bytes: int, max_count: int) -> list[ObjectInfo]:
+    """Return the objects beyond the limits. The oldest ones may use a quarter of each limit, and the newest ones the rest."""
     by_age = sorted(objects, key=lambda entry: (entry.modified, entry.key))
     start = head_bytes = 0
     while start < min(len(by_age), max_count // 4) and head_bytes + by_age[start].size_bytes <= max_bytes // 4:
         head_bytes += by_age[start].size_bytes
         start += 1
-    end, total_bytes = start, sum(entry.size_bytes for entry in by_age)
+    end, total_bytes = start, _sum_bytes(by_age)
     while total_bytes > max_bytes or len(by_age) - (end - start) > max_count:
         total_bytes -= by_age[end].size_bytes
         end += 1

@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,9 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.client.job_log import LogFilter, read_archived_log
 from ciuic_store import redaction, run_archive
+from ciuic_store.backends.base import ObjectInfo
 from ciuic_store.backends.directory import DirectoryStore
-from ciuic_store.run_archive import RunArchive, Segment
+from ciuic_store.run_archive import MAX_LOG_BYTES, MAX_SEGMENTS, RunArchive, Segment, select_excess
 
 
 @pytest.fixture
@@ -38,6 +40,37 @@ def test_limit_keeps_the_beginning_and_the_end(
     first, gap, *last, notice = (line.text for line in read_archived_log(archive, LogFilter()))
     assert (first, last) == ("0", ["7", "8", "9"])
     assert gap.startswith("The store lacks 6 lines") and notice.startswith("The log reached its limit")
+
+
+def build_segment(attempt: int, slot: int, size_bytes: int, number: int = 0) -> ObjectInfo:
+    name = Segment("uid", slot, Position(1, number), attempt, slot).name
+    return ObjectInfo(f"run/archive/log/{name}", size_bytes, "", datetime.fromtimestamp(attempt * 10**4 + number, UTC))
+
+
+def test_large_job_keeps_the_log_of_rank_0_and_of_each_failed_pod() -> None:
+    segments = {(attempt, slot): build_segment(attempt, slot, 2000) for attempt in range(100) for slot in range(512)}
+    failed = {(attempt, 5 * attempt) for attempt in range(100)}
+    deleted = set(select_excess(list(segments.values()), MAX_LOG_BYTES, MAX_SEGMENTS, failed))
+    kept = {pod for pod, segment in segments.items() if segment not in deleted}
+    assert len(kept) == MAX_SEGMENTS and kept >= failed | {(attempt, 0) for attempt in range(100)}
+
+
+def test_talkative_rank_0_displaces_neither_a_failure_nor_the_newest_lines_of_other_pods() -> None:
+    first = [build_segment(attempt, 0, 10, number) for attempt in range(10) for number in range(100)]
+    others = [build_segment(attempt, 1, 100) for attempt in range(10)]
+    kept = {*first, *others} - set(select_excess(first + others, 1000, 1000, {(5, 1)}))
+    assert sum(entry.size_bytes for entry in kept) == 1000 and {first[0], first[-1], others[5], others[-1]} <= kept
+
+
+def test_failures_are_remembered_across_writers(store: DirectoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    archive = RunArchive(store, "run")
+    for attempt in range(10):
+        archive.put_segment(Segment("uid", 1, Position(1, attempt), attempt, 1), [(1.0, b"line")])
+    for attempt in (4, 5):
+        RunArchive(store, "run").add_failed_pods([(attempt, 1)])
+    monkeypatch.setattr(run_archive, "MAX_SEGMENTS", 4)
+    archive.trim_log()
+    assert [segment.attempt for segment in archive.list_segments()] == [4, 5, 8, 9]
 
 
 @pytest.mark.parametrize(

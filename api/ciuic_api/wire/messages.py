@@ -907,6 +907,8 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the job has finished and the agent must exit with code 0."""
     outcome: FinalState | None = None
     """The result that slot 0 writes to the run's archive."""
+    failed_pods: tuple[tuple[int, int], ...] = ()
+    """The attempt and the slot of each recent failure. Only slot 0 gets them, and keeps these logs when it trims the archive."""
     step_origin: int = 0
     """The job's step at which the counted steps of this attempt begin."""
 

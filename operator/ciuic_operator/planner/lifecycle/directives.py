@@ -88,7 +88,9 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     for slot, boot in find_containers_to_restart(world).items():
         by_pod[slots[slot].uid] = replace(by_pod[slots[slot].uid], restart_boot=boot)
     if 0 in slots:
-        by_pod[slots[0].uid] = replace(by_pod[slots[0].uid], claim=_should_claim_run(world))
+        by_pod[slots[0].uid] = replace(
+            by_pod[slots[0].uid], claim=_should_claim_run(world), failed_pods=_list_failed_pods(world)
+        )
     if common.save is not None and (status.capacity_wait is not None or find_replicated_snapshot(world) is not None):
         for slot in list_replica_uploaders(world, common.save):
             # The pod that uploads the shards of slot 0 commits the checkpoint, for which it must claim the run.
@@ -160,6 +162,11 @@ def _waits_for_peers(world: World, status: JobStatus) -> bool:
 def _should_claim_run(world: World) -> bool:
     """Return whether the agent in slot 0 should record in the store that this job owns the run."""
     return world.job.status.attempt > 0 and world.job.has_store
+
+
+def _list_failed_pods(world: World) -> tuple[tuple[int, int], ...]:
+    failures = world.job.status.failure_history if world.job.has_store else ()
+    return tuple((failure.attempt, failure.slot) for failure in failures if failure.slot is not None)
 
 
 def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
