@@ -100,7 +100,7 @@ def hold_checkpoint(run: CheckpointRepository, requested: CheckpointSelector, re
         key = run.pin(manifest, user=None, reason=reason, expires=datetime.now(UTC) + READER_PIN_DURATION)
     except (PinRefusedError, StoreRejectedError) as error:
         message = f"checkpoint {manifest.checkpoint} is not pinned, so its job may delete it while it is read: {error}"
-        print(f"warning: {message}", file=sys.stderr)
+        print("warning:", "".join(filter(str.isprintable, message)), file=sys.stderr)  # It quotes the store.
     try:
         yield manifest
     finally:

@@ -5,6 +5,7 @@ each agent also uploads a complete file. These files replace the summary, and ar
 """
 
 import json
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -29,6 +30,8 @@ from .store import open_run_store
 RANK_FAILURE_REQUEST = 0
 """Diagnostics collected because a rank failed have this request number. Requests for stalls are numbered from 1."""
 MAX_LINES = 20
+FILE_NAME = re.compile(r"slot-[0-9-]{1,40}\.json")
+"""Other names are ignored, because `--save` would let a job choose the name of a file on this machine."""
 TRACEBACK_HEADER = "Traceback (most recent call last):"
 
 
@@ -90,7 +93,8 @@ def read_diagnostics(cluster: Cluster, job: Json, incident: Incident) -> Diagnos
 def _read_files(cluster: Cluster, location: RunLocation, directory: str) -> dict[str, bytes]:
     try:
         with open_run_store(cluster, location) as store:
-            keys = store.list_files(f"{location.prefix}/{directory}/")
+            listed = store.list_files(f"{location.prefix}/{directory}/")
+            keys = [key for key in listed if FILE_NAME.fullmatch(PurePosixPath(key).name)]
             return {PurePosixPath(key).name: content for key, content in zip(keys, store.get_all(keys), strict=True)}
     except CliError as error:  # The store's outage may be the cause of the incident.
         print_warning(f"the complete diagnostics cannot be read: {error}")

@@ -28,6 +28,7 @@ from ciuic_api.names import (
     LABEL_INCARNATION,
     LABEL_JOB,
     LABEL_JOB_UID,
+    NODE_NAME,
 )
 from ciuic_api.spec.job_class import CLASSES, ClassError, JobClass, apply_class, awaits_class, pin_class, select_class
 from ciuic_api.status.job import flatten_fields
@@ -180,8 +181,12 @@ class Cluster:
 
     def read_secret(self, name: str) -> dict[str, str]:
         """Return the Base64-decoded data of a Secret."""
-        body = self._json("GET", f"/api/v1/namespaces/{self.namespace}/secrets/{urllib.parse.quote(name)}")
-        return {key: base64.b64decode(value).decode() for key, value in (body.get("data") or {}).items()}
+        if not NODE_NAME.fullmatch(name):  # A job could reach another namespace with `../`.
+            raise CliError(f"{name!r} is not the name of a Secret; correct checkpoint.secretName or --store-secret")
+        body = self._json("GET", f"/api/v1/namespaces/{self.namespace}/secrets/{name}")
+        return {
+            key: base64.b64decode(value).decode(errors="replace") for key, value in (body.get("data") or {}).items()
+        }
 
     def log_lines(
         self, pod: str, follow: bool = False, previous: bool = False, tail: int | None = None, timestamps: bool = False

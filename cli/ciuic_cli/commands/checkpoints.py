@@ -23,7 +23,7 @@ from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import OperatorMonitor
 from ciuic_cli.client.store import locate_run
 from ciuic_cli.client.store_pod import find_image, run_in_pod
-from ciuic_cli.common.console import out, print_hint
+from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.preflight import render_section
@@ -162,7 +162,7 @@ def verify_checkpoints(
     arguments = ["--all"] if verify_all else [f"--checkpoint={parse_checkpoint(step)}"]
     cluster = kube.connect(kubeconfig, context, namespace)
     location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
-    raise typer.Exit(run_in_pod(cluster, location, (*STORE_COMMAND, "verify"), arguments, typer.echo))
+    raise typer.Exit(run_in_pod(cluster, location, (*STORE_COMMAND, "verify"), arguments, print_line))
 
 
 @app.command("export")
@@ -228,7 +228,7 @@ def export_checkpoint(
             " --no-tokenizer and --image"
         )
     arguments += model_options
-    if exit_code := run_in_pod(cluster, location, program, arguments, typer.echo, trainer_image=image, claims=claims):
+    if exit_code := run_in_pod(cluster, location, program, arguments, print_line, trainer_image=image, claims=claims):
         raise typer.Exit(exit_code)
     print_hint(f"The export is in {destination}.")
 
@@ -252,7 +252,7 @@ def fork_run(
     cluster = kube.connect(kubeconfig, context, namespace)
     location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
     arguments = [f"{location.path}/{new_run}", f"--checkpoint={requested}"]
-    if exit_code := run_in_pod(cluster, location, (*STORE_COMMAND, "fork"), arguments, typer.echo):
+    if exit_code := run_in_pod(cluster, location, (*STORE_COMMAND, "fork"), arguments, print_line):
         raise typer.Exit(exit_code)
     print_hint(f"To continue from it, apply a job with the same checkpoint.path and with checkpoint.run: {new_run}")
 

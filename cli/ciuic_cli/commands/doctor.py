@@ -9,7 +9,7 @@ from ciuic_api.wire.preflight import Severity
 from ciuic_cli.client import kube
 from ciuic_cli.client.installation import Health, check_installation, list_operators
 from ciuic_cli.client.job_summary import read_preflight
-from ciuic_cli.common.console import out, print_warning
+from ciuic_cli.common.console import out, print_line, print_warning
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.preflight import render_preflight, render_section
@@ -63,4 +63,4 @@ def show_version(
         return
     print(f"Client:   {version}")
     for operator in operators:
-        print(f"Operator: {operator['version']} ({operator['namespace']}/{operator['name']}, {operator['image']})")
+        print_line(f"Operator: {operator['version']} ({operator['namespace']}/{operator['name']}, {operator['image']})")

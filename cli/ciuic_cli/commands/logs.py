@@ -18,7 +18,7 @@ from ciuic_cli.client.job_summary import JobSummary, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.location import RunLocation
 from ciuic_cli.client.store import locate_run, open_run_store
-from ciuic_cli.common.console import err, out
+from ciuic_cli.common.console import err, out, print_line
 from ciuic_cli.common.errors import CliError, NotFoundError
 from ciuic_store.run_archive import RunArchive
 
@@ -204,7 +204,7 @@ class LinePrinter:
             self.print_message(line.text)
             return
         if self._records:
-            print(line.text, flush=True)
+            print_line(line.text)
             return
         if line.attempt is not None and line.attempt > self._attempt:
             self._attempt = line.attempt
@@ -213,7 +213,7 @@ class LinePrinter:
         prefix = f"[pod {line.slot}] " if line.rank is None else f"[rank {line.rank}] "
         stamp = f"{_format_time(line.time)} " if self._timestamps else ""
         if not out.is_terminal:
-            print(f"{stamp}{prefix}{line.text}", flush=True)
+            print_line(f"{stamp}{prefix}{line.text}")
             return
         if self._bar is not None:
             sys.stdout.write(ERASE_LINE)

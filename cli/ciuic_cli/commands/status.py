@@ -20,7 +20,7 @@ from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import OperatorMonitor, warn_unless_operator_runs
 from ciuic_cli.client.records import read_ranks
 from ciuic_cli.client.usage import find_unusual_idle_seconds
-from ciuic_cli.common.console import out, print_hint
+from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.errors import ApiUnreachableError, CliError
 from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
 from ciuic_cli.views.history import render_history
@@ -147,7 +147,7 @@ def _watch_lines(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
         operator.print_change()
         line = format_job_line(job)
         if line != previous:
-            print(f"{datetime.now():%H:%M:%S}  {line}", flush=True)
+            print_line(f"{datetime.now():%H:%M:%S}  {line}")
             previous = line
         if job.is_finished:
             return job

@@ -1,24 +1,49 @@
-"""Console output. Rich markup and emoji codes are disabled, so that text from jobs is printed unchanged."""
+"""Console output. Text from jobs cannot give commands to the terminal, or to Rich through markup and emoji codes.
+
+Escape sequences can write to the clipboard, hide a link's target or rewrite earlier output. The consoles remove them from
+everything that they print, and text that bypasses them must go through `remove_controls`.
+"""
 
 import os
+import re
 import sys
+from collections.abc import Iterable
 from typing import Any
 
-from rich.console import Console
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.segment import Segment
 from rich.text import Text
 
 PIPE_WIDTH = 1000
 """Piped output uses this line width, so that it is neither wrapped nor truncated."""
+_CONTROLS = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+def remove_controls(text: str) -> str:
+    """Remove colors, cursor movements and all control characters except tabs and newlines."""
+    return _CONTROLS.sub("", text)
+
+
+class _SafeConsole(Console):
+    def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        for text, style, control in super().render(renderable, options):
+            plain_style = style.update_link(None) if style and style.link else style
+            yield Segment(text if control else remove_controls(text), plain_style, control)
 
 
 def create_console(**options: Any) -> Console:
     stream = sys.stderr if options.get("stderr") else sys.stdout
     if (stream is None or not stream.isatty()) and "COLUMNS" not in os.environ:
         options = {"width": PIPE_WIDTH} | options
-    return Console(highlight=False, markup=False, emoji=False, **options)
+    return _SafeConsole(highlight=False, markup=False, emoji=False, **options)
 
 
 out, err = create_console(), create_console(stderr=True)
+
+
+def print_line(text: str) -> None:
+    """Print a line to standard output at once, without a style and without wrapping it."""
+    print(remove_controls(text), flush=True)
 
 
 def print_hint(text: str) -> None:

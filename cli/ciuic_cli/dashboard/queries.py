@@ -3,7 +3,6 @@
 The results contain no part of the job's pod template, because its environment variables can hold secrets.
 """
 
-import re
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -22,6 +21,7 @@ from ciuic_cli.client.job_log import JobLog, LogFilter, read_archived_log
 from ciuic_cli.client.job_summary import JobSummary, read_preflight, summarize_job
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.location import RunLocation
+from ciuic_cli.common.console import remove_controls
 from ciuic_cli.common.errors import NotFoundError
 from ciuic_store.backends.base import StoreError
 from ciuic_store.run_archive import RunArchive, RunSummary, list_runs
@@ -37,7 +37,6 @@ POD_LOG_LINES = 4000
 MAX_LOG_LINES, MAX_LOG_LINE_CHARACTERS = 500, 2000
 LINES_PER_PAGE = 2000
 LAST_PAGE = "last"
-TERMINAL_ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 def list_jobs(cluster: Cluster) -> Json:
@@ -184,7 +183,7 @@ def _select_page(lines: Iterable[LogLine], page: str) -> Json:
 
 
 def _serialize_line(line: LogLine) -> Json:
-    text = TERMINAL_ESCAPE.sub("", line.text)[:MAX_LOG_LINE_CHARACTERS]
+    text = remove_controls(line.text)[:MAX_LOG_LINE_CHARACTERS]
     return {
         "agent": line.rank is None,
         "notice": line.is_notice,

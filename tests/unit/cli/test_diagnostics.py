@@ -196,6 +196,7 @@ def test_files_in_the_store_replace_the_summary(monkeypatch: pytest.MonkeyPatch,
     record_evidence(api)
     store_file(tmp_path, 3, 0, rank(0, (), exit_code=3, last_lines=["boom"]))
     store_file(tmp_path, 30, 0, rank(0, (), exit_code=3, last_lines=["another attempt"]))
+    (tmp_path / "run/diagnostics/a3/.bashrc").write_text('{"number": 9, "slot": 0, "x": "$(id)"}')
     text = run(monkeypatch, api, "diagnostics", "tiny", f"--save={tmp_path / 'saved'}").stdout
     assert "pvc://runs/run/diagnostics/a3\n" in text and "boom" in text and "ValueError" not in text
     assert [file.name for file in (tmp_path / "saved").iterdir()] == ["slot-00000-0.json"]
