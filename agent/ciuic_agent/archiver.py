@@ -62,7 +62,7 @@ class Archiver:
         self._slot = SPARE
         self._summary: RunSummary | None = None
         self._failed_pods: tuple[tuple[int, int], ...] = ()
-        self._stored_failed_pods = self._failed_pods
+        self._stored_failed_pods: tuple[tuple[int, int], ...] = ()
         self._metrics: Metrics | None = None
         self._pending = History()
         self._last_commit: object = None

@@ -54,6 +54,7 @@ def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPa
     plugin.write_text(f"#!{sys.executable}\nfrom ciuic_cli.__main__ import main\nmain()\n")
     plugin.chmod(0o755)
     environment = {"PATH": f"{directory}:{os.environ['PATH']}", "KUBECONFIG": str(kubeconfig)}
+    environment["CIUIC_TRUSTED_STORES"] = jobs.S3_ENDPOINT  # This saves a temporary pod for each command.
 
     def run(
         *args: str, stdin: str | dict[str, Any] | None = None, check: bool = True

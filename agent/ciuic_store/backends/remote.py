@@ -1,8 +1,8 @@
 """Serves a store over a byte stream, so that a client outside the cluster can use a volume or a private bucket.
 
-The kubectl plugin creates a pod whose main process is `wait`, starts `serve` in it with exec, and talks to its standard input and
-output. Each message is a 4-byte length followed by MessagePack. A request is a method name with its arguments, and a response is
-an error name (or None) with a value. One request is answered at a time.
+The kubectl plugin creates a pod whose main process is `wait`, starts `serve` in it or in a pod of the job with exec, and talks to
+its standard input and output. Each message is a 4-byte length followed by MessagePack. A request is a method name with its
+arguments, and a response is an error name (or None) with a value. One request is answered at a time.
 
 The pod must not outlive its client, which may be killed or lose its network. The client therefore sends a request at least every
 KEEPALIVE_SECONDS, and `wait` exits when there has been none for IDLE_SECONDS.
@@ -197,6 +197,11 @@ def wait_until_idle() -> None:
         time.sleep(IDLE_SECONDS - idle_seconds)
 
 
+def _record_request() -> None:
+    with suppress(OSError):  # A pod of the job has no such file, and must not get one.
+        os.utime(ACTIVITY_FILE)
+
+
 def print_owner(run: Path) -> None:
     """Print `UID:GID` of a run's directory if it exists and this process cannot write to it."""
     with suppress(OSError):
@@ -216,7 +221,7 @@ def main(arguments: Sequence[str]) -> None:
         return
     from ciuic_store.backends.factory import open_store  # Importing boto3 is slow, and the client does not need it.
 
-    serve(lambda: open_store(config), sys.stdin.buffer, sys.stdout.buffer, ACTIVITY_FILE.touch)
+    serve(lambda: open_store(config), sys.stdin.buffer, sys.stdout.buffer, _record_request)
 
 
 if __name__ == "__main__":

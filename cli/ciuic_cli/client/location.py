@@ -1,13 +1,22 @@
 """Where the objects of a run are stored, and with which settings they can be reached."""
 
+import os
+import re
+import shlex
 from dataclasses import dataclass, field, replace
 
 from ciuic_api import names
-from ciuic_api.spec.checkpoint import PVC_SCHEME
+from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
 from ciuic_api.spec.job_class import read_pinned_class
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH, StoreConfig
+from ciuic_cli.common.errors import CliError
+from ciuic_store.local_files import is_plain_path
 
 from .kube import Json
+
+TRUSTED_STORES_ENV = "CIUIC_TRUSTED_STORES"
+"""This variable lists the endpoints and volumes for which the plugin may use its user's own rights, separated by commas."""
+AWS_ENDPOINT = "https://s3.amazonaws.com"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,7 +30,7 @@ class RunLocation:
     s3: Json = field(default_factory=dict)
     """The job's `checkpoint.s3`."""
     job: Json | None = None
-    """The job, if it is known. A temporary pod gets its service account, user and placement."""
+    """The job, if it is known. Whoever may edit it has chosen all other fields, except `class_template`."""
     class_template: Json = field(default_factory=dict)
     """The pod template of the job's class, or of the namespace's default class. An administrator has written it."""
 
@@ -46,6 +55,28 @@ class RunLocation:
             return None
         location = cls.from_settings(metadata["namespace"], metadata["name"], checkpoint | {"path": path}, job)
         return replace(location, class_template=read_pinned_class(job).pod_template)
+
+    def check(self) -> None:
+        """Raise CliError unless the run is a directory below the root of a bucket or a volume."""
+        if not re.fullmatch(CHECKPOINT_URI_PATTERN, self.path) or not is_plain_path(self.prefix):
+            raise CliError(
+                f"{self.uri!r} is not the location of a run; use a checkpoint.path that begins with s3:// or pvc://, and no"
+                " empty, '.' or '..' segments in it or in checkpoint.run"
+            )
+
+    @property
+    def address(self) -> str:
+        """Return the URL of the store's endpoint, or `pvc://CLAIM`."""
+        return self.root_uri if self.path.startswith(PVC_SCHEME) else format_endpoint(self.s3)
+
+    @property
+    def is_trusted(self) -> bool:
+        listed = os.environ.get(TRUSTED_STORES_ENV, "").split(",")
+        return self.address in {entry.strip().rstrip("/") for entry in listed}
+
+    @property
+    def trust_setting(self) -> str:
+        return f"{TRUSTED_STORES_ENV}={shlex.quote(self.address)}"
 
     @property
     def uri(self) -> str:
@@ -76,3 +107,8 @@ class RunLocation:
             path_style=self.s3.get("pathStyle"),
             directory=STORE_VOLUME_PATH if self.path.startswith(PVC_SCHEME) else None,
         )
+
+
+def format_endpoint(s3: Json) -> str:
+    """Return the URL that a `checkpoint.s3` block selects."""
+    return str(s3.get("endpoint") or AWS_ENDPOINT).rstrip("/")

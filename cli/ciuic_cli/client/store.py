@@ -2,12 +2,12 @@
 
 The user needs only Kubernetes credentials. `open_run_store` takes the first route that works:
 
-1. Directly, if the store is a bucket, its endpoint answers this machine and the user may read its Secret. This is fastest, and it
-   also works when the cluster is full.
-2. Through a temporary pod, which has the run's volume, and the job's network and identity if the job exists.
-   See `ciuic_store.backends.remote`.
+1. Directly, if the store is a bucket, its endpoint answers this machine and the user may read its Secret. This is fastest.
+2. Through a pod in the job's namespace. See `store_pod.py`.
 
-Both give the same `Store`, so no caller depends on the route.
+Both give the same `Store`, so no caller depends on the route. The first one lends this machine's network and identity to whoever
+has chosen the store. It is therefore never taken for an endpoint that only a job names, or without a Secret, unless the user has
+listed the endpoint in CIUIC_TRUSTED_STORES.
 """
 
 import socket
@@ -17,20 +17,20 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 
-from ciuic_api.spec.job_class import apply_class, pin_class
+from ciuic_api.spec.job_class import apply_class, pin_class, read_pinned_class
+from ciuic_api.wire.agent_config import STORE_KEYS
 from ciuic_cli.common.errors import ApiRejectedError, CliError, NotFoundError
-from ciuic_store.backends.base import Store, StoreError
+from ciuic_store.backends.base import Store, StoreError, StoreRejectedError
 from ciuic_store.backends.remote import RemoteStore
 from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.pins import PinRefusedError
 
 from .kube import Cluster, Json
-from .location import RunLocation
+from .location import AWS_ENDPOINT, RunLocation, format_endpoint
 from .store_pod import StoreServer
 
 CONNECT_SECONDS = 1.0
-AWS_ENDPOINT = "https://s3.amazonaws.com"
 
 
 def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> RunLocation:
@@ -69,37 +69,69 @@ def open_run_store(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
 
     Raises CliError, also for the store's errors that leave the block. A temporary pod is awaited only on the first request.
     """
+    location.check()
     cluster = cluster.with_namespace(location.namespace)
     try:
         if store := _open_directly(cluster, location):
             yield store
-            return
-        server = StoreServer(cluster, location)
-        try:
-            with closing(RemoteStore(server.connect, location.root_uri)) as remote:
-                yield remote
-        finally:
-            server.delete()
+        else:
+            with _open_remotely(cluster, location) as store:
+                yield store
     except (StoreError, ExportError, PinRefusedError) as error:
         raise CliError(str(error)) from error
     except DamagedCheckpointError as error:
         raise CliError(f"the checkpoint is damaged: {error}; choose another with --checkpoint") from error
 
 
-def _open_directly(cluster: Cluster, location: RunLocation) -> Store | None:
-    config = location.config
-    if config.directory is not None:
-        return None
+@contextmanager
+def _open_remotely(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
+    alternative = ""
+    if location.config.directory is None and not _may_connect(location):
+        keys = "" if location.secret_name else " with its own cloud credentials"
+        alternative = f"If you trust this store, set {location.trust_setting} to use it from this machine{keys}"
     try:
-        keys = cluster.read_secret(location.secret_name) if location.secret_name else None
-    except NotFoundError as error:
-        raise CliError(
-            f"the store's Secret {location.secret_name} does not exist in namespace {location.namespace}; create it with the"
-            " keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-        ) from error
-    except ApiRejectedError:
+        server = StoreServer(cluster, location)
+    except CliError as error:
+        raise CliError(_join_sentences(str(error), alternative)) from error
+    with closing(server), closing(RemoteStore(server.connect, location.root_uri)) as remote:
+        try:
+            yield remote
+        except StoreRejectedError as error:
+            raise CliError(_join_sentences(str(error), server.limitation or alternative)) from error
+
+
+def _join_sentences(first: str, second: str) -> str:
+    return f"{first.rstrip('.')}. {second}" if second else first
+
+
+def _may_connect(location: RunLocation) -> bool:
+    """Return whether this machine may send requests to the endpoint of a bucket."""
+    if location.is_trusted:
+        return True
+    if location.secret_name is None:
+        return False
+    job = location.job
+    if job is None or "uid" not in job["metadata"]:  # The user or the namespace's class has named the store.
+        return True
+    return location.address in (AWS_ENDPOINT, format_endpoint(read_pinned_class(job).store.get("s3", {})))
+
+
+def _open_directly(cluster: Cluster, location: RunLocation) -> Store | None:
+    config, keys = location.config, None
+    if config.directory is not None or not _may_connect(location):
         return None
-    if not _accepts_connections(config.endpoint or AWS_ENDPOINT):
+    if location.secret_name is not None:
+        subject = f"the store's Secret {location.secret_name}"
+        remedy = f"in namespace {location.namespace}; it needs the keys {' and '.join(STORE_KEYS[:2])}"
+        try:
+            keys = cluster.read_secret(location.secret_name)
+        except NotFoundError as error:
+            raise CliError(f"{subject} does not exist {remedy}") from error
+        except ApiRejectedError:
+            return None
+        if not all(map(keys.get, STORE_KEYS[:2])):  # boto3 would take this machine's credentials instead.
+            raise CliError(f"{subject} is incomplete {remedy}")
+    if not _accepts_connections(location.address):
         return None
     from ciuic_store.backends.s3 import S3Store  # Importing boto3 is slow.
 

@@ -22,7 +22,7 @@ from ciuic_cli.client.job_summary import read_status
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import OperatorMonitor
 from ciuic_cli.client.store import locate_run
-from ciuic_cli.client.store_pod import find_image, run_in_pod
+from ciuic_cli.client.store_pod import read_published, run_in_pod
 from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.errors import CliError
 from ciuic_cli.common.output import OutputFormat, print_data
@@ -221,7 +221,7 @@ def export_checkpoint(
         )  # Only the built-in trainer has one.
     program: tuple[str, ...] = (*STORE_COMMAND, "export")
     if is_model:
-        program, image = MODEL_EXPORT_COMMAND, image or find_image(cluster, names.ANNOTATION_TRAINER_IMAGE)
+        program, image = MODEL_EXPORT_COMMAND, image or read_published(cluster, names.ANNOTATION_TRAINER_IMAGE)
     elif model_options or image:
         raise CliError(
             "a custom script's files are exported unchanged; remove --dtype, --data, --pretrained, --adapter,"

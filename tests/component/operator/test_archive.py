@@ -40,6 +40,7 @@ async def test_log_and_curves_outlive_the_pod_and_the_job(
     s3.start()
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setenv("CIUIC_TRUSTED_STORES", s3.endpoint)
     pods = Pods(job, tmp_path, s3.environment(), None)
     await operator.start()
     kubelet = asyncio.create_task(pods.run())

@@ -73,6 +73,7 @@ class Script:
             *(sys.executable, "-m", "ciuic_cli", command, self.job.name, "-n", self.job.namespace, *options),
             env=os.environ
             | self.s3.environment()
+            | {"CIUIC_TRUSTED_STORES": self.s3.endpoint}
             | {"KUBECONFIG": str(self.job.api.kubeconfig), "COLUMNS": "200", "PYTHONWARNINGS": "ignore"},
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,

@@ -15,7 +15,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_cli.client.kube import Cluster
 from ciuic_cli.client.liveness import LEASE_PATH
 from ciuic_cli.client.location import RunLocation
-from ciuic_cli.client.store_pod import build_pod
+from ciuic_cli.client.store_pod_spec import build_pod
 from ciuic_store.backends.base import StoreFullError
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.repository import CheckpointRepository
@@ -168,9 +168,10 @@ def test_model_is_exported_in_the_operators_image(checkpoints: Checkpoints, api:
     (container,) = spec["containers"]
     arguments = ["pvc://shared/runs/x/tiny", "/ciuic-export/model", "--checkpoint=latest", "--dtype=fp32"]
     assert (container["image"], container["command"]) == ("trainer:1", ["ciuic-export", *arguments])
-    assert container["resources"]["limits"] == {"memory": "1Ti"} and spec["serviceAccountName"] == "training"
-    assert [volume for volume in spec["volumes"] if "persistentVolumeClaim" in volume] == [VOLUME]
-    assert [mount["name"] for mount in container["volumeMounts"]].count("data") == 3
+    assert container["resources"]["limits"] == {"memory": str(2**40)} and spec["serviceAccountName"] == "training"
+    (claim,) = (volume["name"] for volume in spec["volumes"] if "persistentVolumeClaim" in volume)
+    paths = {mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == claim}
+    assert paths == {"/data", "/ciuic-export", "/ciuic/checkpoints"}
     assert container["securityContext"]["runAsUser"] == 7 and "privileged" not in container["securityContext"]
 
 

@@ -5,6 +5,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +21,9 @@ from ciuic_cli.client.store import locate_run, open_run_store
 from ciuic_cli.client.store_pod import LABEL_STORE_POD
 from ciuic_cli.common.errors import CliError
 from ciuic_store.backends import remote
-from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError, WriteConflictError
+from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError, WriteConflictError
 from ciuic_store.backends.directory import DirectoryStore
-from tests.support.kube_objects import job_class
+from tests.support.kube_objects import job_body, job_class, pod_body
 from tests.unit.cli.test_commands import JOBS, PODS, FakeApi
 
 VOLUME = RunLocation(namespace="x", path="pvc://shared/runs", run="x/tiny")
@@ -137,11 +138,52 @@ def test_pod_is_replaced_by_one_that_runs_as_the_owner_of_the_run(
     assert list_deleted_pods(api).count("server") == 2
 
 
-def test_run_can_be_read_if_its_owner_is_refused(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_pod_runs_as_root_only_on_request(api: FakeApi, monkeypatch: pytest.MonkeyPatch, is_trusted: bool) -> None:
     monkeypatch.setattr(Cluster, "execute", lambda *_: (0, "0:0"))
-    with open_run_store(Cluster(api, "x"), VOLUME) as store:
-        api.responses[f"POST {PODS}"] = (403, {"message": "violates PodSecurity"})
+    monkeypatch.setenv("CIUIC_TRUSTED_STORES", "pvc://shared" if is_trusted else "pvc://other")
+    with pytest.raises(CliError) as raised, open_run_store(Cluster(api, "x"), VOLUME) as store:
         assert store.list(VOLUME.prefix) == []
+        raise StoreRejectedError("denied")
+    assert ("CIUIC_TRUSTED_STORES=pvc://shared" in str(raised.value)) != is_trusted
+    containers = [parts["body"]["spec"]["containers"][0] for method, _, parts in api.requests if method == "POST"]
+    assert any(container["securityContext"].get("runAsUser") == 0 for container in containers) == is_trusted
+
+
+def test_run_can_be_read_if_its_owner_is_refused(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Cluster, "execute", lambda *_: (0, "1234:0"))
+    with open_run_store(Cluster(api, "x"), VOLUME) as store:
+        api.responses[f"POST {PODS}"] = (403, {"message": "violates a policy"})
+        assert store.list(VOLUME.prefix) == []
+
+
+@pytest.mark.parametrize("obstacle", [None, "quota", "full cluster", "root", "no Secret"])
+def test_pod_of_the_job_serves_the_store_only_if_no_other_can(
+    api: FakeApi, monkeypatch: pytest.MonkeyPatch, obstacle: str | None
+) -> None:
+    status = {"containerStatuses": [{"name": "trainer", "state": {"running": {}}}]}
+    pods = [pod_body(f"tiny-{slot}", slot=slot, spec={}, status=status) for slot in range(2)]
+    monkeypatch.setattr(Cluster, "list_pods", lambda *_: pods)
+    location = replace(VOLUME, job=job_body())
+    if obstacle == "quota":
+        api.responses[f"POST {PODS}"] = (403, {"message": "exceeded quota"})
+    elif obstacle == "full cluster":
+        pending = {"phase": "Pending", "conditions": [{"reason": "Unschedulable"}]}
+        api.responses[f"GET {PODS}/server"] = (200, {"status": pending})
+    elif obstacle == "root":
+        monkeypatch.setattr(Cluster, "execute", lambda *_: (0, "0:0"))
+    elif obstacle == "no Secret":
+        location = replace(location, path="s3://bucket")
+    open_stream, used = Cluster.open_stream, []
+
+    def record(cluster: Cluster, pod: str, *arguments: Any) -> object:
+        used.append(pod)
+        return open_stream(cluster, pod, *arguments)
+
+    monkeypatch.setattr(Cluster, "open_stream", record)
+    with open_run_store(Cluster(api, "x"), location) as store:
+        assert store.list(VOLUME.prefix) == []
+    assert used == ["tiny-1" if obstacle else "server"] and "tiny-1" not in list_deleted_pods(api)
 
 
 def test_default_keys_are_used_only_for_the_default_store(api: FakeApi) -> None:
