@@ -41,6 +41,8 @@ LEASE_NAME = "deepseekjob-operator"
 ANNOTATION_AGENT_IMAGE = "ciuic.io/agent-image"
 ANNOTATION_TRAINER_IMAGE = "ciuic.io/trainer-image"
 """The leader publishes its default images in these annotations of the Lease, which every user can read."""
+ANNOTATION_CLUSTER = "ciuic.io/cluster"
+"""An annotation of the Lease with the UID by which the claims in a store name this cluster."""
 
 JSON_RECORD_PREFIX = re.compile(r'\{"kind": "[a-z-]+", "time": ')
 """Matches the start of a structured JSON record in a rank's output. Rank 0 also logs a human-readable version."""

@@ -11,6 +11,7 @@ from .commands import (
     checkpoints,
     convert,
     dashboard,
+    delete,
     diagnostics,
     doctor,
     download,
@@ -57,7 +58,7 @@ app.command("stop")(lifecycle.stop_job)
 app.command("suspend", hidden=True)(lifecycle.stop_job)
 app.command("resume")(lifecycle.resume_job)
 app.command("restart")(lifecycle.restart_job)
-app.command("delete")(lifecycle.delete_job)
+app.command("delete")(delete.delete_job)
 app.command("download")(download.download_results)
 app.command("avoid-node")(lifecycle.avoid_node)
 app.command("nodes")(nodes.manage_nodes)

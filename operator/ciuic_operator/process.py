@@ -33,7 +33,7 @@ from typing import Any, TypeVar
 import kopf
 import uvloop
 
-from ciuic_api.names import ANNOTATION_AGENT_IMAGE, ANNOTATION_TRAINER_IMAGE
+from ciuic_api.names import ANNOTATION_AGENT_IMAGE, ANNOTATION_CLUSTER, ANNOTATION_TRAINER_IMAGE
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.loop_guard import guard_loop_if_requested
 from ciuic_api.runtime.tasks import describe_failure, race, spawn, wait_for_failure
@@ -185,6 +185,7 @@ async def run_as_leader(
     start("lease", hold_lease())
     try:
         cluster = await run_unless_stopped(stop, retry_api_call("the cluster UID", kube.cluster_uid))
+        lease.publish(ANNOTATION_CLUSTER, cluster)
         rotator = CertificateRotator(kube, config)
         await run_unless_stopped(stop, retry_api_call("the agent server's certificate", rotator.synchronize))
         metrics.certificate_expiry.set_function(lambda: rotator.expires_at.timestamp() if rotator.expires_at else 0.0)

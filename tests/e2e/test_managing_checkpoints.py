@@ -61,6 +61,8 @@ def test_run_of_a_deleted_job_is_managed_on_a_volume(
     )
     body = script("second", SCRIPT, nodes=1, checkpoint=checkpoint | {"run": "second"}, podTemplate=template)
     assert apply(body).wait_state("Complete")["checkpoints"]["restored"] == {"step": 1, "attempt": 1}
+    deepseek("delete", "first", "--purge", "--yes", "--store=pvc://shared/runs", "-n", namespace)
+    assert not list((volume / "runs" / namespace / "first").iterdir()) and list((volume / "runs/second").iterdir())
 
 
 def test_model_in_s3_is_verified_and_exported_without_its_job(

@@ -11,6 +11,7 @@ import yaml
 from ciuic_cli.client.store_pod import LABEL_STORE_POD
 from tests.e2e.conftest import Operator
 from tests.support.cluster import jobs
+from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import TrainingJob, wait_until
 from tests.support.kube_objects import job_class
@@ -120,3 +121,27 @@ def test_each_step_of_the_loop_takes_one_command(
     assert not (project / "low/train.py").exists()
     list_servers = ("get", "pods", "-n", namespace, "-l", LABEL_STORE_POD, "-o", "name")
     wait_until("the temporary pods are gone", lambda: not kubectl(*list_servers).stdout)
+
+
+@pytest.mark.suite("pods")
+def test_store_is_usable_while_a_job_fills_its_quota_and_is_then_purged(
+    project: Path, keyless_kubeconfig: Path, deepseek: Command, kubectl: Command, namespace: str, s3: S3
+) -> None:
+    def call(*arguments: str) -> str:
+        return str(deepseek("-n", namespace, "--kubeconfig", str(keyless_kubeconfig), *arguments).stdout)
+
+    amounts = {"min": {"cpu": "50m"}, "defaultRequest": {"cpu": "50m"}, "default": {"cpu": "1", "memory": "1Gi"}}
+    body = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "plugin"}}
+    kubectl("apply", "-n", namespace, "-f", "-", stdin=body | {"spec": {"limits": [{"type": "Container", **amounts}]}})
+    script = "echo result > result.txt; echo started; test $CIUIC_ATTEMPT = 1 && exit 3; exec sleep 600"
+    call("run", "--detach", "--gpus", "0", "--no-requirements", "--name", "full", "--", "sh", "-c", script)
+    job = TrainingJob(kubectl, namespace, "full", {})
+    wait_until("the second attempt runs", lambda: call("logs", "full").count("started") == 2)
+    kubectl("create", "quota", "plugin", "-n", namespace, "--hard=pods=1,limits.cpu=8,limits.memory=16Gi")
+    used = ("get", "quota", "plugin", "-n", namespace, "-o", "jsonpath={.status.used.pods}")
+    wait_until("the quota is full", lambda: kubectl(*used).stdout == "1")
+    assert "has no checkpoints" in call("checkpoints", "list", "full")
+    assert call("logs", "full", "--run", f"{namespace}/full").count("started") >= 1
+    assert job.status()["attempt"] == 2 and s3.keys(f"{namespace}/full")
+    assert "Purged" in call("delete", "full", "--purge", "--yes")
+    assert not s3.keys(f"{namespace}/full")

@@ -124,7 +124,7 @@ class RunPolicy(Schema):
     ttl_seconds_after_finished: Annotated[
         int | None, bounded("runPolicy.ttlSecondsAfterFinished", 0, 10**8, "86400 keeps the job for a day")
     ] = None
-    """The job is deleted this many seconds after it finishes. By default, it is kept."""
+    """The job is deleted this many seconds after it finishes, and its run stays in the store. By default, it is kept."""
     clean_pod_policy: CleanPodPolicy = CleanPodPolicy.RUNNING
     """Selects the pods to delete when the job finishes: those that are still running, all, or none. With `Running`, a pod
     in which only a sidecar is running is stopped but not deleted, so that its logs are kept, unless the sidecar

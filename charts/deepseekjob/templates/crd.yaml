@@ -2390,7 +2390,8 @@ spec:
                       rule: self >= 1 && self <= 100000000
                   ttlSecondsAfterFinished:
                     type: integer
-                    description: The job is deleted this many seconds after it finishes. By default, it is kept.
+                    description: The job is deleted this many seconds after it finishes, and its run stays in the store. By
+                      default, it is kept.
                     x-kubernetes-validations:
                     - message: runPolicy.ttlSecondsAfterFinished must be from 0 to 100000000; 86400 keeps the job for a day
                       rule: self >= 0 && self <= 100000000

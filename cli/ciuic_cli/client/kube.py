@@ -259,8 +259,10 @@ class Cluster:
             self._require_crd()
             raise
 
-    def delete_job(self, name: str) -> None:
-        self._call("DELETE", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}", {}).drain_conn()
+    def delete_job(self, name: str, uid: str | None = None) -> None:
+        """Delete a job. With `uid`, raises ApiRejectedError if it has been replaced by another of that name."""
+        options = {"preconditions": {"uid": uid}} if uid else None
+        self._call("DELETE", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}", {}, options).drain_conn()
 
     def suspend(self, job: Json, suspended: bool) -> None:
         """Set the job's `spec.runPolicy.suspend` field."""

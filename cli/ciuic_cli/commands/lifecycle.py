@@ -1,10 +1,8 @@
-"""The `stop`, `resume`, `restart`, `delete` and `avoid-node` subcommands."""
+"""The `stop`, `resume`, `restart` and `avoid-node` subcommands."""
 
 import io
-import shlex
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Annotated
@@ -34,7 +32,7 @@ from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.liveness import OperatorMonitor
 from ciuic_cli.client.location import RunLocation
 from ciuic_cli.client.store import open_run_store
-from ciuic_cli.common.console import out, print_hint, print_warning
+from ciuic_cli.common.console import out, print_hint
 from ciuic_cli.common.errors import ApiRejectedError, CliError
 from ciuic_cli.views.status import RESUME_COLORS
 
@@ -68,7 +66,7 @@ def stop_job(
     if job.state != State.SUSPENDED:
         out.print(f"Job {name} finished before it was stopped ({job.state}: {job.message})", soft_wrap=True)
         return
-    out.print(f"Stopped {name}{f' at step {job.step:,}' if job.step else ''}. {_describe_saved(job)}", soft_wrap=True)
+    out.print(f"Stopped {name}{f' at step {job.step:,}' if job.step else ''}. {describe_saved(job)}", soft_wrap=True)
     print_hint(f"To continue:  kubectl deepseek resume {name}{format_options(cluster)}")
     print_hint(f"To remove it:  kubectl deepseek delete {name}{format_options(cluster)}")
 
@@ -98,7 +96,7 @@ def _wait_until_stopped(cluster: Cluster, name: str, timeout_seconds: int) -> Jo
     raise CliError(f"{name} was resumed before it had stopped")
 
 
-def _describe_saved(job: JobSummary) -> str:
+def describe_saved(job: JobSummary) -> str:
     if job.last_committed is None:
         return "No checkpoint of it is known to be in the store."
     return f"Its newest checkpoint in the store is from step {job.last_committed.step:,}."
@@ -114,46 +112,6 @@ def resume_job(
         return
     out.print(f"Resuming job {name}.")
     print_watch_hint(cluster, name)
-
-
-def delete_job(
-    name: JobName, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
-) -> None:
-    """Delete a job and its pods. Everything in its store stays.
-
-    This does not wait for a final checkpoint. To save one, stop the job first.
-    """
-    cluster = kube.connect(kubeconfig, context, namespace)
-    body = cluster.get_job(name)
-    job, location = summarize_job(body, []), RunLocation.from_job(body)
-    options = format_options(cluster) + (_format_store_options(cluster, name, location) if location else "")
-    cluster.delete_job(name)
-    out.print(f"Deleted job {name}.")
-    if location is None:
-        out.print("It had no store, so its log and the files in its pods are deleted too.")
-        return
-    if job.ranks_started and job.state not in (*TERMINAL, State.SUSPENDED):
-        print_warning("the job was still running, so its steps since the newest checkpoint may be lost")
-    out.print(
-        f"The log, metrics, code, outputs and checkpoints that it has stored stay in {location.uri}", soft_wrap=True
-    )
-    out.print(_describe_saved(job))
-    print_hint(f"To read the log:     kubectl deepseek logs {name}{options}")
-    print_hint(f"To get the outputs:  kubectl deepseek download {name}{options}")
-    print_hint(f"To list checkpoints: kubectl deepseek checkpoints list {name}{options}")
-    print_hint("To free the space, delete that directory with the tools of your store.")
-
-
-def _format_store_options(cluster: Cluster, name: str, location: RunLocation) -> str:
-    """Return the options that other commands need to find a run after its job has been deleted."""
-    options = {"run": location.run if location.run != default_run(location.namespace, name) else None}
-    default_path = ""
-    with suppress(CliError):
-        default_path = cluster.find_class().store.get("path", "")
-    if location.path != default_path.rstrip("/"):
-        endpoint = location.s3.get("endpoint")
-        options |= {"store": location.path, "store-secret": location.secret_name, "store-endpoint": endpoint}
-    return "".join(f" --{option} {shlex.quote(value)}" for option, value in options.items() if value)
 
 
 def restart_job(

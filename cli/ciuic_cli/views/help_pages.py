@@ -38,7 +38,7 @@ EXAMPLES = {
     "stop": ("stop my-job", "stop my-job --timeout 0"),
     "resume": ("resume my-job",),
     "restart": ("restart my-job", "restart my-job --rehearse", "restart my-job --from-step 900"),
-    "delete": ("delete my-job",),
+    "delete": ("delete my-job", "delete my-job --purge", "delete --purge --older-than 30d"),
     "avoid-node": ("avoid-node my-job gpu-07", "avoid-node my-job gpu-07 --undo"),
     "download": ("download my-job", "download my-job ./model --checkpoint latest"),
     "checkpoints": ("checkpoints list my-job", "checkpoints save my-job"),

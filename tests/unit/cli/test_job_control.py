@@ -90,6 +90,7 @@ def test_delete_says_what_stays(
     assert all(text in output for text in texts), output
 
     del api.responses[f"GET {TINY}"]
+    monkeypatch.setattr("ciuic_cli.commands.delete.read_published", lambda *_: "cluster")
     opened = []
 
     def open_store(_cluster: Cluster, location: RunLocation) -> None:
@@ -99,7 +100,7 @@ def test_delete_says_what_stays(
     for command in re.findall(r"kubectl deepseek (.*)", output):
         monkeypatch.setattr("ciuic_cli.client.store._open_directly", open_store)
         run(monkeypatch, api, *command.split())
-    assert len(opened) == (3 if checkpoint else 0)
+    assert len(opened) == (4 if checkpoint else 0)
     for location in opened:
         assert f"stay in {location.uri}\n" in output and location.secret_name == checkpoint.get("secretName")
 

@@ -118,8 +118,8 @@ class Lease:
     ) -> None:
         self._client = client
         self._release = release
-        self._images = images or {}
-        """The images for the plugin's temporary pods, by the annotation in which they are published."""
+        self._published = images or {}
+        """The annotations for the plugin, such as the images of its temporary pods."""
         self._pod = f"{pod_name}/{pod_uid}"
         self._pod_uid = pod_uid
         self._identity = f"{release}/{pod_uid or 'outside'}/{process}"
@@ -128,6 +128,10 @@ class Lease:
         self._clock = clock
         self._renewed_at = float("-inf")
         self._body: JsonObject = {}
+
+    def publish(self, annotation: str, value: str) -> None:
+        """Add an annotation from the next renewal on. Any thread can call this."""
+        self._published = {**self._published, annotation: value}
 
     def is_held(self) -> bool:
         return self._clock() - self._renewed_at < self._seconds * HELD_FRACTION
@@ -271,7 +275,7 @@ class Lease:
             **(meta.get("annotations") or {}),
             ANNOTATION_RELEASE: self._release,
             ANNOTATION_POD: self._pod,
-            **self._images,
+            **self._published,
         }
         return {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": meta, "spec": spec}
 

@@ -1,0 +1,180 @@
+"""Deletes whole runs from a store.
+
+A job can name any path, so its spec proves nothing. `plan_purge` accepts a run only if the store itself records it as that job's,
+and selects only the directories that agents write. Datasets, files of other origin and runs nested in this one stay.
+
+`purge_run` deletes the manifests first and the claims last. An interrupted purge thus leaves no checkpoint that seems intact, and
+the run still has its owner, so the command can be repeated.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import partial
+
+from ciuic_api.wire.agent_config import get_code_key
+from ciuic_api.wire.messages import Owner
+from ciuic_cli.common.errors import CliError
+from ciuic_store.backends.base import ObjectInfo, Store, StoreRejectedError, call_with_retries
+from ciuic_store.claims import ClaimLog
+from ciuic_store.local_files import is_plain_path
+from ciuic_store.pins import PinSet
+from ciuic_store.run_archive import MAX_CONCURRENCY, RunArchive
+
+from .kube import Json
+from .location import RunLocation
+
+PARTS = (
+    *("manifests", "steps", "outputs", "diagnostics", "logs", "code", "directories", "pins", "attempts"),
+    *("fingerprint.json", "starts", "archive", "claims"),
+)
+"""What agents write to a run, in the order of its deletion. See `ciuic_store.repository`."""
+BATCH_OBJECTS = 500
+_NESTED_CLAIM = re.compile(r"(.+/)claims/g\d+\.[\w.-]+\.json")
+
+
+class PurgeRefusedError(CliError):
+    """The run is not the job's, or somebody still needs it."""
+
+
+@dataclass(frozen=True)
+class PurgePlan:
+    location: RunLocation
+    owner: Owner
+    parts: dict[str, list[ObjectInfo]]
+    """The objects to delete, by their entry in PARTS."""
+    kept: list[ObjectInfo]
+    other_runs: tuple[str, ...]
+    """The key prefixes of the runs that are nested in this one."""
+
+    @property
+    def objects(self) -> list[ObjectInfo]:
+        return [entry for entries in self.parts.values() for entry in entries]
+
+    @property
+    def modified(self) -> datetime:
+        return max(entry.modified for entry in self.objects)
+
+
+def read_owner(store: Store, location: RunLocation, cluster_uid: str) -> Owner | None:
+    """Return the job that the store records for a run. Raises StoreError."""
+    if owner := ClaimLog(store, location.prefix).read_owner(""):
+        return owner
+    # A job that fails before its first attempt leaves its code and its log, but no claim. Checkpoints would be those of a fork.
+    summaries = RunArchive(store, location.prefix).list_summaries()
+    if len({(summary.namespace, summary.name) for summary in summaries}) > 1:
+        return None
+    if store.list(f"{location.prefix}/manifests/"):
+        return None
+    if summaries:
+        last = summaries[-1]
+        return Owner(uid=last.uid, cluster=cluster_uid, namespace=last.namespace, name=last.name)
+    job = location.job
+    if job is not None and "code" in job["spec"]:  # Its pods have never started.
+        snapshot = get_code_key(location.prefix, job["spec"]["code"]["digest"])
+        if [entry.key for entry in store.list(f"{location.prefix}/")] == [snapshot]:
+            metadata = job["metadata"]
+            return Owner(uid=metadata["uid"], cluster=cluster_uid, namespace=location.namespace, name=metadata["name"])
+    return None
+
+
+def plan_purge(
+    store: Store, location: RunLocation, name: str, uid: str | None, cluster_uid: str, jobs: Sequence[Json]
+) -> PurgePlan:
+    """Select the objects of the job `name`, whose UID is None if it was deleted. Raises PurgeRefusedError or StoreError.
+
+    `jobs` are all jobs of the namespace. A job elsewhere that uses the run has replaced this one as its owner.
+    """
+    uri, owner = location.uri, read_owner(store, location, cluster_uid)
+    if owner is None:
+        raise PurgeRefusedError(
+            f"the store does not record {uri} as the run of job {name}; check the name, --run and --store"
+        )
+    if owner.cluster != cluster_uid:
+        raise PurgeRefusedError(
+            f"{uri} belongs to job {owner.namespace}/{owner.name} in another cluster; purge it there"
+        )
+    if (owner.namespace, owner.name) != (location.namespace, name):
+        raise PurgeRefusedError(f"{uri} belongs to job {owner.namespace}/{owner.name}; purge it with that name")
+    if uid not in (None, owner.uid):
+        raise PurgeRefusedError(
+            f"{uri} belongs to another job that is also named {name}; `delete` without --purge removes only the job"
+        )
+    _require_unused(location, owner, [job for job in jobs if job["metadata"]["uid"] != uid])
+    for pin in PinSet(store, location.prefix).read().values():
+        if pin.kind is None and pin.is_active(datetime.now(UTC)):
+            raise PurgeRefusedError(
+                f"checkpoint {pin.checkpoint} of {uri} is {pin.describe()}; `kubectl deepseek checkpoints unpin` removes"
+                " the pin"
+            )
+    root = f"{location.prefix}/"
+    listed = [entry for entry in store.list(root) if entry.key.startswith(root)]
+    nested = {match[1] for entry in listed if (match := _NESTED_CLAIM.fullmatch(entry.key))}
+    nested |= {f"{other.prefix}/" for _, other in _list_locations(jobs) if other.uri.startswith(f"{uri}/")}
+    other_runs = tuple(nested - {root})
+    plan = PurgePlan(location, owner, {part: [] for part in PARTS}, [], other_runs)
+    for entry in listed:
+        path = entry.key.removeprefix(root)
+        is_foreign = entry.key.startswith(other_runs) or not is_plain_path(path.removesuffix("/"))
+        (plan.kept if is_foreign else plan.parts.get(path.partition("/")[0], plan.kept)).append(entry)
+    return plan
+
+
+def _require_unused(location: RunLocation, owner: Owner, others: Sequence[Json]) -> None:
+    """Raise PurgeRefusedError if one of the jobs owns the run, trains in it or names it as a source."""
+    mention = re.compile(rf"{re.escape(location.uri)}(?![\w.-]|/datasets\b)")
+    users = [job for job, other in _list_locations(others) if other.uri == location.uri]
+    users += [job for job in others if job["metadata"]["uid"] == owner.uid]
+    users += [job for job in others if mention.search(json.dumps(job["spec"], ensure_ascii=False))]
+    if users:
+        raise PurgeRefusedError(f"job {users[0]['metadata']['name']} uses {location.uri}; delete that job first")
+
+
+def _list_locations(jobs: Sequence[Json]) -> list[tuple[Json, RunLocation]]:
+    return [(job, location) for job in jobs if (location := RunLocation.from_job(job))]
+
+
+def list_owned_runs(store: Store, base: RunLocation, cluster_uid: str) -> Iterator[tuple[RunLocation, Owner]]:
+    """Yield the runs of a namespace's jobs that are directly below `base`, with their owners. Raises StoreError."""
+    directories = store.list_directories(f"{base.prefix}/".lstrip("/"))
+    locations = [replace(base, run=f"{base.run}/{name}".lstrip("/")) for name in directories if is_plain_path(name)]
+
+    def read(location: RunLocation) -> Owner | None:
+        try:
+            return read_owner(store, location, cluster_uid)
+        except StoreRejectedError:  # The keys may not cover the runs of other teams.
+            return None
+
+    with ThreadPoolExecutor(MAX_CONCURRENCY, "owners") as pool:
+        owners = list(pool.map(read, locations))
+    for location, owner in zip(locations, owners, strict=True):
+        if owner is not None and (owner.cluster, owner.namespace) == (cluster_uid, base.namespace):
+            yield location, owner
+
+
+def purge_run(store: Store, plan: PurgePlan, report_objects: Callable[[int], object]) -> None:
+    """Delete the objects of a plan. Raises StoreError, or PurgeRefusedError if a job claims the run in the meantime."""
+    root, claims = f"{plan.location.prefix}/", ClaimLog(store, plan.location.prefix)
+    planned = {entry.key for entry in plan.parts["claims"]}
+
+    def delete(key: str) -> None:
+        call_with_retries(partial(store.delete, key))
+
+    for part, entries in plan.parts.items():
+        keys, concurrency = [entry.key for entry in entries], MAX_CONCURRENCY
+        if part == "claims":  # The newest claim names the owner, so it is the last to go.
+            order = {claim.key: index for index, claim in enumerate(claims.list_claims())}
+            keys, concurrency = sorted(keys, key=lambda key: order.get(key, -1)), 1
+        for start in range(0, len(keys), BATCH_OBJECTS):
+            if any(claim.key not in planned for claim in call_with_retries(claims.list_claims)):
+                raise PurgeRefusedError(f"a job has started in {plan.location.uri} during the purge, which was stopped")
+            with ThreadPoolExecutor(concurrency, "purge") as pool:
+                report_objects(len(list(pool.map(delete, keys[start : start + BATCH_OBJECTS]))))
+        if part == "steps":
+            for upload in store.list_incomplete_uploads(root):
+                path = upload.key.removeprefix(root)
+                if path.partition("/")[0] in PARTS and not upload.key.startswith(plan.other_runs):
+                    store.abort(upload)

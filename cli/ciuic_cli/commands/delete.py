@@ -1,0 +1,259 @@
+"""The `delete` subcommand, which removes a job and, with --purge, its run."""
+
+import re
+import shlex
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Annotated
+
+import typer
+from rich.progress import Progress
+
+from ciuic.protocol.units import format_bytes
+from ciuic_api import names
+from ciuic_api.plurals import format_count
+from ciuic_api.status.job import TERMINAL, State
+from ciuic_cli.client import kube
+from ciuic_cli.client.job_summary import summarize_job
+from ciuic_cli.client.kube import Cluster, Json
+from ciuic_cli.client.location import RunLocation
+from ciuic_cli.client.purge import PurgePlan, PurgeRefusedError, list_owned_runs, plan_purge, purge_run
+from ciuic_cli.client.store import locate_deleted_run, locate_run, open_run_store
+from ciuic_cli.client.store_pod import read_published
+from ciuic_cli.common.console import err, out, print_hint, print_warning
+from ciuic_cli.common.errors import CliError, NotFoundError
+from ciuic_cli.views.preflight import render_section
+from ciuic_store.backends.base import ObjectInfo, Store, StoreRejectedError, call_with_retries
+
+from .lifecycle import POLL_SECONDS, describe_saved
+from .options import (
+    Context,
+    Kubeconfig,
+    Namespace,
+    RunName,
+    StoreEndpoint,
+    StorePath,
+    StoreSecret,
+    build_store_settings,
+    format_options,
+)
+
+EXIT_TIMEOUT_SECONDS = 1800
+AGE_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+
+
+def delete_job(
+    name: Annotated[str | None, typer.Argument(help="Name of the job.")] = None,
+    purge: Annotated[bool, typer.Option("--purge", help="Also delete its run from the store.")] = False,
+    older_than: Annotated[
+        str | None,
+        typer.Option(help="Instead of a name: purge the runs of deleted jobs that have not changed for 30d, 12h, etc."),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Purge without asking for confirmation.")] = False,
+    run: RunName = None,
+    store_path: StorePath = None,
+    store_secret: StoreSecret = None,
+    store_endpoint: StoreEndpoint = None,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Delete a job and its pods. Its run stays in the store, unless you add --purge.
+
+    This does not wait for a final checkpoint. To save one, stop the job first. --purge shows what it will delete and asks for
+    confirmation. It also works for a job that was deleted or has expired.
+    """
+    settings = build_store_settings(store_path, store_secret, store_endpoint, run)
+    if not purge and (settings or older_than is not None):
+        raise CliError("--older-than, --run and --store select what to purge; add --purge, or remove them")
+    if (name is None) == (older_than is None):
+        raise CliError("pass either the name of a job, or --purge --older-than AGE")
+    if older_than is not None and run is not None:
+        raise CliError("--older-than and --run cannot be combined; remove one of them")
+    age = _parse_age(older_than or "0s")
+    cluster = kube.connect(kubeconfig, context, namespace)
+    if name is None:
+        _purge_old_runs(cluster, settings, age, is_confirmed=yes)
+    elif purge:
+        _purge_job(cluster, name, settings, is_confirmed=yes)
+    else:
+        _delete_job(cluster, cluster.get_job(name))
+
+
+def _parse_age(text: str) -> timedelta:
+    match = re.fullmatch(r"([0-9]{1,5})([smhd])", text)
+    if match is None:
+        raise CliError(f"--older-than is {text!r}; use a number with the unit d, h, m or s, such as 30d")
+    return timedelta(**{AGE_UNITS[match[2]]: int(match[1])})
+
+
+def _delete_job(cluster: Cluster, body: Json) -> None:
+    name, job, location = body["metadata"]["name"], summarize_job(body, []), RunLocation.from_job(body)
+    options = _format_run_options(cluster, name, location) if location else ""
+    cluster.delete_job(name)
+    out.print(f"Deleted job {name}.")
+    if location is None:
+        out.print("It had no store, so its log and the files in its pods are deleted too.")
+        return
+    if job.ranks_started and job.state not in (*TERMINAL, State.SUSPENDED):
+        print_warning("the job was still running, so its steps since the newest checkpoint may be lost")
+    out.print(
+        f"The log, metrics, code, outputs and checkpoints that it has stored stay in {location.uri}", soft_wrap=True
+    )
+    out.print(describe_saved(job))
+    print_hint(f"To read the log:     kubectl deepseek logs {name}{options}")
+    print_hint(f"To get the outputs:  kubectl deepseek download {name}{options}")
+    print_hint(f"To list checkpoints: kubectl deepseek checkpoints list {name}{options}")
+    print_hint(f"To free the space:   kubectl deepseek delete {name} --purge{options}")
+
+
+def _format_run_options(cluster: Cluster, name: str, location: RunLocation) -> str:
+    """Return the options that other commands need to find a run after its job has been deleted."""
+    options = {"run": location.run if location.run != names.default_run(location.namespace, name) else None}
+    default_path = ""
+    with suppress(CliError):
+        default_path = cluster.find_class().store.get("path", "")
+    if location.path != default_path.rstrip("/"):
+        endpoint = location.s3.get("endpoint")
+        options |= {"store": location.path, "store-secret": location.secret_name, "store-endpoint": endpoint}
+    words = (f" --{option} {shlex.quote(value)}" for option, value in options.items() if value)
+    return format_options(cluster) + "".join(words)
+
+
+def _purge_job(cluster: Cluster, name: str, settings: Json, *, is_confirmed: bool) -> None:
+    job = own = None
+    with suppress(NotFoundError):
+        job = cluster.get_job(name)
+        own = RunLocation.from_job(job)
+    if job is not None and own is None and not settings:
+        _delete_job(cluster, job)
+        return
+    location = locate_run(cluster, name, settings)
+    if own is not None and own.uri == location.uri:
+        location = own
+    elif job is not None:
+        print_hint(f"Job {name} has another run, and is not deleted.")
+        job = None
+    uid = job["metadata"]["uid"] if job else None
+    cluster_uid = read_published(cluster, names.ANNOTATION_CLUSTER)
+    with open_run_store(cluster, location) as store:
+        if job is not None and not store.list_directories(f"{location.prefix}/"):
+            cluster.delete_job(name, uid)
+            out.print(f"Deleted job {name}. It has stored nothing in {location.uri}", soft_wrap=True)
+            return
+        plan = plan_purge(store, location, name, uid, cluster_uid, cluster.list_jobs())
+        _print_plan(plan)
+        subject = "this run" if job is None else f"job {name} ({summarize_job(job, []).state}) and its run"
+        _confirm(subject, is_confirmed)
+        if job is not None:
+            cluster.delete_job(name, uid)
+            out.print(f"Deleted job {name}.")
+        try:
+            _purge(cluster, store, plan)
+        except BaseException:
+            command = f"kubectl deepseek delete {name} --purge{_format_run_options(cluster, name, location)}"
+            print_hint(f"The purge did not finish. To continue:  {command}")
+            raise
+
+
+def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_confirmed: bool) -> None:
+    base = locate_deleted_run(cluster, "", settings | {"run": cluster.namespace})
+    if base is None:
+        raise CliError(f"namespace {cluster.namespace} has no default store; name one with --store")
+    cluster_uid, jobs = read_published(cluster, names.ANNOTATION_CLUSTER), cluster.list_jobs()
+    existing, cutoff = {job["metadata"]["uid"] for job in jobs}, datetime.now(UTC) - age
+    with open_run_store(cluster, base) as store:
+        runs, plans = list(list_owned_runs(store, base, cluster_uid)), []
+        with suppress(StoreRejectedError):  # Runs with a chosen name are here, but the keys may not cover it.
+            runs += list_owned_runs(store, replace(base, run=""), cluster_uid)
+        for location, owner in runs:
+            if owner.uid in existing:
+                continue
+            try:
+                plan = plan_purge(store, location, owner.name, None, cluster_uid, jobs)
+            except PurgeRefusedError as error:
+                print_hint(f"Skipped: {error}")
+                continue
+            if plan.modified < cutoff:
+                plans.append(plan)
+        if not plans:
+            out.print(f"{base.path} has no run of a deleted job that is old enough to be purged.", soft_wrap=True)
+            return
+        rows = [
+            (plan.location.run, f"{plan.modified:%Y-%m-%d %H:%M}", len(plan.parts["manifests"]), _sum(plan.objects))
+            for plan in plans
+        ]
+        out.print(render_section(base.path, ("RUN", "LAST CHANGE (UTC)", "CHECKPOINTS", "SIZE"), rows))
+        _confirm(format_count(len(plans), "run"), is_confirmed)
+        for plan in plans:
+            try:
+                _purge(cluster, store, plan)
+            except PurgeRefusedError as error:
+                print_warning(str(error))
+
+
+def _sum(objects: Sequence[ObjectInfo]) -> str:
+    return format_bytes(sum(entry.size_bytes for entry in objects))
+
+
+def _print_plan(plan: PurgePlan) -> None:
+    parts, shown = plan.parts, ("steps", "outputs", "code")
+    rows = [
+        (format_count(len(parts["manifests"]), "checkpoint"), parts["steps"]),
+        ("outputs", parts["outputs"]),
+        ("uploaded code", parts["code"]),
+        ("logs, metrics and records", [entry for part in parts if part not in shown for entry in parts[part]]),
+    ]
+    table = ((content, len(objects), _sum(objects)) for content, objects in rows if objects)
+    out.print(render_section(plan.location.uri, ("TO DELETE", "OBJECTS", "SIZE"), table))
+
+
+def _confirm(subject: str, is_confirmed: bool) -> None:
+    if is_confirmed:
+        return
+    if not sys.stdin.isatty():
+        raise CliError(f"nothing was deleted, because there is no terminal to ask; add --yes to delete {subject}")
+    if not typer.confirm(f"Delete {subject}? This cannot be undone.", err=True):
+        raise CliError("nothing was deleted")
+
+
+def _purge(cluster: Cluster, store: Store, confirmed: PurgePlan) -> None:
+    """Wait until nothing writes to a run, check it again and delete it. Raises CliError or StoreError."""
+    location, owner = confirmed.location, confirmed.owner
+    _wait_for_pods(cluster, owner.uid)
+    jobs = cluster.list_jobs()
+    # The pods have written their last files, and one of them may have served the store.
+    plan = call_with_retries(partial(plan_purge, store, location, owner.name, owner.uid, owner.cluster, jobs))
+    with Progress(console=err, transient=True, disable=not err.is_terminal) as bar:
+        purge_run(store, plan, partial(bar.advance, bar.add_task("Deleting", total=len(plan.objects))))
+    out.print(
+        f"Purged {location.uri}: {format_count(len(plan.objects), 'object')}, {_sum(plan.objects)}.", soft_wrap=True
+    )
+    if kept := sorted({entry.key.removeprefix(f"{location.prefix}/").partition("/")[0] for entry in plan.kept}):
+        out.print(f"Kept {_sum(plan.kept)} that others may use: {', '.join(kept[:10])}", soft_wrap=True)
+
+
+def _wait_for_pods(cluster: Cluster, job_uid: str) -> None:
+    deadline, is_reported = time.monotonic() + EXIT_TIMEOUT_SECONDS, False
+    path, selector = f"/api/v1/namespaces/{cluster.namespace}/pods", f"{names.LABEL_JOB_UID}={job_uid}"
+    while True:
+        pods = [
+            pod for pod in cluster.list_objects(path, selector) if pod["status"]["phase"] not in ("Succeeded", "Failed")
+        ]
+        if not pods:
+            return
+        name = pods[0]["metadata"]["name"]
+        if time.monotonic() > deadline:
+            raise CliError(
+                f"pod {name} has not exited within {EXIT_TIMEOUT_SECONDS // 60} minutes and may still write to the run;"
+                " if its node is lost, delete the pod with --force"
+            )
+        if not is_reported:
+            print_hint(f"Waiting for {format_count(len(pods), 'pod')} to exit.")
+            is_reported = True
+        time.sleep(POLL_SECONDS)
