@@ -21,12 +21,15 @@ import json
 from collections.abc import Iterator
 
 from .adapter import AnyScheduler, Request, Topology
+from .kai import KAI
 from .kueue import KUEUE
 from .native import NATIVE
 from .volcano import VOLCANO
 
-SCHEDULERS: dict[str, AnyScheduler] = {scheduler.name: scheduler for scheduler in (KUEUE, VOLCANO, NATIVE)}
+SCHEDULERS: dict[str, AnyScheduler] = {scheduler.name: scheduler for scheduler in (KUEUE, VOLCANO, KAI, NATIVE)}
 GANG_SCHEDULER_NAMES = tuple(name for name, scheduler in SCHEDULERS.items() if scheduler.places_pods)
+GANG_SCHEDULERS_BY_POD_NAME = {item.scheduler_name: name for name, item in SCHEDULERS.items() if item.scheduler_name}
+"""Maps a pod's `schedulerName` to the value of `gangScheduler`."""
 LABEL_DOMAINS = tuple(domain for scheduler in SCHEDULERS.values() for domain in scheduler.label_domains)
 BRIEF_GATES = frozenset(gate for scheduler in SCHEDULERS.values() for gate in scheduler.brief_gates)
 ANNOTATION_PREFIXES = tuple(prefix for scheduler in SCHEDULERS.values() for prefix in scheduler.annotation_prefixes)
@@ -69,6 +72,12 @@ def find_scheduling_errors(request: Request) -> Iterator[str]:
         )
     if selected and request.pod_spec.get("nodeName"):
         yield "spec.podTemplate sets nodeName, which bypasses the scheduler; use nodeSelector instead"
+    for scheduler in selected:
+        if scheduler.scheduler_name and request.pod_spec.get("schedulerName") == "default-scheduler":
+            yield (
+                "spec.podTemplate sets schedulerName to default-scheduler, which ignores"
+                f" {scheduler.name}'s {scheduler.kind}s; remove it"
+            )
     if not selected and topology is not None:
         settings = ", or ".join(scheduler.setting for scheduler in SCHEDULERS.values())
         yield f"the topology {topology.key} needs a scheduler that applies it; set {settings}"

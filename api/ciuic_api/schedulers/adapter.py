@@ -60,6 +60,7 @@ class Request:
     """The current number of rank pods, which is below `max_nodes` while an elastic job is shrunk."""
     max_nodes: int
     spares: int
+    is_elastic: bool
     avoid_nodes: tuple[str, ...] = ()
 
     @property
@@ -149,6 +150,8 @@ class Scheduler(ABC, Generic[GroupType]):
     """The API of the scheduler's groups. It is watched from the first time that a job needs it."""
     installation: str
     """Tells an administrator how to get that API."""
+    scheduler_name: str | None = None
+    """The default `schedulerName` of the pods, if the default scheduler does not place them."""
     listed_resources: tuple[Resource, ...] = ()
     """The resources that the adapter passes to `list_objects`. The operator's RBAC rules follow from them."""
     label_domains: tuple[str, ...] = ()
@@ -189,6 +192,13 @@ class Scheduler(ABC, Generic[GroupType]):
     def read_topology(self, request: Request) -> Topology | None:
         """Return a topology that the job requests in the scheduler's own notation."""
         return None
+
+    def count_slices(self, request: Request) -> int:
+        """Return into how many equal slices a scheduler with a quota divides the job, each in one topology domain.
+
+        A slice has consecutive slots and consecutive quota indexes, and its own share of the spares.
+        """
+        return 1
 
     def find_errors(self, request: Request, topology: Topology | None) -> Iterator[str]:
         """Yield an error for each setting that would have no effect. This is also called for jobs of other schedulers."""

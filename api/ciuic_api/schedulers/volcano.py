@@ -1,6 +1,5 @@
 """The adapter for Volcano. Spares are members of the PodGroup, but the gang does not wait for them."""
 
-from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
 
@@ -15,7 +14,6 @@ from .adapter import (
     Request,
     Scheduler,
     SchedulerError,
-    Topology,
     TopologyMode,
     find_condition,
     normalize_amounts,
@@ -30,6 +28,7 @@ class Volcano(Scheduler[Group]):
     kind = "PodGroup"
     resource = Resource("scheduling.volcano.sh", "v1beta1", "podgroups")
     installation = "install Volcano"
+    scheduler_name = "volcano"
     listed_resources = (HYPER_NODES,)
     label_domains = ("volcano.sh",)
     queue_advice = "for a Volcano queue, set gangScheduler: Volcano"
@@ -37,10 +36,6 @@ class Volcano(Scheduler[Group]):
 
     def get_queue(self, request: Request) -> str:
         return request.queue or "default"
-
-    def find_errors(self, request: Request, topology: Topology | None) -> Iterator[str]:
-        if self.is_requested(request) and request.pod_spec.get("schedulerName") == "default-scheduler":
-            yield "spec.podTemplate sets schedulerName to default-scheduler, which ignores Volcano's PodGroups; remove it"
 
     def read_group(self, body: Json, **identity: Any) -> Group:
         unschedulable = find_condition(body.get("status") or {}, "Unschedulable")
@@ -66,7 +61,7 @@ class Volcano(Scheduler[Group]):
     async def build_membership(self, context: Context, group: Group, quota_index: int | None) -> Json:
         return {
             "metadata": {"annotations": dict.fromkeys(GROUP_ANNOTATIONS, context.group_name)},
-            "spec": {"schedulerName": context.pod["spec"].get("schedulerName", "volcano")},
+            "spec": {"schedulerName": context.pod["spec"].get("schedulerName", self.scheduler_name)},
         }
 
 

@@ -92,7 +92,7 @@ def run_project(
     ] = None,
     no_requirements: Annotated[bool, typer.Option("--no-requirements", help="Install nothing.")] = False,
     queue: Annotated[
-        str | None, typer.Option(help="Kueue queue, or Volcano queue if the job file selects Volcano.")
+        str | None, typer.Option(help="Kueue queue, or the queue in Volcano or KAI if the job file selects one.")
     ] = None,
     store: StorePath = None,
     store_secret: StoreSecret = None,

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.launchers import find_launcher
 from ciuic_api.names import LABEL_WATCHDOG
+from ciuic_api.schedulers import GANG_SCHEDULERS_BY_POD_NAME
 from ciuic_api.schedulers.kueue import LABEL_QUEUE
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from ciuic_cli.common.errors import CliError
@@ -192,13 +193,14 @@ def _convert_policies(source: Spec, notes: list[str]) -> Json:
 
 
 def _convert_scheduling(source: Spec, pod: Json) -> Json:
-    """Return the job spec fields for Volcano, and set the pods' priority class. Only Volcano uses a policy's queue."""
+    """Return the job spec fields for a gang scheduler, and set the pods' priority class. A queue alone means Volcano."""
     policy = source.run_policy.scheduling_policy
     if policy.priority_class:
         pod.setdefault("priorityClassName", policy.priority_class)
+    scheduler = GANG_SCHEDULERS_BY_POD_NAME.get(pod.get("schedulerName", ""))
     if policy.queue:
-        return {"scheduling": {"gangScheduler": "Volcano", "queue": policy.queue}}
-    return {"scheduling": {"gangScheduler": "Volcano"}} if pod.get("schedulerName") == "volcano" else {}
+        return {"scheduling": {"gangScheduler": scheduler or "Volcano", "queue": policy.queue}}
+    return {"scheduling": {"gangScheduler": scheduler}} if scheduler else {}
 
 
 def _report_omissions(source: Spec, notes: list[str]) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 from ciuic.protocol.accelerators import VENDORS
 from ciuic_api.names import CONTAINER, RESERVED_ENV
-from ciuic_api.schedulers import LABEL_DOMAINS
+from ciuic_api.schedulers import GANG_SCHEDULERS_BY_POD_NAME, LABEL_DOMAINS
 from ciuic_api.schedulers.kueue import (
     LABEL_MAX_SECONDS,
     LABEL_PRIORITY_CLASS,
@@ -88,7 +88,7 @@ def remove_managed_fields(template: Json, notes: list[str]) -> None:
         for probe in ("livenessProbe", "startupProbe")
         if probe in trainer
     ]
-    if pod.get("schedulerName", "default-scheduler") not in ("default-scheduler", "volcano"):
+    if pod.get("schedulerName", "default-scheduler") not in ("default-scheduler", *GANG_SCHEDULERS_BY_POD_NAME):
         notes.append(f"schedulerName {pod['schedulerName']} was kept, but no PodGroup is created for this scheduler.")
 
 

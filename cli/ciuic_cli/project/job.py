@@ -10,7 +10,9 @@ from typing import Any
 from ciuic.protocol.accelerators import VENDORS
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_OWNER, LABEL_WATCHDOG, MAX_JOB_NAME, WORKSPACE_PATH
+from ciuic_api.schedulers.kai import KAI
 from ciuic_api.schedulers.kueue import LABEL_QUEUE
+from ciuic_api.schedulers.volcano import VOLCANO
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.spec.job_class import JobClass
@@ -124,7 +126,7 @@ def build_job(
         directory = posixpath.normpath(posixpath.join(WORKSPACE_PATH, options.checkpoint_directory))
         spec.setdefault("checkpoint", {})["directory"] = directory
     scheduling = job_class.settings.get("scheduling", {}) | spec.get("scheduling", {})
-    if options.queue and scheduling.get("gangScheduler") == "Volcano":
+    if options.queue and scheduling.get("gangScheduler") in (VOLCANO.name, KAI.name):
         spec.setdefault("scheduling", {})["queue"] = options.queue
     elif options.queue:
         labels[LABEL_QUEUE] = options.queue

@@ -133,6 +133,12 @@ class Job:
         return next((scheduler for scheduler in self.schedulers if scheduler.has_quota), None)
 
     @cached_property
+    def slice_count(self) -> int:
+        """Return the number of slices, each of which must stay in one topology domain. Most jobs are one slice."""
+        scheduler = self.quota_scheduler
+        return 1 if scheduler is None else scheduler.count_slices(self.scheduler_request)
+
+    @cached_property
     def capabilities(self) -> Capabilities:
         return self.spec.capabilities
 
@@ -448,6 +454,7 @@ class World:
             if (slot := self.agents[pod.uid].report.handoff_slot) is not None
             and slot in range(self.job.nodes)
             and slot not in self.current_pods
+            and self.is_in_slice(pod.quota_index, slot)
         }
 
     @property
@@ -589,6 +596,35 @@ class World:
         """Return the job's Workload or PodGroup in a scheduler, or None if it is not known to have one."""
         state = self.schedulers.get(scheduler)
         return state.group if state is not None else None
+
+    @property
+    def quota_size(self) -> int:
+        """Return the number of pods that the job's quota covers, or 0 if it is not known to have one."""
+        scheduler = self.job.quota_scheduler
+        group = self.get_group(scheduler) if scheduler is not None else None
+        return group.size if group is not None else 0
+
+    def get_own_index(self, slot: int) -> int:
+        """Return the quota index that puts a slot in topology order. In each slice, the indexes of spares come last."""
+        slices = self.job.slice_count
+        number, position = divmod(slot, max(1, self.job.spec.nodes // slices))
+        return number * (self.quota_size // slices) + position
+
+    def is_in_slice(self, quota_index: int, slot: int) -> bool:
+        """Return whether a pod with this quota index is in the topology domain that a slot must stay in."""
+        if self.job.slice_count == 1:
+            return True
+        slice_size = self.quota_size // self.job.slice_count
+        return slice_size > 0 and quota_index // slice_size == self.get_own_index(slot) // slice_size
+
+    def match_spares(self, slots: Iterable[int], spares: Iterable[Pod]) -> dict[int, Pod]:
+        """Give each slot the first remaining spare of its slice, if there is one."""
+        remaining, matches = list(spares), {}
+        for slot in slots:
+            if spare := next((pod for pod in remaining if self.is_in_slice(pod.quota_index, slot)), None):
+                remaining.remove(spare)
+                matches[slot] = spare
+        return matches
 
     def phase_timeout_seconds(self, phase: Phase) -> float:
         """Return how many seconds a rank may spend in the given phase without making progress."""

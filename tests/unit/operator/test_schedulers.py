@@ -9,7 +9,15 @@ import pytest
 from ciuic_api.names import SPARE, Resource
 from ciuic_api.schedulers import SCHEDULERS, find_scheduling_errors, find_topology
 from ciuic_api.schedulers.adapter import AnyScheduler, Context, GroupOperation, Json, SchedulerError
-from ciuic_api.schedulers.kueue import KUEUE, LABEL_MAX_SECONDS, LABEL_QUEUE, RESOURCE_FLAVORS, Workload
+from ciuic_api.schedulers.kai import KAI, TOPOLOGIES
+from ciuic_api.schedulers.kueue import (
+    KUEUE,
+    LABEL_MAX_SECONDS,
+    LABEL_QUEUE,
+    RESOURCE_FLAVORS,
+    SLICE_ANNOTATIONS,
+    Workload,
+)
 from ciuic_api.schedulers.volcano import HYPER_NODES, VOLCANO
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_operator.model.world import Job
@@ -28,7 +36,12 @@ CLUSTER_OBJECTS: dict[Resource, list[Json]] = {
         {"metadata": {"name": "spot"}, "spec": {"nodeLabels": {"pool": "spot"}, "tolerations": [TOLERATION]}}
     ],
     HYPER_NODES: [{"spec": {"tierName": "spine"}}],
+    TOPOLOGIES: [{"metadata": {"name": "hall"}, "spec": {"levels": [{"nodeLabel": "example.com/rack"}]}}],
 }
+
+
+def make_slices(size: str) -> dict[str, Any]:
+    return {"metadata": {"annotations": dict(zip(SLICE_ANNOTATIONS, (RACK["key"], size), strict=True))}}
 
 
 def make_job(queue: str = "", **spec: Any) -> Job:
@@ -112,6 +125,38 @@ async def test_volcano_pod_group() -> None:
         await VOLCANO.build_group(make_context(make_job(scheduling=scheduling | {"topology": RACK}), VOLCANO))
 
 
+async def test_kai_pod_group() -> None:
+    labels = {"kai.scheduler/queue": "gpu", "kai.scheduler/preemptibility": "non-preemptible"}
+    job = replace(make_job(scheduling={"gangScheduler": "KAI", "topology": RACK}), labels=labels)
+    body = await KAI.build_group(context := make_context(job, KAI))
+    assert body["spec"] == {
+        "minMember": 2,
+        "queue": "gpu",
+        "preemptibility": "non-preemptible",
+        "stalenessGracePeriod": "-1s",
+        "topologyConstraint": {"topology": "hall", "requiredTopologyLevel": "example.com/rack"},
+    }
+    condition = {"type": "UnschedulableOnNodePool", "status": "True", "reasons": [{"message": "Over the limit."}]}
+    group = KAI.read_group(body | {"status": {"schedulingConditions": [condition]}}, name="g", settings="")
+    assert group.message == "Over the limit."
+    pod = merge_template(context.pod, await KAI.build_membership(context, group, None))
+    assert pod["spec"]["schedulerName"] == "kai-scheduler"
+    annotations = {"pod-group-name": "tiny-1", "kai.scheduler/skip-podgrouper": "true"}
+    assert pod["metadata"]["annotations"].items() >= annotations.items()
+    with pytest.raises(SchedulerError, match=r"use one of example\.com/rack"):
+        await KAI.build_group(
+            make_context(make_job(scheduling={"gangScheduler": "KAI", "topology": {"key": "x"}}), KAI)
+        )
+
+
+async def test_each_slice_of_a_workload_has_its_share_of_the_spares() -> None:
+    job = make_job("team", nodes=32, podTemplate=merge_template(ANNOTATED, make_slices("16")), watchdog={"spares": 4})
+    assert not [*find_scheduling_errors(job.scheduler_request)]
+    (pod_set,) = (await KUEUE.build_group(make_context(job, KUEUE)))["spec"]["podSets"]
+    expected = {"podSetSliceRequiredTopology": RACK["key"], "podSetSliceSize": 18, "preferred": RACK["key"]}
+    assert pod_set["count"] == 36 and pod_set["topologyRequest"].items() >= expected.items()
+
+
 async def admit(job: Job) -> Workload:
     body = await KUEUE.build_group(make_context(job, KUEUE))
     return KUEUE.read_group(body, name="w", settings="")
@@ -181,6 +226,15 @@ def test_assigned_nodes_are_decoded() -> None:
         (make_job("a", scheduling={"topology": RACK}, podTemplate=ANNOTATED), "keep only one"),
         (make_job("a", podTemplate={"spec": {"nodeName": "n"}}), "use nodeSelector"),
         (replace(make_job(), labels={LABEL_QUEUE: "a", LABEL_MAX_SECONDS: "1h"}), "use a number of seconds"),
+        (make_job(podTemplate=make_slices("1")), "which only Kueue applies"),
+        (make_job("a", podTemplate=make_slices("")), "set both"),
+        *((make_job("a", podTemplate=make_slices(size)), "divides spec.nodes") for size in ("0", "3", "two")),
+        (make_job("a", podTemplate=make_slices("1"), watchdog={"spares": 1}), "a multiple of 2"),
+        (make_job("a", podTemplate=make_slices("1"), elastic={"minNodes": 1}), "remove spec.elastic"),
+        (
+            make_job(scheduling={"gangScheduler": "KAI"}, podTemplate={"spec": {"schedulerName": "default-scheduler"}}),
+            "ignores KAI's PodGroups",
+        ),
     ],
 )
 def test_setting_without_effect_is_rejected(job: Job, text: str) -> None:

@@ -220,17 +220,18 @@ def assign_handoffs(world: World) -> Mapping[str, Handoff]:
     """Return the final snapshots that spares should copy, keyed by the UID of the spare."""
     if not world.spares or not shares_snapshots(world.job):
         return {}
-    idle = (
+    idle = [
         pod
         for pod in world.reachable_spares
         if pod not in world.handoff_spares.values() and not describe_unusable_pod(world.agents[pod.uid].report)
-    )
+    ]
     handoffs = {}
     for slot, agent in sorted(find_terminating_agents(world).items()):
         report, final = agent.report, _find_handoff_snapshot(world.job, agent.report)
         if final is None or report.listener is None:
             continue
-        if spare := world.handoff_spares.get(slot) or next(idle, None):
+        unassigned = (pod for pod in idle if pod.uid not in handoffs)
+        if spare := world.handoff_spares.get(slot) or world.match_spares([slot], unassigned).get(slot):
             handoffs[spare.uid] = Handoff(slot=slot, checkpoint=final, source=report.listener)
     return handoffs
 

@@ -31,7 +31,7 @@ from ciuic_operator.model.plan_builders import (
 )
 from ciuic_operator.model.status import has_started_before, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import RECONNECT_SECONDS, Job, Pod, World
-from ciuic_operator.planner.placement.spares import count_warm_spares
+from ciuic_operator.planner.placement.spares import list_warm_spares
 from ciuic_operator.planner.recovery.drain import can_save_checkpoint
 from ciuic_operator.planner.stop import Obstacle, StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
@@ -254,7 +254,7 @@ def restore_full_size(world: World) -> Plan | None:
 
 
 def _find_larger_size(world: World) -> int | None:
-    nodes = _select_size(world.job, world.job.nodes + count_warm_spares(world))
+    nodes = _select_size(world.job, world.job.nodes + len(list_warm_spares(world)))
     return nodes if nodes is not None and nodes > world.job.nodes else None
 
 

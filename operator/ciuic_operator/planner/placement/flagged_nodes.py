@@ -139,7 +139,9 @@ def _list_placed_spares(world: World) -> list[Pod]:
 
 def _count_destinations(world: World, pods: Sequence[Pod]) -> int:
     """Estimate how many of these pods could run elsewhere. A node that seems free may be filled by other workloads."""
-    spares = len(_list_placed_spares(world))
+    placed = _list_placed_spares(world)
+    # A spare of another slice is no destination.
+    spares = sum(any(world.is_in_slice(spare.quota_index, pod.slot) for pod in pods) for spare in placed)
     is_pinned = any(state.group is not None and state.group.assigned_nodes for state in world.schedulers.values())
     if is_pinned or any(pod.unschedulable for pod in world.active_pods if pod.node is None):
         return spares

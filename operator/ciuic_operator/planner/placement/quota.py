@@ -1,7 +1,8 @@
 """Keeps a job's pods within the quota that a scheduler has admitted, and makes room for them in a ResourceQuota.
 
 A group for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created without
-one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot. See docs/design/placement.md.
+one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot, and never takes one of another
+slice. See docs/design/placement.md.
 
 A pod is also created only if its requests and placement are those in the group's spec. They can differ after an edit, or after
 an operator upgrade that builds pods differently. The latter stops no job: it is admitted again only when it needs a new pod.
@@ -115,13 +116,21 @@ def wait_for_quota(world: World) -> Plan | None:
         return make_blocked_plan(
             world, Reason.SCHEDULER_UNAVAILABLE, join_sentences(f"Cannot create pods: {api_error}")
         )
-    is_admission_used = job.quota_scheduler is not None and not _list_free_indexes(world)
+    vacant = [slot for slot in range(job.nodes) if slot not in world.current_pods]
+
+    def is_needed(quota_index: int) -> bool:
+        return any(world.is_in_slice(quota_index, slot) for slot in vacant)
+
+    is_admission_used = job.quota_scheduler is not None and not any(map(is_needed, _list_free_indexes(world)))
     if not is_admission_used and not world.exceeds_quota:
         return None
     holders = list_quota_holders(world)
+    if is_admission_used:  # A pod of another slice would not make room.
+        holders = [pod for pod in holders if is_needed(pod.quota_index)] or holders
     stopping = [pod for pod in holders if not pod.active]
+    spares = [pod for pod in world.spares if pod in holders]
     # Ranks come before spares, and a sidecar can keep a pod running after its agent has exited.
-    victims = [pod for pod in stopping if not pod.deleting] if stopping else list(world.spares[-1:])
+    victims = [pod for pod in stopping if not pod.deleting] if stopping else spares[-1:]
     if not (stopping or victims or is_admission_used):
         return None  # Other workloads fill the ResourceQuota, or it is too small.
     actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="a new pod needs its quota") for pod in victims)
@@ -164,7 +173,7 @@ def limit_to_quota(world: World, plan: Plan) -> Plan:
     if not all(is_admitted(world, item) and _has_quota_for_new_pods(world, item) for item in job.schedulers):
         creations = []
     elif job.quota_scheduler is not None:
-        creations = _assign_indexes(creations, _list_free_indexes(world))
+        creations = _assign_indexes(world, creations)
     actions: list[Action] = [*creations, *(action for action in plan.actions if not isinstance(action, CreatePod))]
     # Reserving serial numbers for the removed pods would write the status in every pass.
     used = [action.incarnation for action in actions if isinstance(action, CreatePod | PromoteSpare)]
@@ -173,18 +182,23 @@ def limit_to_quota(world: World, plan: Plan) -> Plan:
 
 
 def _list_free_indexes(world: World) -> list[int]:
-    scheduler, holders = world.job.quota_scheduler, list_quota_holders(world)
-    group = world.get_group(scheduler) if scheduler is not None else None
-    size = group.size if group is not None else 0
+    size, holders = world.quota_size, list_quota_holders(world)
     free = sorted({*range(size)} - {pod.quota_index for pod in holders})
     return free[: max(0, size - len(holders))]  # Pods count even if someone has changed their labels.
 
 
-def _assign_indexes(creations: list[CreatePod], free: list[int]) -> list[CreatePod]:
-    own = {action.slot for action in creations if action.slot != SPARE} & {*free}
-    others = [action for action in creations if action.slot not in own]
-    unclaimed = [index for index in free if index not in own]
-    return [
-        *(replace(action, quota_index=action.slot) for action in creations if action.slot in own),
-        *(replace(action, quota_index=index) for action, index in zip(others, unclaimed, strict=False)),
-    ]
+def _assign_indexes(world: World, creations: list[CreatePod]) -> list[CreatePod]:
+    """Give rank pods their own indexes, then other ones in their slices. Spares get what is left."""
+    free, assigned, others = _list_free_indexes(world), [], []
+    for action in creations:
+        if action.slot != SPARE and (own := world.get_own_index(action.slot)) in free:
+            free.remove(own)
+            assigned.append(replace(action, quota_index=own))
+        else:
+            others.append(action)
+    for action in others:
+        usable = (index for index in free if action.slot == SPARE or world.is_in_slice(index, action.slot))
+        if (index := next(usable, None)) is not None:
+            free.remove(index)
+            assigned.append(replace(action, quota_index=index))
+    return assigned

@@ -24,11 +24,12 @@ from ciuic_operator.planner.checkpoints.snapshots import (
 )
 from ciuic_operator.planner.placement.flagged_nodes import should_leave_now
 from ciuic_operator.planner.placement.spares import (
+    can_replace_all,
     count_expected_spares,
-    count_warm_spares,
     get_termination,
     has_time_to_prepare,
     list_planned_moves,
+    list_warm_spares,
     must_leave_first,
 )
 from ciuic_operator.planner.stop import (
@@ -127,7 +128,8 @@ def move_pods(world: World) -> Plan | None:
         return None
     if find_unsaved_snapshot(world) is not None and _is_starting(world):
         return None  # The ranks must restore the snapshot before they can write a final checkpoint.
-    may_leave = count_warm_spares(world) >= len(pods) or must_leave_first(world, pods) or should_leave_now(world, pods)
+    has_spares = can_replace_all(world, pods, list_warm_spares(world))
+    may_leave = has_spares or must_leave_first(world, pods) or should_leave_now(world, pods)
     if not may_leave or not can_save_checkpoint(world):
         pods = [pod for pod in pods if get_termination(world, pod)]
         if not pods or _should_wait_for_replacements(world, pods):
@@ -153,7 +155,7 @@ def _should_wait_for_replacements(world: World, pods: list[Pod]) -> bool:
     """Return whether pods on terminating nodes should keep training, because their replacements may be ready in time."""
     return (
         world.job.status.state is State.RUNNING
-        and count_warm_spares(world) < len(pods) <= count_expected_spares(world)
+        and len(list_warm_spares(world)) < len(pods) <= count_expected_spares(world)
         and all(has_time_to_prepare(world, pod) for pod in pods)
     )
 
