@@ -75,6 +75,7 @@ nav:
           - operations.md
           - storage.md
           - network.md
+          - hardware.md
           - cpus-and-memory.md
           - node-health.md
           - monitoring.md

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
+from ciuic_operator.controller.claims import ClaimCache
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache, JobIntake, Resync
 from ciuic_operator.controller.move_permits import MovePermits
@@ -202,6 +203,7 @@ def build_components(
         read_pod=kube.get_pod,
         pod_events=kube.pod_events,
         schedulers=groups.observe,
+        claims=ClaimCache(kube.get_object),
         creation_errors=creation_errors,
         cluster=cluster,
         receivers=config.receivers,

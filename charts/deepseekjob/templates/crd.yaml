@@ -2327,14 +2327,16 @@ spec:
                 properties:
                   gangScheduler:
                     type: string
-                    description: Schedules all pods or none with a PodGroup. `Volcano` uses the Volcano scheduler. `Kubernetes`
+                    description: Schedules all pods or none with a PodGroup. `Volcano` and `KAI` use these schedulers. `Kubernetes`
                       uses the native PodGroup API of Kubernetes 1.37 or later.
                     enum:
                     - Volcano
+                    - KAI
                     - Kubernetes
                   queue:
                     type: string
-                    description: The Volcano queue of the job. Defaults to the queue named `default`.
+                    description: The job's queue in Volcano or KAI. Defaults to `default` in Volcano, and to `default-queue`
+                      in KAI.
                     minLength: 1
                     maxLength: 253
                   topology:
@@ -4100,12 +4102,13 @@ spec:
                     type: array
                     description: The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before
                       one is created.
-                    maxItems: 3
+                    maxItems: 4
                     items:
                       type: string
                       enum:
                       - Kueue
                       - Volcano
+                      - KAI
                       - Kubernetes
                   minUptimeReached:
                     type: boolean
@@ -5065,14 +5068,16 @@ spec:
                 properties:
                   gangScheduler:
                     type: string
-                    description: Schedules all pods or none with a PodGroup. `Volcano` uses the Volcano scheduler. `Kubernetes`
+                    description: Schedules all pods or none with a PodGroup. `Volcano` and `KAI` use these schedulers. `Kubernetes`
                       uses the native PodGroup API of Kubernetes 1.37 or later.
                     enum:
                     - Volcano
+                    - KAI
                     - Kubernetes
                   queue:
                     type: string
-                    description: The Volcano queue of the job. Defaults to the queue named `default`.
+                    description: The job's queue in Volcano or KAI. Defaults to `default` in Volcano, and to `default-queue`
+                      in KAI.
                     minLength: 1
                     maxLength: 253
                   topology:

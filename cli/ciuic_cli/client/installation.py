@@ -2,14 +2,17 @@
 
 import enum
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Sequence
+from contextlib import suppress
 
 from ciuic.protocol.accelerators import VENDORS
+from ciuic_api.device_claims import RESOURCE_SLICES, get_driver_name
 from ciuic_api.plurals import format_count
+from ciuic_api.spec.job import Accelerator
 from ciuic_api.spec.job_class import CLASSES, ClassError, read_class, select_class
 from ciuic_cli.common.errors import ApiRejectedError, NotFoundError
 
-from .kube import Cluster
+from .kube import Cluster, Json
 from .liveness import Liveness, check_operator
 
 SELECTOR = "app.kubernetes.io/name=deepseekjob"
@@ -84,26 +87,45 @@ def _check_policy(cluster: Cluster) -> tuple[Health, str]:
     return Health.WARNING, "invalid labels and annotations are not rejected; set the chart value policies.install"
 
 
+def list_devices(cluster: Cluster, nodes: Sequence[Json]) -> Counter[str]:
+    """Count the nodes that offer each extended resource and each DRA driver. Raises ApiRejectedError."""
+    offered: Counter[str] = Counter()
+    for node in nodes:
+        allocatable = node.get("status", {}).get("allocatable", {})
+        offered.update(resource for resource, quantity in allocatable.items() if "/" in resource and quantity != "0")
+    if find_accelerator(offered) is Accelerator.CPU:
+        with suppress(NotFoundError):  # The cluster is older than Kubernetes 1.34.
+            names = {node.get("metadata", {}).get("name") for node in nodes}
+            slices = [item["spec"] for item in cluster.list_objects(RESOURCE_SLICES.path())]
+            drivers = {(item["driver"], item.get("nodeName")) for item in slices if item.get("devices")}
+            offered.update(driver for driver, node_name in drivers if node_name in names)
+    return offered
+
+
+def find_accelerator(offered: Container[str]) -> Accelerator:
+    """Return the first built-in accelerator whose extended resource or DRA driver is offered, or the CPU."""
+    for name, vendor in VENDORS.items():
+        if vendor.resource and (vendor.resource in offered or get_driver_name(vendor.resource) in offered):
+            return Accelerator(name)
+    return Accelerator.CPU
+
+
 def _check_nodes(cluster: Cluster) -> tuple[Health, str]:
-    accelerators = {vendor.resource for vendor in VENDORS.values()}
     ready = [
-        node["status"]
+        node
         for node in cluster.list_objects("/api/v1/nodes")
         if not node.get("spec", {}).get("unschedulable")
         and any((entry["type"], entry["status"]) == ("Ready", "True") for entry in node["status"].get("conditions", ()))
     ]
     if not ready:
         return Health.WARNING, "no node is ready and schedulable; run: kubectl get nodes"
-    offered = Counter(
-        resource
-        for status in ready
-        for resource, quantity in status.get("allocatable", {}).items()
-        if "/" in resource and quantity != "0"
-    )
+    offered = list_devices(cluster, ready)
     summary = ", ".join([f"{len(ready)} ready", *(f"{count} with {name}" for name, count in sorted(offered.items()))])
-    if accelerators.isdisjoint(offered):
+    if find_accelerator(offered) is Accelerator.CPU:
         return (
             Health.WARNING,
             f"{summary}, none with a known accelerator; install its device plugin or use accelerator: cpu",
         )
+    if not any(vendor.resource in offered for vendor in VENDORS.values()):
+        summary += "; jobs need a DRA claim, see docs/hardware.md"
     return Health.OK, summary

@@ -35,6 +35,7 @@ from ciuic_api.status.job import State
 from ciuic_api.status.problems import Problem
 from ciuic_api.wire.agent_config import get_code_key
 from ciuic_cli.client import kube
+from ciuic_cli.client.installation import find_accelerator, list_devices
 from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.liveness import OperatorMonitor, warn_unless_operator_runs
@@ -43,7 +44,7 @@ from ciuic_cli.client.store import open_run_store
 from ciuic_cli.common.console import err, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
 from ciuic_cli.common.output import OutputFormat, print_data
-from ciuic_cli.project.job import Options, build_job, find_accelerator, generate_name, parse_variables
+from ciuic_cli.project.job import Options, build_job, generate_name, parse_variables
 from ciuic_cli.project.snapshot import IGNORE_FILE, ProjectFiles, select_files, write_snapshot
 from ciuic_cli.views.status import render_job
 
@@ -191,7 +192,7 @@ def _locate_requirements(selection: ProjectFiles, requested: Path | str | None) 
 
 def _read_accelerator(cluster: Cluster) -> Accelerator | None:
     with suppress(ApiRejectedError):  # Most tenants may not list nodes.
-        return find_accelerator(cluster.list_objects("/api/v1/nodes"))
+        return find_accelerator(list_devices(cluster, cluster.list_objects("/api/v1/nodes")))
     return None
 
 

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from ciuic.protocol.accelerators import VENDORS
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_OWNER, LABEL_WATCHDOG, MAX_JOB_NAME, WORKSPACE_PATH
 from ciuic_api.schedulers.kai import KAI
@@ -59,13 +58,6 @@ def parse_variables(arguments: Sequence[str], environ: Mapping[str, str]) -> dic
             raise CliError(f"--env {name} copies a variable that is not set in this shell; write {name}=VALUE")
         variables[name] = value if has_value else environ[name]
     return variables
-
-
-def find_accelerator(nodes: Sequence[Json]) -> Accelerator:
-    """Return the first built-in accelerator that a node offers, or the CPU."""
-    allocatable = (node.get("status", {}).get("allocatable", {}) for node in nodes)
-    offered = {resource for resources in allocatable for resource, quantity in resources.items() if quantity != "0"}
-    return next((Accelerator(name) for name, vendor in VENDORS.items() if vendor.resource in offered), Accelerator.CPU)
 
 
 def build_job(

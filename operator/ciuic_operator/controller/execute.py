@@ -326,6 +326,8 @@ class Executor:
         self._creation_errors.set_rejection(job.uid, message)
 
     def _build_pod(self, job: Job, slot: int, incarnation: int) -> PodBody:
+        if job.claims.error:
+            raise Invalid(f"cannot build the pod manifest: {job.claims.error}", job.claims.error)
         try:
             return self._render(job, slot, incarnation)
         except (AttributeError, KeyError, TypeError, ValueError) as error:

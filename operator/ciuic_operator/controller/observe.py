@@ -1,7 +1,7 @@
 """The observer collects the state of one job into an immutable World for the planner.
 
 Most data comes from the caches and the agent server. The API server is queried only to check whether a run's previous owner
-or a pod with a conflicting name still exists, and to read the events of a pod that fails to start.
+or a pod with a conflicting name still exists, to read the events of a pod that fails to start, and to read DRA claims.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ from ciuic_operator.runtime.kube.client import JobKey, PodEvent
 from ciuic_operator.runtime.kube.informer import Store
 from ciuic_operator.runtime.kube.objects import MAX_MESSAGE_CHARACTERS, NodeRecord, PodRecord
 
+from .claims import ClaimCache
 from .job_cache import JobCache
 from .move_permits import MovePermits
 from .node_health import NodeHealth
@@ -112,6 +113,7 @@ class Observer:
         read_pod: Callable[[str, str], Awaitable[PodRecord]],
         pod_events: Callable[[str, str], Awaitable[tuple[PodEvent, ...]]],
         schedulers: Callable[[Job], Awaitable[Mapping[AnyScheduler, SchedulerState]]],
+        claims: ClaimCache,
         creation_errors: CreationErrors,
         cluster: str,
         receivers: tuple[Receiver, ...],
@@ -136,6 +138,7 @@ class Observer:
         self._read_pod = read_pod
         self._pod_events = pod_events
         self._schedulers = schedulers
+        self._claims = claims
         self._creation_errors = creation_errors
         self._cluster = cluster
         self._receivers = receivers
@@ -161,6 +164,9 @@ class Observer:
         if not self._has_listed_pods(parsed.job.namespace):  # An empty cache would look as if all pods were lost.
             raise Unavailable(f"the pods of namespace {parsed.job.namespace} have not been listed yet")
         schedulers = await self._schedulers(parsed.job)
+        claims = await self._claims.observe(parsed.job, lacks_pods=not parsed.job.status.ranks_started)
+        if claims != parsed.job.claims:
+            parsed = replace(parsed, job=replace(parsed.job, claims=claims))
         labeled = self._pods.by_index("job", (parsed.job.namespace, parsed.job.name))
         owned = (record.pod for record in labeled if record.belongs_to(parsed.job))
         pods = tuple(sorted(owned, key=lambda pod: (pod.slot, pod.incarnation)))
@@ -200,6 +206,7 @@ class Observer:
     def forget(self, job_uid: str) -> None:
         """Drop the cached lookups of a deleted job."""
         self._owners.pop(job_uid, None)
+        self._claims.forget(job_uid)
         self._run_grants.release(job_uid)
         self._move_permits.forget(job_uid)
         self._warning_cache.pop(job_uid, None)

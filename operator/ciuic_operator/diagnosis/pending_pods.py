@@ -34,6 +34,11 @@ OBJECT_REMEDIES = {
 }
 """Maps patterns in the messages of Kubernetes to remedies, which can refer to the pattern's groups. The first match wins."""
 SCHEDULING_REMEDIES = {
+    r"cannot allocate all claims": (
+        "Free or add nodes that have the claimed devices. `kubectl get resourceslices` shows what DRA drivers offer, and"
+        " `kubectl get resourceclaims --all-namespaces` shows what is in use."
+    ),
+    r"ResourceClaim not created yet": "Check that each ResourceClaimTemplate of the pod exists in the job's namespace.",
     r"Insufficient (cpu|memory|ephemeral-storage)\b": (
         "Lower resources.requests.{0}, or free or add nodes. `kubectl describe nodes` shows what each node has left."
     ),
@@ -134,6 +139,7 @@ def _suggest_accelerator(world: World, message: str) -> str | None:
     has_run = world.job.status.attempt > 0 or any(pod.node is not None for pod in world.pods)
     if has_run:
         return remedy
+    remedy += " If the cluster offers them through DRA, add a claim to podTemplate."
     return f"{remedy} To train on CPUs, delete the job and create it with accelerator: cpu (--gpus 0 for `run`)."
 
 

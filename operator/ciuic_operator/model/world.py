@@ -48,6 +48,19 @@ def to_job_step(status: JobStatus, rank: RankState) -> int:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Claims:
+    """What the DRA claims of a job's trainer container provide."""
+
+    has_accelerators: bool = False
+    """Whether the claims take the place of the accelerator's extended resource."""
+    error: str = ""
+    """Why no pod can be built, with a remedy. It may end without an edit, and it never stops the pods that exist."""
+
+
+NO_CLAIMS = Claims()
+
+
+@dataclass(frozen=True, kw_only=True)
 class Job:
     """A Job is a parsed DeepSeekJob, including the settings from its labels and annotations."""
 
@@ -93,6 +106,8 @@ class Job:
     """The fields of the spec that a newer CRD has added. They are ignored."""
     pod_error: str = ""
     """The entry of `problems` that prevents creating pods, even for a job that has run before. Empty if there is none."""
+    claims: Claims = NO_CLAIMS
+    """Unlike the other fields, this is observed in the cluster and not parsed."""
 
     @property
     def nodes(self) -> int:

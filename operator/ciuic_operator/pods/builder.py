@@ -209,8 +209,8 @@ def build_rank_pod(
 
 def build_common_pod(job: Job) -> PodBody:
     """Build the part of the manifest that all pods of a job share, which includes their resources. Raises ValueError."""
-    if job.pod_error:
-        raise ValueError(job.pod_error)
+    if error := job.pod_error or job.claims.error:
+        raise ValueError(error)
     vendor = job.spec.vendor
     container: dict[str, Any] = {
         "name": names.CONTAINER,
@@ -336,7 +336,11 @@ def _build_index_variables(index: PackageIndex) -> list[dict[str, Any]]:
 
 def _build_resources(job: Job, accelerator: str | None) -> dict[str, Any]:
     amounts: dict[str, str] = {}
-    if accelerator is not None and not _requests_fractional_device(job, accelerator):
+    if (
+        accelerator is not None
+        and not job.claims.has_accelerators
+        and not _requests_fractional_device(job, accelerator)
+    ):
         amounts[accelerator] = str(job.spec.ranks_per_node)
     rdma = job.spec.network.rdma
     if rdma.resource_name:

@@ -43,7 +43,7 @@ def add_default_requests(job: Job, pod: PodBody, trainer: dict[str, Any], snapsh
         return
     resources, defaults = trainer["resources"], {}
     # A fraction of a GPU has another resource name. Many such pods share one node.
-    if job.spec.vendor.resource in resources.get("limits", {}):
+    if job.claims.has_accelerators or job.spec.vendor.resource in resources.get("limits", {}):
         defaults["cpu"] = str(CPUS_PER_DEVICE * job.spec.ranks_per_node)
     if snapshot_bytes:
         defaults["memory"] = str(min(snapshot_bytes, MAX_SNAPSHOT_BYTES_PER_RANK * job.spec.ranks_per_node))

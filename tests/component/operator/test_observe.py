@@ -10,6 +10,7 @@ import pytest
 
 from ciuic_api.names import NO_SLOT
 from ciuic_api.wire.messages import AgentState, GpuFault, Owner, Report, RunState, StoreState
+from ciuic_operator.controller.claims import ClaimCache
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import (
     EVENT_POLL_SECONDS,
@@ -64,6 +65,7 @@ class Sources:
             read_pod=self.read_pod,
             pod_events=self.pod_events,
             schedulers=AsyncMock(return_value={}),
+            claims=ClaimCache(AsyncMock()),
             creation_errors=self.creation_errors,
             cluster="here",
             receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),

@@ -119,6 +119,13 @@ def test_hardware_follows_the_cluster(project: Project, offered: str | None, opt
     assert (spec["accelerator"], spec["ranksPerNode"]) == expected
 
 
+def test_cluster_whose_gpus_come_from_dra_does_not_train_on_cpus(project: Project) -> None:
+    published = {"spec": {"driver": "gpu.nvidia.com", "nodeName": "gpu-01", "devices": [{"name": "gpu-0"}]}}
+    project.api.responses["GET /api/v1/nodes"] = (200, {"items": [{"metadata": {"name": "gpu-01"}}]})
+    project.api.responses["GET /apis/resource.k8s.io/v1/resourceslices"] = (200, {"items": [published]})
+    assert project.plan("-- python train.py")["spec"]["accelerator"] == "nvidia"
+
+
 def test_printed_job_can_be_started_from_and_overridden(project: Project, tmp_path: Path) -> None:
     options = "--nodes 2 --gpus 4 -e A=1 -e B=2 --memory 8Gi --queue team --checkpoint-directory ./out"
     first = project.plan(f"{options} -- torchrun train.py")

@@ -222,8 +222,8 @@ def _plan_change(world: World, status: JobStatus, scheduler: AnyScheduler) -> Ch
     elif scheduler in job.schedulers:
         is_ready = _are_pods_ready(world, status)
         operation = scheduler.plan_update(job.scheduler_request, group, is_idle=is_idle, is_ready=is_ready)
-        if operation is GroupOperation.RESIZE and job.pod_error:  # The group's resources are computed from a pod.
-            return None
+        if operation is GroupOperation.RESIZE and (job.pod_error or job.claims.error):
+            return None  # The group's resources are computed from a pod.
     return ChangeGroup(scheduler=scheduler, operation=operation) if operation is not None else None
 
 

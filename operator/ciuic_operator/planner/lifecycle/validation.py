@@ -22,7 +22,8 @@ def reject_invalid_spec(world: World) -> Plan | None:
     if error is None:
         return None
     reason, message = error
-    plan = make_wait_plan(world, WaitKind.INTERVENTION, reason, message, state=State.PENDING, recheck_after=3600.0)
+    seconds = 5.0 if world.job.claims.error else 3600.0  # Claims are not watched.
+    plan = make_wait_plan(world, WaitKind.INTERVENTION, reason, message, state=State.PENDING, recheck_after=seconds)
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start once the job can run.
 
 
@@ -37,6 +38,8 @@ def check_spec(world: World, status: JobStatus) -> Notice | None:
 def find_spec_error(world: World) -> tuple[Reason, str] | None:
     """Return the first problem that prevents the job from starting. A job that has active pods is never refused."""
     job, status = world.job, world.job.status
+    if not world.active_pods and job.claims.error:
+        return Reason.POD_CONFIG_ERROR, job.claims.error
     if not world.active_pods and list_outdated_fields(job):  # No pod may be built from an invalid edit.
         return find_spec_problem(job)
     if world.pods or (status.attempt > 0 and not job.pod_error and not _has_deepspeed_error(job)):

@@ -55,7 +55,7 @@ def covers_new_pods(job: Job, scheduler: AnyScheduler, group: Group) -> bool:
     """Return whether a group reserves what a new pod of the job would request. This is true if no pod can be built."""
     if job.pod_error:
         return True
-    demands, key = _get_demand_cache(job.spec), (scheduler, job.quota_scheduler, group.size)
+    demands, key = _get_demand_cache(job.spec), (scheduler, job.quota_scheduler, group.size, job.claims)
     if key not in demands:
         if len(demands) > len(SCHEDULERS):  # The others are for earlier sizes.
             demands.clear()

@@ -20,6 +20,7 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 from ciuic_api import GROUP, PLURAL, VERSION
+from ciuic_api.device_claims import CLAIM_TEMPLATES, CLAIMS, DEVICE_CLASSES
 from ciuic_api.names import LABEL_JOB, LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE, Resource
 from ciuic_api.records import RECORD_PLURAL
 from ciuic_api.runtime.token_bucket import TokenBucket
@@ -96,6 +97,7 @@ RULES = (
         for scheduler in SCHEDULERS.values()
         for resource in scheduler.listed_resources
     ),
+    *(Rule(group=r.group, resource=r.plural, verbs=("get",)) for r in (CLAIMS, CLAIM_TEMPLATES, DEVICE_CLASSES)),
     Rule(group="", resource="events", verbs=("create", "list")),
     Rule(group="", resource="namespaces", verbs=("get",), names=("kube-system",)),
     Rule(group="authentication.k8s.io", resource="tokenreviews", verbs=("create",)),
@@ -372,6 +374,9 @@ class Kube:
             *_selector(resource),
         ]
         return self._transport.lines(resource.path(namespace), query, idle_timeout_seconds)
+
+    async def get_object(self, resource: Resource, namespace: str | None, name: str) -> JsonObject:
+        return _decode_object(await self._transport.call("GET", resource.path(namespace, name)))
 
     async def get_pod(self, namespace: str, name: str) -> PodRecord:
         return parse_pod(await self._transport.call("GET", PODS.path(namespace, name)))

@@ -237,6 +237,7 @@ _decode_node = msgspec.json.Decoder(_Node).decode
 STOP_DEADLINE_SECONDS = 1
 """Setting a pod's activeDeadlineSeconds to this value is the only way to stop the pod without deleting it."""
 UNREACHABLE_TAINTS = frozenset({"node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready"})
+GPU_PRESENT_LABEL = "nvidia.com/gpu.present"
 CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
 """Taints with this prefix reflect temporary node conditions, not which workloads the node is reserved for."""
 
@@ -363,6 +364,8 @@ def parse_node(raw: bytes | msgspec.Raw, table: SignalTable = NO_SIGNALS) -> Nod
                     if not t.key.startswith(CONDITION_TAINT_PREFIX) and t.key not in termination_taints
                 ),
                 *sorted(name for name in node.status.allocatable if "/" in name),
+                # A node whose GPUs come from DRA has no extended resource that tells it from a node without GPUs.
+                *([GPU_PRESENT_LABEL] if meta.labels.get(GPU_PRESENT_LABEL) == "true" else []),
             ),
         ),
     )
