@@ -6,7 +6,7 @@ Lifecycle
 2. The fork point is the first statement that is not inert (see `statements`), or the first call of one of the program's
    functions. There the process becomes a `forking.Parent`.
 3. Installed packages are not traced. Temporary guards move the fork point into their import if they start a thread, initialize
-   CUDA or use something that changes between attempts.
+   CUDA or use something that changes between attempts. Questions about the GPUs need no CUDA (see `device_queries`).
 4. Each worker continues from there, after it has received its attempt's variables and registered with the agent. In a warm-up,
    the parent waits for the agent's request before it forks the first one.
 5. At the first restart, the parent also imports the packages that its worker has imported later (see `imports`). Doing that
@@ -50,6 +50,7 @@ from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
 from . import exits, forking, imports, registration, shell_scripts, statements
+from .device_queries import DeviceQueries
 from .launcher_support import hold_worker, is_warming_up
 from .patching import after_import, before_call, log, run_fork_callbacks
 
@@ -156,6 +157,7 @@ class _ForkPoint:
         self._worker_pid = 0
         self._is_watching = False
         self._is_observing = False
+        self._devices = DeviceQueries(self._replace, lambda: self._is_watching)
 
     # --- The program's own code ---
 
@@ -211,7 +213,7 @@ class _ForkPoint:
         after_import("random", self._watch_generator)
         after_import("numpy.random", self._watch_generator)
         after_import("torch.cuda", self._watch_cuda)
-        after_import("torch._dynamo.device_interface", self._answer_triton_query)
+        after_import("torch._dynamo.device_interface", self._devices.patch_triton_query)
         after_import("torch.distributed.distributed_c10d", self._watch_process_groups)
         after_import("torch", self._note_torch_seed)
 
@@ -311,34 +313,7 @@ class _ForkPoint:
     def _watch_cuda(self, cuda: Any) -> None:
         for name in ("_cuda_init", "_cuda_getDeviceCount", "_cuda_setDevice"):
             self._observe(sys.modules["torch._C"], name, _has_cuda_driver)
-        ask_capability, ask_bf16 = cuda.get_device_capability, cuda.is_bf16_supported
-
-        def get_device_capability(device: Any = None) -> Any:
-            capability = self._read_capability() if device in (None, 0) else None
-            return capability or ask_capability(device)
-
-        def is_bf16_supported(*args: Any, **kwargs: Any) -> Any:
-            return (self._read_capability() or (0, 0)) >= (8, 0) or ask_bf16(*args, **kwargs)
-
-        self._replace(cuda, "get_device_capability", get_device_capability)
-        self._replace(cuda, "is_bf16_supported", is_bf16_supported)
-
-    def _answer_triton_query(self, module: Any) -> None:
-        """Keep `has_triton` from initializing CUDA. torchao calls it, and every model of transformers imports torchao."""
-        if "is_triton_capable" not in vars(module.CudaInterface):
-            return
-        original = module.CudaInterface.is_triton_capable
-
-        def is_triton_capable(device: Any = None) -> Any:
-            return (self._read_capability() or (0, 0)) >= (8, 0) or original(device)
-
-        self._replace(module.CudaInterface, "is_triton_capable", is_triton_capable)
-
-    def _read_capability(self) -> tuple[int, int] | None:
-        """Return the compute capability of the GPUs without initializing CUDA, or None if CUDA has to answer."""
-        if self._is_watching and sys.modules["torch.cuda"].is_available():
-            return _read_common_capability()
-        return None
+        self._devices.patch_cuda(cuda)
 
     # --- The fork ---
 
@@ -470,21 +445,3 @@ def _await_store(host: str, port: int, rank: int, *_args: object, **_kwargs: obj
         with suppress(OSError), socket.create_connection((host, port), timeout=1.0):
             return
         time.sleep(min(0.5, 0.02 + waited_seconds / 100))
-
-
-@functools.cache
-def _read_common_capability() -> tuple[int, int] | None:
-    """Return the compute capability that NVML reports for every GPU, or None if they differ or it does not answer."""
-    capabilities = set()
-    with suppress(OSError, AttributeError):
-        nvml = ctypes.CDLL("libnvidia-ml.so.1")
-        count, handle, major, minor = ctypes.c_uint(), ctypes.c_void_p(), ctypes.c_int(), ctypes.c_int()
-        if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetCount_v2(ctypes.byref(count)):
-            return None
-        for index in range(count.value):
-            if nvml.nvmlDeviceGetHandleByIndex_v2(index, ctypes.byref(handle)):
-                return None
-            if nvml.nvmlDeviceGetCudaComputeCapability(handle, ctypes.byref(major), ctypes.byref(minor)):
-                return None
-            capabilities.add((major.value, minor.value))
-    return capabilities.pop() if len(capabilities) == 1 else None

@@ -52,7 +52,7 @@ _PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
 _libc = ctypes.PyDLL(None, use_errno=True)
 
 
-def _clone_process() -> int:
+def clone_process() -> int:
     """Fork without Python's fork handlers, and return the child's PID, or 0 in the child. There must be no other thread.
 
     The fork point can be inside any library. Those handlers would wait for a lock that the caller holds, as in
@@ -96,7 +96,7 @@ def _list_lasting_threads() -> list[str]:
     """Return the other threads that a fork does not stop. OpenBLAS stops its pool, and restarts it on demand."""
     if not _list_other_threads():
         return []
-    child = _clone_process()
+    child = clone_process()
     if child == 0:
         _libc._exit(0)
     os.waitpid(child, 0)
@@ -208,7 +208,7 @@ class Parent:
     def _fork(self, attempt_dir: Path) -> bool:
         """Start a worker, and return whether this process is that worker."""
         is_leader = os.getpgrp() == os.getpid()
-        if child := _clone_process():
+        if child := clone_process():
             self._children[child] = attempt_dir
             return False
         self._stop_serving()
