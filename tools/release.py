@@ -1,10 +1,14 @@
 """Build the images, the Helm chart and the wheel under one version, and push them to an OCI registry.
 
-The command also builds the krew plugin, and with SIGN, it adds SBOMs and signatures. docs/releasing.md lists the
-variables. The version comes from pyproject.toml. This module needs no third-party packages.
+The command also builds the krew plugin, and with SIGN, it adds SBOMs and signatures. Its steps can run on separate machines:
+`images` builds for each architecture, `publish` joins these images and pushes everything else, and `sign` builds nothing.
+docs/releasing.md lists the variables. The version comes from pyproject.toml. This module needs no third-party packages.
 """
 
+import argparse
+import json
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -13,7 +17,7 @@ import tarfile
 import tempfile
 import tomllib
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -29,6 +33,12 @@ DIST = ROOT / "dist"
 IMAGES = {"operator": "deepseekjob-operator", "agent": "deepseekjob-agent", "trainer": "deepseek-train"}
 """The repository name of each image. The chart finds the agent image next to the operator image."""
 WHEEL_REPOSITORY = "deepseekjob-wheel"
+CHART_REPOSITORY = f"charts/{CHART.name}"
+ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+"""Maps the name that Linux gives a machine to the one that registries use."""
+STEPS = ("images", "publish", "sign")
+DIGESTS_FILE = "digests.json"
+"""This file of a release has the digest of each repository's artifact, so that signing never trusts a tag."""
 BUILD_ARGUMENTS = ("BASE", "CUDA", "CUDA_OPS", "CONDA_CHANNEL", "TORCH_CUDA_ARCH_LIST")
 """These environment variables are passed to the image builds."""
 ENGINES = ("docker", "podman", "nerdctl")
@@ -141,6 +151,15 @@ def check_tag(tag: str, version: str) -> None:
         )
 
 
+def read_architectures() -> list[str]:
+    """Read the variable ARCHITECTURES. The default is the architecture of this machine."""
+    names = os.environ.get("ARCHITECTURES", "").replace(",", " ").split() or [platform.machine()]
+    names = list(dict.fromkeys(ARCHITECTURES.get(name, name) for name in names))
+    if unknown := [name for name in names if name not in ARCHITECTURES.values()]:
+        raise Failure(f'Images cannot be built for {unknown[0]}. Set ARCHITECTURES to amd64, arm64 or "amd64 arm64".')
+    return names
+
+
 def select_signing_options(sign: str, registry: Registry) -> list[str]:
     """Return cosign's options for the value of SIGN, which is "keyless" or the path of a private key."""
     if sign == "keyless":
@@ -166,15 +185,22 @@ def find_engine() -> str | None:
     return None
 
 
-def push_image(name: str, dockerfile: Path, context: Path, defaults: Mapping[str, str] | None = None) -> None:
+def push_image(
+    name: str, dockerfile: Path, context: Path, defaults: Mapping[str, str] | None = None, architecture: str = ""
+) -> None:
     """Build and push an image with a container engine, or else with the local cluster's BuildKit."""
     arguments = dict(defaults or {}) | {key: os.environ[key] for key in BUILD_ARGUMENTS if os.environ.get(key)}
     layout = Layout.from_environment()
     if engine := find_engine():
         options = [f"--build-arg={key}={value}" for key, value in arguments.items()]
+        options += [f"--platform=linux/{architecture}"] if architecture else []
         run(engine, "build", "--file", dockerfile, "--tag", name, *options, context)
         run(engine, "push", name)
     elif layout.buildkit_socket.exists():
+        if architecture not in ("", ARCHITECTURES.get(platform.machine())):
+            raise Failure(
+                f"The local cluster's BuildKit cannot build for {architecture}. Start one of {', '.join(ENGINES)}."
+            )
         builds.build(layout, name, dockerfile, context, arguments, push=True)
     else:
         raise Failure(
@@ -183,12 +209,33 @@ def push_image(name: str, dockerfile: Path, context: Path, defaults: Mapping[str
         )
 
 
-def push_images(registry: Registry, tag: str, *, is_demo: bool = False) -> None:
+def push_images(registry: Registry, tag: str, architecture: str = "", *, is_demo: bool = False) -> None:
     """Build and push the operator, agent and trainer images. A demo leaves out the same slow steps as the local cluster."""
     for name in IMAGES:
         image = builds.IMAGES[name]
         defaults = image.local_arguments if is_demo else {}
-        push_image(f"{registry.repository(name)}:{tag}", ROOT / image.dockerfile, ROOT, defaults)
+        if name == "trainer" and architecture == "arm64":  # The stage that compiles FusedAdam needs x86-64.
+            defaults = {**defaults, "CUDA_OPS": "0"}
+        push_image(f"{registry.repository(name)}:{tag}", ROOT / image.dockerfile, ROOT, defaults, architecture)
+
+
+def push_index(oras: Path, registry: Registry, repository: str, version: str, architectures: Sequence[str]) -> None:
+    """Join the images with the tags VERSION-ARCHITECTURE under the tag VERSION. ORAS checks the architecture of each."""
+    manifests = []
+    for architecture in architectures:
+        options = ["--descriptor", f"--platform=linux/{architecture}", *registry.http_options]
+        found = json.loads(
+            run(oras, "manifest", "fetch", *options, f"{repository}:{version}-{architecture}", capture=True)
+        )
+        descriptor = {key: found[key] for key in ("mediaType", "digest", "size")}
+        manifests.append(descriptor | {"platform": {"os": "linux", "architecture": architecture}})
+    media_type = "application/vnd.oci.image.index.v1+json"
+    if all("docker" in manifest["mediaType"] for manifest in manifests):
+        media_type = "application/vnd.docker.distribution.manifest.list.v2+json"
+    with tempfile.TemporaryDirectory() as directory:
+        index = Path(directory, "index.json")
+        index.write_text(json.dumps({"schemaVersion": 2, "mediaType": media_type, "manifests": manifests}))
+        run(oras, "manifest", "push", *registry.http_options, f"{repository}:{version}", index)
 
 
 def package_chart(helm: str | Path, registry: Registry, version: str, destination: Path) -> Path:
@@ -240,59 +287,97 @@ def write_checksums(directory: Path) -> Path:
     return checksums
 
 
-def sign_artifacts(registry: Registry, version: str, chart: Path, wheel: Path, options: list[str]) -> None:
-    """Sign each pushed artifact by its digest, and attach its SBOM. The SBOMs are also written next to the wheel."""
-    oras, syft, cosign = map(find_program, (ORAS, SYFT, COSIGN))
+def write_sboms(
+    registry: Registry, digests: Mapping[str, str], architectures: Sequence[str], chart: Path, wheel: Path
+) -> None:
+    """Write an SBOM next to the wheel for the chart, the wheel and each architecture of each image."""
+    syft, version = find_program(SYFT), read_version()
+
+    def scan(name: str, suffix: str, *source: str) -> None:
+        sbom = wheel.with_name(f"{name.replace('/', '-')}{suffix}.spdx.json")
+        naming = [f"--source-name={registry.prefix}/{name}", f"--source-version={version}"]
+        run(syft, "scan", *source, *naming, f"--output=spdx-json={sbom}", variables=SYFT_SETTINGS)
+
+    for name in IMAGES.values():
+        for architecture in architectures:
+            source = f"registry:{registry.prefix}/{name}@{digests[name]}"
+            scan(name, f".{architecture}", source, f"--platform=linux/{architecture}")
+    scan(CHART_REPOSITORY, "", f"file:{chart}")
     with tempfile.TemporaryDirectory() as plugin:
         # syft does not look inside a wheel, and a wheel does not pin its dependencies.
         with zipfile.ZipFile(wheel) as contents:
             contents.extractall(plugin)
         shutil.copy(PLUGIN_REQUIREMENTS, Path(plugin, "requirements.txt"))
-        local_sources = {WHEEL_REPOSITORY: f"dir:{plugin}", f"charts/{CHART.name}": f"file:{chart}"}
-        for name in (*IMAGES.values(), *local_sources):
-            repository = f"{registry.prefix}/{name}"
-            print_message(f"Signing {repository}:{version}")
-            digest = run(oras, "resolve", *registry.http_options, f"{repository}:{version}", capture=True)
-            reference, sbom = f"{repository}@{digest}", wheel.with_name(f"{name.replace('/', '-')}.spdx.json")
-            source = local_sources.get(name, f"registry:{reference}")
-            naming = [f"--source-name={repository}", f"--source-version={version}"]
-            run(syft, "scan", source, *naming, f"--output=spdx-json={sbom}", variables=SYFT_SETTINGS)
-            run(cosign, "sign", *options, reference)
-            run(cosign, "attest", *options, "--type=spdxjson", f"--predicate={sbom}", reference)
+        scan(WHEEL_REPOSITORY, "", f"dir:{plugin}")
 
 
-def release(registry: Registry) -> None:
-    """Build everything into dist/VERSION and push it."""
-    version = read_version()
-    check_tag(os.environ.get("RELEASE_TAG", ""), version)
-    sign = os.environ.get("SIGN")
-    signing_options = select_signing_options(sign, registry) if sign else None
+def publish(registry: Registry, version: str, architectures: Sequence[str], *, with_sboms: bool) -> None:
+    """Build the chart and the plugin into dist/VERSION, and push them with the indexes of the pushed images."""
     helm, oras = find_program(binaries.HELM), find_program(ORAS)
     destination = DIST / version
     shutil.rmtree(destination, ignore_errors=True)
     wheel = build_wheel(destination)
     chart = package_chart(helm, registry, version, destination)
     package_krew_plugin(wheel, version, os.environ.get("DOWNLOAD_URL", ""))
-    # The wheel is small, so a denied push fails early. The chart is last, so it never refers to missing images.
     wheel_reference = f"{registry.prefix}/{WHEEL_REPOSITORY}:{version}"
     run(oras, "push", *registry.http_options, wheel_reference, wheel.name, cwd=destination)
-    push_images(registry, version)
+    for name in IMAGES:
+        push_index(oras, registry, registry.repository(name), version, architectures)
+    # The chart is last, so it never refers to missing images.
     run(helm, "push", *registry.http_options, chart, f"oci://{registry.prefix}/charts")
-    if signing_options:
-        sign_artifacts(registry, version, chart, wheel, signing_options)
-    checksums = write_checksums(destination)
-    if signing_options:
-        run(find_program(COSIGN), "sign-blob", *signing_options, f"--bundle={checksums}.sigstore.json", checksums)
+    digests = {
+        name: run(oras, "resolve", *registry.http_options, f"{registry.prefix}/{name}:{version}", capture=True)
+        for name in (*IMAGES.values(), WHEEL_REPOSITORY, CHART_REPOSITORY)
+    }
+    (destination / DIGESTS_FILE).write_text(json.dumps(digests, indent=2) + "\n")
+    if with_sboms:
+        write_sboms(registry, digests, architectures, chart, wheel)
+    write_checksums(destination)
     options = " ".join([*registry.http_options, "-n deepseekjob-system --create-namespace"])
-    state = "signed" if signing_options else "not signed"
-    print_message(f"Released version {version}, {state}. Its files are in {destination.relative_to(ROOT)}.")
+    print_message(f"Published version {version} for {' and '.join(architectures)}. Its files are in dist/{version}.")
     print(f"  helm install deepseekjob oci://{registry.prefix}/charts/deepseekjob --version {version} {options}")
     print(f"  oras pull {' '.join([*registry.http_options, wheel_reference])} && pipx install './{wheel.name}[cli]'")
 
 
+def sign(registry: Registry, directory: Path, options: Sequence[str]) -> None:
+    """Sign the digests and the checksums that `publish` has written, and attach the SBOMs. Only cosign is run."""
+    cosign, digests = find_program(COSIGN), json.loads((directory / DIGESTS_FILE).read_text())
+    for name in (*IMAGES.values(), WHEEL_REPOSITORY, CHART_REPOSITORY):
+        reference = f"{registry.prefix}/{name}@{digests[name]}"
+        sboms = sorted(directory.glob(f"{name.replace('/', '-')}.*spdx.json"))
+        if not sboms:
+            raise Failure(f"{directory} has no SBOM for {name}. Run the step publish with SIGN set.")
+        print_message(f"Signing {reference}")
+        run(cosign, "sign", *options, reference)
+        for sbom in sboms:
+            run(cosign, "attest", *options, "--type=spdxjson", f"--predicate={sbom}", reference)
+    checksums = directory / "SHA256SUMS"
+    run(cosign, "sign-blob", *options, f"--bundle={checksums}.sigstore.json", checksums)
+
+
+def release(registry: Registry, steps: Sequence[str] = STEPS) -> None:
+    """Check all settings, and then run the given steps of a release."""
+    version, architectures = read_version(), read_architectures()
+    check_tag(os.environ.get("RELEASE_TAG", ""), version)
+    key = os.environ.get("SIGN")
+    signing_options = select_signing_options(key, registry) if key else None
+    if signing_options is None and list(steps) == ["sign"]:
+        raise Failure("SIGN is not set. Set it to `keyless` or to a key file from `cosign generate-key-pair`.")
+    if "images" in steps:
+        for architecture in architectures:
+            push_images(registry, f"{version}-{architecture}", architecture)
+    if "publish" in steps:
+        publish(registry, version, architectures, with_sboms=signing_options is not None)
+    if "sign" in steps and signing_options is not None:
+        sign(registry, DIST / version, signing_options)
+
+
 def main() -> None:
+    parser = argparse.ArgumentParser(description="Build, push and sign a release. See docs/releasing.md.")
+    parser.add_argument("step", nargs="?", choices=STEPS, help="run only this step")
+    step = parser.parse_args().step
     try:
-        release(Registry.from_environment())
+        release(Registry.from_environment(), [step] if step else STEPS)
     except Failure as error:
         report(error)
         sys.exit(1)

@@ -20,11 +20,11 @@ jobs:
       matrix:
         suite: [default, components, frameworks, pods, integrations, host]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
           fetch-depth: 0 # The upgrade test starts from the last release.
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
           python-version: "3.11"
       - name: Free disk space for PyTorch and the images
@@ -36,7 +36,7 @@ jobs:
           SUITE: ${{ matrix.suite }}
         run: sudo env "PATH=$PATH" make test SUITE="$SUITE"
       - if: ${{ !cancelled() }}
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: reports-${{ matrix.suite }}
           path: reports/

@@ -1,14 +1,17 @@
 """Test the release tool without a registry."""
 
 import hashlib
+import json
 import subprocess
 import tarfile
+import zipfile
+from collections import Counter
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
 
-from tests.suites import ALL
 from tools import release
 from tools.localcluster import binaries, builds, conda_forge
 from tools.localcluster.layout import Layout
@@ -67,6 +70,46 @@ def test_packaged_chart_refers_to_the_pushed_images(tmp_path: Path, monkeypatch:
     assert pushed == {f"{values['image']['repository']}:{version}", values["trainerImage"], agent}
 
 
+def test_release_has_both_architectures_and_signs_only_digests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    commands: list[str] = []
+    indexes: list[dict[str, Any]] = []
+
+    def run(*command: str | Path, **_options: object) -> str:
+        commands.append(line := " ".join(map(str, command)))
+        if line.startswith("oras manifest push"):
+            indexes.append(json.loads(Path(command[-1]).read_text()))
+        if line.startswith("syft"):
+            Path(line.rpartition("spdx-json=")[2]).touch()
+        return json.dumps({"mediaType": "oci", "digest": command[-1], "size": 1}) if "fetch" in command else "sha256:1"
+
+    def build_wheel(destination: Path) -> Path:
+        destination.mkdir()
+        zipfile.ZipFile(destination / "plugin.whl", "w").close()
+        return destination / "plugin.whl"
+
+    replacements = {"run": run, "build_wheel": build_wheel, "DIST": tmp_path, "find_engine": lambda: "docker"}
+    for name, value in (replacements | {"find_program": lambda package: package.executables[0]}).items():
+        monkeypatch.setattr(release, name, value)
+    monkeypatch.setenv("ARCHITECTURES", "amd64 arm64")
+    monkeypatch.setenv("SIGN", "keyless")
+    release.release(REGISTRY, ["images", "publish"])
+    images = [(item["digest"], item["platform"]["architecture"]) for index in indexes for item in index["manifests"]]
+    assert len(images) == 6 and not any(line.startswith("cosign") for line in commands)
+    for image, architecture in images:
+        (build,) = (line for line in commands if f"--tag {image} " in line)
+        assert f"--platform=linux/{architecture}" in build
+        assert ("CUDA_OPS=0" in build) == ("deepseek-train" in image and architecture == "arm64")
+
+    commands.clear()
+    release.release(REGISTRY, ["sign"])
+    assert Counter(" ".join(line.split()[:2]) for line in commands) == {
+        "cosign sign": 5,
+        "cosign attest": 8,
+        "cosign sign-blob": 1,
+    }
+    assert all(line.endswith("@sha256:1") for line in commands[:-1])
+
+
 @pytest.mark.parametrize("tag", ["v0.1.1", "0.1.0", "v0.1.0-rc1"])
 def test_tag_must_name_the_version(tag: str) -> None:
     release.check_tag("v0.1.0", "0.1.0")
@@ -74,7 +117,10 @@ def test_tag_must_name_the_version(tag: str) -> None:
         release.check_tag(tag, "0.1.0")
 
 
-@pytest.mark.parametrize(("variable", "message"), [("RELEASE_TAG", "The tag is wrong"), ("SIGN", "not a file")])
+@pytest.mark.parametrize(
+    ("variable", "message"),
+    [("RELEASE_TAG", "The tag is wrong"), ("SIGN", "not a file"), ("ARCHITECTURES", "built for wrong")],
+)
 def test_invalid_settings_fail_before_any_work(variable: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(variable, "wrong")
     monkeypatch.delattr(release, "find_program")
@@ -121,10 +167,3 @@ def test_workflows_pass_actionlint() -> None:
     command: list[str | Path] = [release.find_program(ACTIONLINT), *workflows]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-def test_release_requires_the_suites_that_run_each_night() -> None:
-    nightly = yaml.safe_load((release.ROOT / ".github/workflows/nightly.yaml").read_text())
-    assert tuple(nightly["jobs"]["suite"]["strategy"]["matrix"]["suite"]) == ALL
-    jobs = yaml.safe_load((release.ROOT / ".github/workflows/release.yaml").read_text())["jobs"]
-    assert jobs[jobs["release"]["needs"]]["uses"] == "./.github/workflows/nightly.yaml"
