@@ -56,7 +56,7 @@ SUITES = {
         uses_cluster=True,
     ),
     "integrations": Suite(
-        description="The newest Kubernetes with real Kueue, Volcano, NetworkPolicies, Prometheus and Alertmanager",
+        description="The newest Kubernetes with real Kueue, Volcano, NetworkPolicies and Prometheus, and the agent on arm64",
         needs="root on Debian and builds from source",
         paths=("tests/component",),
         timeout_seconds=BUILD_TIMEOUT_SECONDS,
