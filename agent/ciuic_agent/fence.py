@@ -4,6 +4,7 @@ The operator replaces a pod that neither it nor the pod's peers have reached for
 side, with a shorter time, and stops its processes with SIGSTOP. An operator that is down is therefore never enough. The processes
 continue after a directive, which a replaced pod does not get, or once the peers confirm that they are still in the same attempt.
 
+Ranks may still be training over RDMA while the pod network is down, so only a script that can write to a shared volume is paused.
 The built-in trainer needs no fence, because its checkpoints are not on the lineage of later attempts. A pod without peers has none,
 because it cannot tell its own isolation from an outage of the control plane. See docs/design/fault-detection.md.
 """

@@ -195,7 +195,7 @@ class Runtime:
 
     def _update_fence(self) -> None:
         fence, peers = self._runner.fence, self._checkpoints.peers
-        if self._pod.config.command and (fence.is_closed or self._runner.ranks.processes.count_alive()):
+        if self._pod.config.writes_shared_volume and (fence.is_closed or self._runner.ranks.processes.count_alive()):
             fence.update(time.monotonic(), peers.get_silent_seconds(), peers.are_in_same_attempt())
 
     def _choose_poll_seconds(self) -> float:

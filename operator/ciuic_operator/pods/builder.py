@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.schedulers import LABEL_DOMAINS
@@ -65,6 +67,7 @@ MARKER_BYTES = 16 * 1024**2
 """Pods without managed checkpoints get a memory volume of this size, where the agent records the attempt it started."""
 SMALL_TIER_BYTES = 1024**3
 """The request for a smaller memory tier counts as an estimate, because it may be below the minimum of a LimitRange."""
+POD_LOCAL_VOLUMES = frozenset(("emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"))
 EXCLUDED_DOMAINS = (
     "ciuic.io",
     # These schedulers would treat each pod as a workload of its own.
@@ -527,7 +530,16 @@ def _set_managed_fields(job: Job, pod: PodBody, slot: int, incarnation: int, pla
     pod["spec"]["restartPolicy"] = "OnFailure"
     trainer = _get_trainer_container(pod)
     config = automatic_saves.add_limits(_build_agent_config(job, incarnation, platform), pod["spec"], trainer)
+    if job.spec.command and _can_write_shared_volume(pod):
+        config = msgspec.structs.replace(config, writes_shared_volume=True)
     trainer.setdefault("env", []).append({"name": agent_config.ENV, "value": agent_config.encode(config)})
+
+
+def _can_write_shared_volume(pod: PodBody) -> bool:
+    """Return whether the trainer may write to a volume that outlives the pod. A host path may be a network file system."""
+    shared = {volume["name"] for volume in pod["spec"]["volumes"] if POD_LOCAL_VOLUMES.isdisjoint(volume)}
+    mounts = _get_trainer_container(pod)["volumeMounts"]
+    return any(mount["name"] in shared and not mount.get("readOnly") for mount in mounts)
 
 
 def _set_chaos_annotation(annotations: dict[str, str], allowed: bool) -> None:

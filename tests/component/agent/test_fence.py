@@ -20,7 +20,9 @@ SCRIPT = "trap 'echo saving; exit' TERM; echo started; sleep 9999 & wait"
 async def test_script_pauses_without_operator_and_peer_and_never_continues_once_replaced(
     agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
-    pod, peer = (new_agent(number, nodes=2, command=("sh", "-c", SCRIPT)) for number in (0, 1))
+    pod, peer = (
+        new_agent(number, nodes=2, command=("sh", "-c", SCRIPT), writes_shared_volume=True) for number in (0, 1)
+    )
     for slot in (0, 1):
         await agent_server.send_directive(slot, quiesce_directive(1, slot, token="first"))
     own, other = [await agent_server.wait_for_report(slot, "it is ready", lambda r: r.preflight) for slot in (0, 1)]
