@@ -10,13 +10,14 @@ import os
 import subprocess
 import threading
 import time
-import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from math import ceil
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from rich.progress import Progress
@@ -42,7 +43,8 @@ from ciuic_api.status.goodput import STAGES
 from ciuic_operator.planner.recovery.failure_policy import ROLLBACKS_ALLOWED
 from tests.support import ROOT, host_load
 from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
-from tests.support.cluster import jobs
+from tests.support.cluster import jobs, training_nodes
+from tests.support.cluster.governance import governed_namespace
 
 INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
 RECORD = ROOT / "docs" / "failures.json"
@@ -238,18 +240,16 @@ def main() -> None:
 
 @contextmanager
 def target_job(changes: dict[str, Any]) -> Iterator[jobs.TrainingJob]:
-    """Run a job that trains until the context exits."""
-    namespace = f"failures-{uuid.uuid4().hex[:8]}"
-    kubectl("create", "namespace", namespace)
-    for resource in (jobs.SECRET, jobs.SCRIPTS):
-        kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
-    body = jobs.tiny("target", namespace, steps=10_000_000, watchdog={"restarts": {"max": 1000}})
-    body["spec"] = jobs.merge(body["spec"], changes)
-    kubectl("apply", "-n", namespace, "-f", "-", stdin=body)
-    try:
-        yield jobs.TrainingJob(kubectl, namespace, "target", {})
-    finally:
-        kubectl("delete", "namespace", namespace, "--wait=false", check=False)
+    """Run a job that fills a governed namespace and trains until the context exits."""
+    with TemporaryDirectory() as directory, governed_namespace(kubectl, Path(directory)) as namespace:
+        body = jobs.tiny("target", namespace.name, steps=10_000_000, watchdog={"restarts": {"max": 1000}})
+        spec = body["spec"] = namespace.replace_host_paths(jobs.merge(body["spec"], changes))
+        namespace.set_quota(pods=spec["nodes"] + spec["watchdog"].get("spares", 0))
+        if spec.get("image") == training_nodes.IMAGE:  # Only the first node has the trainer image.
+            namespace.set_class(sidecar_image=training_nodes.IMAGE)
+        for resource in (jobs.SECRET, jobs.SCRIPTS, body):
+            namespace.user("apply", "-n", namespace.name, "-f", "-", stdin=resource)
+        yield jobs.TrainingJob(namespace.user, namespace.name, "target", {})
 
 
 def install() -> None:

@@ -84,7 +84,7 @@ def fake_gpus() -> Iterator[SpecFields]:
         pod["affinity"] = training_pod["affinity"]
         pod["volumes"] += [*training_pod["volumes"], {"name": "fakes", "hostPath": {"path": str(FAKES_DIR)}}]
         container["volumeMounts"] += [*with_torch["volumeMounts"], {"name": "fakes", "mountPath": "/fakes"}]
-        container["resources"] = {"requests": {"cpu": "10m"}}  # The default for a GPU pod would fill a small host.
+        container["resources"] = {"requests": {"cpu": "50m"}}  # The default for a GPU pod would fill a small host.
         container["env"] = [
             *with_torch["env"],
             {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},

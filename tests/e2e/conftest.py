@@ -10,13 +10,16 @@ from typing import Any, Protocol
 
 import pytest
 
+from tests.suites import DEFAULT
 from tests.support import CHART
 from tests.support.cluster import cleanup, jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.cleanup import fresh_namespace
 from tests.support.cluster.commands import Command, bind_command
+from tests.support.cluster.governance import RESTRICTED, GovernedNamespace, governed_namespace
 from tests.support.cluster.jobs import TrainingJob
 from tests.support.cluster.pod_events import record_pod_transitions
+from tests.support.plugins.selection import list_suites
 from tests.support.processes.api_client import reader
 from tests.support.processes.api_server import ESTABLISHED, binary
 from tests.support.recorded_traces import PodTransitions
@@ -24,7 +27,6 @@ from tests.support.recorded_traces import PodTransitions
 RELEASE = "deepseekjob"
 RELEASE_NAMESPACE = "deepseekjob-system"
 VALUES = "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest"
-RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
 SELECTOR = f"app.kubernetes.io/instance={RELEASE}"
 
 
@@ -46,9 +48,10 @@ def helm(kubeconfig: Path) -> Command:
     return bind_command(binary("helm"), kubeconfig)
 
 
-@pytest.fixture(scope="session")
-def deepseek(kubectl: Command, kubeconfig: Path, tmp_path_factory: pytest.TempPathFactory) -> Command:
-    """Run `kubectl deepseek` through kubectl's plugin lookup on PATH."""
+@pytest.fixture
+def deepseek(governed: GovernedNamespace | None, kubeconfig: Path, tmp_path_factory: pytest.TempPathFactory) -> Command:
+    """Run `kubectl deepseek` through kubectl's plugin lookup on PATH, as the namespace's user if it has one."""
+    kubeconfig = governed.kubeconfig if governed else kubeconfig
     directory = tmp_path_factory.mktemp("plugin")
     plugin = directory / "kubectl-deepseek"
     plugin.write_text(f"#!{sys.executable}\nfrom ciuic_cli.__main__ import main\nmain()\n")
@@ -80,8 +83,24 @@ def chart(helm: Command, kubectl: Command) -> None:
 
 
 @pytest.fixture
-def namespace(kubectl: Command) -> Iterator[str]:
-    """Create a namespace and delete it after the test."""
+def governed(
+    request: pytest.FixtureRequest, kubectl: Command, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[GovernedNamespace | None]:
+    """Give a test of the default suite a governed namespace for two pods. A test that needs root joins another suite."""
+    if DEFAULT not in list_suites(request.node):
+        yield None
+        return
+    request.getfixturevalue("chart")
+    with governed_namespace(kubectl, tmp_path_factory.mktemp("user")) as created:
+        yield created
+
+
+@pytest.fixture
+def namespace(kubectl: Command, governed: GovernedNamespace | None) -> Iterator[str]:
+    """Return the governed namespace, or else create one without policies and delete it after the test."""
+    if governed is not None:
+        yield governed.name
+        return
     name = fresh_namespace(kubectl)
     yield name
     kubectl("delete", "dsj", "--all", "-n", name, "--wait=false", check=False)
@@ -147,8 +166,9 @@ class Apply(Protocol):
 
 
 @pytest.fixture
-def apply(operator: Operator, kubectl: Command, namespace: str) -> Apply:
-    """Create the S3 Secret and the scripts ConfigMap, and return a function that applies a job."""
+def apply(operator: Operator, kubectl: Command, namespace: str, governed: GovernedNamespace | None) -> Apply:
+    """Create the S3 Secret and the scripts ConfigMap, and return a function that applies a job as the namespace's user."""
+    kubectl = governed.user if governed else kubectl
     for resource in (jobs.SECRET, jobs.SCRIPTS):
         kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
 
@@ -165,14 +185,15 @@ def run_name() -> str:
 
 
 @pytest.fixture(scope="session")
-def uninterrupted(operator: Operator, kubectl: Command, s3: S3) -> Iterator[jobs.Reference]:
+def uninterrupted(
+    operator: Operator, kubectl: Command, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[jobs.Reference]:
     """Run the tiny job without faults, as the baseline for interrupted jobs."""
-    name = fresh_namespace(kubectl)
-    kubectl("label", "namespace", name, RESTRICTED)
-    kubectl("apply", "-n", name, "-f", "-", stdin=jobs.SECRET)
-    kubectl("apply", "-n", name, "-f", "-", stdin=jobs.tiny("tiny", f"run-{name}"))
-    job = TrainingJob(kubectl, name, "tiny", {})
-    status = job.wait_state("Complete")
-    run = jobs.wait_until("its last line", lambda: run if jobs.STEPS in (run := job.run()).evaluations else None)
-    yield jobs.Reference(run, status, f"run-{name}")
-    kubectl("delete", "namespace", name, "--wait=false")
+    with governed_namespace(kubectl, tmp_path_factory.mktemp("user")) as namespace:
+        name, user = namespace.name, namespace.user
+        for body in (jobs.SECRET, jobs.tiny("tiny", f"run-{name}")):
+            user("apply", "-n", name, "-f", "-", stdin=body)
+        job = TrainingJob(user, name, "tiny", {})
+        status = job.wait_state("Complete")
+        run = jobs.wait_until("its last line", lambda: run if jobs.STEPS in (run := job.run()).evaluations else None)
+        yield jobs.Reference(run, status, f"run-{name}")

@@ -13,6 +13,7 @@ from tests.e2e.conftest import Operator
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
+from tests.support.cluster.governance import SIDECAR_IMAGE, GovernedNamespace
 from tests.support.cluster.jobs import TrainingJob, wait_until
 from tests.support.kube_objects import job_class
 from tests.support.projects import publish_wheel, serve_index, write_files
@@ -51,6 +52,7 @@ PROJECT = {
 def project(
     operator: Operator,
     restricted: None,
+    governed: GovernedNamespace | None,
     kubectl: Command,
     namespace: str,
     tmp_path: Path,
@@ -61,8 +63,12 @@ def project(
     publish_wheel(tmp_path / "index", "localdep", "1.2")
     with serve_index(tmp_path / "index", host) as url:
         spec = {"checkpoint": jobs.STORE, "packageIndex": {"url": url, "trustedHosts": [host]}}
-        for resource in (jobs.SECRET, job_class(namespace, **spec)):
-            kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
+        kubectl("apply", "-n", namespace, "-f", "-", stdin=jobs.SECRET)
+        if governed is None:
+            kubectl("apply", "-f", "-", stdin=job_class(namespace, **spec))
+        else:
+            governed.set_class(SIDECAR_IMAGE, **spec)
+            governed.set_quota(pods=6)  # The test's four jobs have six pods.
         write_files(tmp_path / "project", PROJECT)
         monkeypatch.chdir(tmp_path / "project")
         yield tmp_path / "project"

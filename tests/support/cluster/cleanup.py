@@ -6,6 +6,7 @@ import uuid
 from tests.support.cluster.commands import Command
 
 LABEL = "ciuic.io/made-by=e2e"
+CLUSTER_OBJECTS = "deepseekjobclasses,persistentvolumes"
 
 
 def make_namespace(kubectl: Command, name: str) -> None:
@@ -32,3 +33,4 @@ def remove_leftovers(kubectl: Command, helm: Command, release_namespace: str) ->
     if names:
         kubectl("delete", "deepseekjobclass", *names, "--ignore-not-found", check=False)
         kubectl("delete", "namespace", *names, "--ignore-not-found", "--timeout=120s")
+    kubectl("delete", CLUSTER_OBJECTS, "-l", LABEL, "--wait=false", check=False)
