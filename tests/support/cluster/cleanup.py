@@ -21,6 +21,12 @@ def fresh_namespace(kubectl: Command) -> str:
     return name
 
 
+def remove_pods(kubectl: Command, namespace: str) -> None:
+    """Remove jobs and pods at once. A namespace that is deleted with a running pod stays for half of its grace period."""
+    for kind in ("dsj", "pods"):
+        kubectl("delete", kind, "--all", "-n", namespace, "--wait=false", "--grace-period=0", "--force", check=False)
+
+
 def remove_leftovers(kubectl: Command, helm: Command, release_namespace: str) -> None:
     """Delete the Helm releases, jobs and namespaces left by earlier test runs."""
     namespaces = json.loads(kubectl("get", "namespaces", "-l", LABEL, "-o", "json").stdout)["items"]
@@ -29,7 +35,7 @@ def remove_leftovers(kubectl: Command, helm: Command, release_namespace: str) ->
         if release["namespace"] in (release_namespace, *names):
             helm("uninstall", release["name"], "-n", release["namespace"], "--wait")
     for name in names:
-        kubectl("delete", "dsj", "--all", "-n", name, "--wait=false", check=False)
+        remove_pods(kubectl, name)
     if names:
         kubectl("delete", "deepseekjobclass", *names, "--ignore-not-found", check=False)
         kubectl("delete", "namespace", *names, "--ignore-not-found", "--timeout=120s")

@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 
 from tests.support.cluster import jobs
-from tests.support.cluster.cleanup import CLUSTER_OBJECTS, LABEL, fresh_namespace
+from tests.support.cluster.cleanup import CLUSTER_OBJECTS, LABEL, fresh_namespace, remove_pods
 from tests.support.cluster.commands import Command, bind_command
 from tests.support.kube_objects import job_class
 from tests.support.processes.api_server import binary
@@ -115,5 +115,6 @@ def governed_namespace(admin: Command, directory: Path, pods: int = 2) -> Iterat
         namespace.set_quota(pods)
         yield namespace
     finally:
+        remove_pods(admin, name)
         admin("delete", "namespace", name, "--wait=false", check=False)
         admin("delete", CLUSTER_OBJECTS, "-l", f"ciuic.io/made-for={name}", "--wait=false", check=False)
