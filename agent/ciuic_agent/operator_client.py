@@ -6,6 +6,7 @@ Training and checkpoint uploads continue while the operator is unreachable.
 import asyncio
 import logging
 import random
+import socket
 import ssl
 import time
 from collections.abc import Callable
@@ -32,6 +33,7 @@ from ciuic_api.wire.messages import (
     decode_directive,
     encode_report,
 )
+from ciuic_api.wire.pacing import ReportFilter
 from ciuic_store.redaction import redact_report
 
 logger = logging.getLogger(__name__)
@@ -39,8 +41,10 @@ logger = logging.getLogger(__name__)
 RECONNECT_SECONDS = (0.2, 5.0)
 CONNECT_SECONDS = 10.0
 CLOSE_SECONDS = 1.0
-HEARTBEAT_SECONDS = 10.0
-"""The WebSocket ping interval. A dead connection is detected within 1.5 times this interval."""
+PING_AFTER_SECONDS, PONG_SECONDS = 10.0, 5.0
+"""The agent pings an operator that has been silent for this long, or for longer than the agent may be quiet."""
+TCP_OPTIONS = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 5}
+"""The kernel notices within 15 s that the operator's node is lost, also while the agent is quiet."""
 REPORT_DELAY_FACTOR = 20
 """The report interval grows by this multiple of the operator's last response time, to relieve an overloaded operator."""
 MIN_STABLE_CONNECTION_SECONDS = 5.0
@@ -51,7 +55,7 @@ MAX_REJECTION_CHARACTERS = 500
 def compute_report_interval(report: Report, routine_interval_seconds: float, response_seconds: float) -> float:
     """Return the seconds until the next periodic report, given the operator's requested interval and last response time."""
     seconds = REPORT_INTERVAL_SECONDS + REPORT_DELAY_FACTOR * response_seconds
-    if report.is_routine:
+    if report.is_routine and not report.quiet_seconds:  # A quiet agent looks for changes at the full rate.
         seconds = max(seconds, routine_interval_seconds)
     return min(seconds, MAX_REPORT_INTERVAL_SECONDS)
 
@@ -61,7 +65,7 @@ class ConnectionRejectedError(Exception):
 
 
 class OperatorClient:
-    """Maintains the connection to the operator, and sends reports periodically and on request."""
+    """Maintains the connection to the operator, and sends the reports that `pacing` selects."""
 
     def __init__(
         self,
@@ -83,6 +87,7 @@ class OperatorClient:
         self._started_count = self._sent_count = 0
         self._sent_at = self._response_seconds = 0.0
         self._routine_interval_seconds = REPORT_INTERVAL_SECONDS
+        self._filter = ReportFilter()
         self._warnings = OnceLogger(logger)
 
     def request_report(self) -> None:
@@ -131,22 +136,24 @@ class OperatorClient:
     async def _run_connection(self) -> None:
         async with aiohttp.ClientSession(raise_for_status=_raise_for_rejection) as session:
             async with asyncio.timeout(CONNECT_SECONDS):
-                socket = await session.ws_connect(
+                connection = await session.ws_connect(
                     self._config.server_url,
                     headers=self._build_headers(),
                     ssl=self._create_tls_context(),
                     max_msg_size=MAX_DIRECTIVE_BYTES,
-                    heartbeat=HEARTBEAT_SECONDS,
+                    autoping=False,
                     timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
                     compress=0,
                 )
             self._warnings.reset()
+            self._filter = ReportFilter()
             logger.info("connected to the operator")
             try:
-                await race(self._send_reports(socket), self._receive_directives(socket))
+                _enable_tcp_keepalive(connection)
+                await race(self._send_reports(connection), self._receive_directives(connection))
             finally:
-                await socket.close()
-            self._log_refusal(f"the operator closed the connection (code {socket.close_code})")
+                await connection.close()
+            self._log_refusal(f"the operator closed the connection (code {connection.close_code})")
 
     def _log_refusal(self, message: str) -> None:
         """The operator refuses a terminating pod once that has been replaced, while it may still be uploading."""
@@ -171,32 +178,36 @@ class OperatorClient:
         except ValueError as error:
             raise OSError(f"{path} contains no CA certificate") from error
 
-    async def _send_reports(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+    async def _send_reports(self, connection: aiohttp.ClientWebSocketResponse) -> None:
         while True:
+            is_urgent = self._report_requested.is_set()
             self._report_requested.clear()
-            self._may_send.clear()
             self._started_count += 1
+            report = self._filter.select(self._build_report(), time.monotonic(), is_urgent=is_urgent)
+            if report is None:
+                await _wait_for_event(self._report_requested, REPORT_INTERVAL_SECONDS)
+                continue
+            self._may_send.clear()
             self._sent_at = time.monotonic()
-            report = self._build_report()
-            if report.is_routine and self._routine_interval_seconds >= MAX_REPORT_INTERVAL_SECONDS:
-                self._may_send.set()  # No answer is expected, so the next directive does not measure a response time.
-            await socket.send_bytes(encode_report(redact_report(report)))
+            await connection.send_bytes(encode_report(redact_report(report)))
             async with self._report_sent:
                 self._sent_count = self._started_count
                 self._report_sent.notify_all()
             interval_seconds = compute_report_interval(report, self._routine_interval_seconds, self._response_seconds)
             # Waiting for an answer keeps failure reports from queuing behind heartbeats at an overloaded operator.
-            for event, seconds in (
-                (self._report_requested, interval_seconds),
-                (self._may_send, MAX_REPORT_INTERVAL_SECONDS - interval_seconds),
-            ):
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(seconds):
-                        await event.wait()
+            await _wait_for_event(self._report_requested, interval_seconds)
+            await _wait_for_event(self._may_send, MAX_REPORT_INTERVAL_SECONDS - interval_seconds)
 
-    async def _receive_directives(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+    async def _receive_directives(self, connection: aiohttp.ClientWebSocketResponse) -> None:
         """Handle the operator's directives until the connection closes."""
-        async for message in socket:
+        while True:
+            try:
+                message = await connection.receive(max(PING_AFTER_SECONDS, self._filter.quiet_seconds + 2))
+            except TimeoutError:
+                await connection.ping()
+                message = await connection.receive(PONG_SECONDS)
+            if message.type in (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG):
+                continue
             if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
                 return
             try:
@@ -206,8 +217,23 @@ class OperatorClient:
                 directive = decode_directive(message.data)
                 self._routine_interval_seconds = directive.routine_interval_seconds
                 self._on_directive(directive)
+                if self._filter.follow(directive):
+                    self.request_report()
             except msgspec.DecodeError as error:
                 self._warnings.log(f"cannot decode a message from the operator: {error}")
+
+
+async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
+def _enable_tcp_keepalive(connection: aiohttp.ClientWebSocketResponse) -> None:
+    if (stream := connection.get_extra_info("socket")) is not None:
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in TCP_OPTIONS.items():
+            stream.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 async def _raise_for_rejection(response: aiohttp.ClientResponse) -> None:

@@ -1,7 +1,7 @@
 """The agent's main loop. The agent is the first process of a training pod, and outlives the ranks of every attempt.
 
 Lifecycle. `__main__` and `bootstrap` set up the process, and `main` then runs two tasks until the supervisor decides to exit.
-The operator client sends a complete report at least every few seconds and passes on each directive. The main loop reaps
+The operator client sends a complete report at each change or keepalive, and passes on each directive. The main loop reaps
 exited ranks, gathers `Facts`, lets the pure `supervisor` compare them with the latest directive, and has the
 `AttemptRunner` execute the resulting effects. For each attempt, the pod goes through these steps:
 

@@ -11,25 +11,30 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
+from msgspec import structs
+
 from ciuic_api.names import SPARE, pod_name
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus, Revision
 from ciuic_api.wire.lineage import CheckpointId, Skip
-from ciuic_api.wire.messages import Directive, Report
+from ciuic_api.wire.messages import MAX_REPORT_INTERVAL_SECONDS, Directive, Report
+from ciuic_api.wire.pacing import MAX_QUIET_SECONDS, has_speed_changed, needs_pass
 from ciuic_operator import planner
 from ciuic_operator.controller.move_permits import MovePermits
 from ciuic_operator.controller.observe import REJECTION_TTL_SECONDS
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
+from ciuic_operator.model.contact import Contact
 from ciuic_operator.model.node_signals import Signal
 from ciuic_operator.model.plan import ChangeGroup, CreatePod, DeletePod, EmitEvent, Plan, PromoteSpare
 from ciuic_operator.model.revision import compute_revision
 from ciuic_operator.model.status import seconds_since
-from ciuic_operator.model.world import MAX_REPORT_AGE_SECONDS, Agent, Job, Node, Pod, World
+from ciuic_operator.model.world import Job, Node, Pod, World
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.pods.builder import termination_grace_seconds
+from ciuic_operator.runtime.agent_server.server import SPEED_CHECK_SECONDS
 from tests.sim.clock import EPOCH, Clock
 from tests.sim.invariants import Cause, InvariantChecker, Violation, identity
 from tests.sim.pod import STEP_SECONDS, Bug, SimulatedPod
@@ -46,6 +51,7 @@ WAIT_CHECK_SECONDS = 5.0
 LONG_WAIT_SECONDS = 30.0
 QUOTA_LAG_SECONDS = 0.5
 QUOTA_RESYNC_SECONDS = 300.0
+NO_STATUS = JobStatus()
 
 
 @dataclass
@@ -66,12 +72,14 @@ class Operator:
     """The in-memory state of one operator process, which a crash discards."""
 
     pods: dict[str, Pod] = field(default_factory=dict)
-    reports: dict[str, tuple[Report, float, float]] = field(default_factory=dict)
-    """Each pod's latest report, its arrival time and the time since which heartbeats have been regular."""
+    reports: dict[str, Contact] = field(default_factory=dict)
     directives: dict[str, Directive] = field(default_factory=dict)
     started_at: float = 0.0
     refused_at: float = -math.inf
     """When the quota last refused a pod."""
+    sleeps_until: float = 0.0
+    planned: tuple[object, ...] = ()
+    """A quiet job is not planned before that time, unless a report or a change to these objects wakes it."""
 
 
 @dataclass
@@ -167,6 +175,9 @@ class Cluster:
     """Whether to kill a rank when only some slots have written the next snapshot."""
     moves: int = 0
     """The number of pods that ran on a node other than their slot's original one."""
+    received_reports: int = 0
+    passes: int = 0
+    quiet_seconds: float = MAX_QUIET_SECONDS
     takeovers: int = 0
     """The number of spare promotions."""
     reasons: set[str] = field(default_factory=set)
@@ -309,15 +320,10 @@ class Cluster:
         return 1.0 if has_timer else 3.0
 
     def world(self, operator: Operator) -> World:
+        now = self.clock.now
         agents = {
-            uid: Agent(
-                pod_uid=uid,
-                report=report,
-                connected=at > self.clock.now - 3.0,
-                heartbeat_age_seconds=self.clock.now - at,
-                stable_seconds=self.clock.now - since,
-            )
-            for uid, (report, at, since) in operator.reports.items()
+            uid: contact.describe(uid, now, connected=contact.measure_age_seconds(now) <= MAX_REPORT_INTERVAL_SECONDS)
+            for uid, contact in operator.reports.items()
         }
         nodes = self.nodes()
         world = World(
@@ -366,7 +372,13 @@ class Cluster:
     def reconcile(self, operator: Operator) -> None:
         """Observe, plan, persist, act and send directives, in the same order as the real controller."""
         world = self.world(operator)
+        objects = replace(world.job, status=NO_STATUS), world.pods, world.nodes, world.schedulers
+        if self.clock.now < operator.sleeps_until and objects == operator.planned:
+            return
         plan = planner.plan(world)
+        self.passes += 1
+        operator.sleeps_until = self.clock.now + plan.recheck_after if plan.idle_limit_seconds else 0.0
+        operator.planned = objects
         if plan.status != self.status:
             self.persist(world, plan)
             if plan.urgent and self.crash_next == "after-persist":
@@ -394,7 +406,11 @@ class Cluster:
             self.stop_operator()
             self.clock.after(self.random.uniform(0.5, 10), self.start_operator)
             return
-        for uid, directive in plan.directives.items():
+        for uid, contact in operator.reports.items():
+            if uid not in plan.directives or not plan.directives[uid].idle_limit_seconds:
+                contact.end_quiet(self.clock.now)
+        for uid, planned in plan.directives.items():
+            directive = structs.replace(planned, quiet_seconds=self.quiet_seconds)
             if operator.directives.get(uid) != directive:
                 operator.directives[uid] = directive
                 self.send_directive(uid, directive)
@@ -625,14 +641,18 @@ class Cluster:
                 return
             if report.boot != actor.boot_id:
                 return  # a connection ends with its process
-            known = operator.reports.get(uid)
-            if known is not None and known[0].boot == report.boot and known[0].sequence > report.sequence:
+            known, directive = operator.reports.get(uid), operator.directives.get(uid)
+            if known is not None and known.report.boot == report.boot and known.report.sequence > report.sequence:
                 return
-            if known is None or (known[0].boot, known[0].sequence) != (report.boot, report.sequence):
-                steady = known is not None and self.clock.now - known[1] <= MAX_REPORT_AGE_SECONDS
-                since = known[2] if steady and known is not None else self.clock.now
-                operator.reports[uid] = (report, self.clock.now, since)
-            directive = operator.directives.get(uid)
+            if known is None or (known.report.boot, known.report.sequence) != (report.boot, report.sequence):
+                idle_limit_seconds = directive.idle_limit_seconds if directive is not None else 0.0
+                if known is None or needs_pass(known.report, report, idle_limit_seconds):
+                    operator.sleeps_until = 0.0
+                elif has_speed_changed(known.report, report):
+                    operator.sleeps_until = min(operator.sleeps_until, self.clock.now + SPEED_CHECK_SECONDS)
+                contact = operator.reports.setdefault(uid, Contact.begin(report, self.clock.now))
+                contact.record(report, self.clock.now, may_be_quiet=idle_limit_seconds > 0)
+                self.received_reports += 1
             if directive is not None:
                 self.send_directive(uid, directive)
 

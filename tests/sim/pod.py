@@ -38,6 +38,7 @@ from ciuic_api.wire.messages import (
     Tier,
     UploadState,
 )
+from ciuic_api.wire.pacing import ReportFilter
 from tests.sim.uploader import Uploader, is_on_lineage
 from tests.support import builders
 
@@ -129,6 +130,8 @@ class SimulatedPod:
     gone: bool = False
     peers: dict[int, float] = field(default_factory=dict)
     """The seconds for which each peer, by incarnation, has been unreachable."""
+    reports: ReportFilter = field(default_factory=ReportFilter)
+    compute_seconds: float = 0.0
     last_reported: tuple[object, ...] = ()
     snapshot_seconds: tuple[float, float] = (0.0, 0.3)
     """The range of snapshot durations. A fault can occur when only some slots have finished."""
@@ -148,7 +151,7 @@ class SimulatedPod:
         self.local = supervisor.boot(self.started, self.cluster.clock.now)
         self.directive, self.ranks, self.run, self.claimed = None, None, None, 0
         self.restored, self.restore_failed, self.restoring, self.sequence = None, None, None, 0
-        self.peers = {}
+        self.peers, self.reports = {}, ReportFilter()
         self.uploader.reboot()
         self._check()
         if self.slot == 0:
@@ -186,7 +189,7 @@ class SimulatedPod:
             self._scan_run(self.local.attempt)
         self._ping()
         self.act()
-        self.send()
+        self.send(is_urgent=False)
         self.cluster.clock.after(1.0, lambda: self._tick(boot_count))
 
     def _ping(self) -> None:
@@ -244,6 +247,8 @@ class SimulatedPod:
             if directive.save_replicas:
                 self.uploader.save_replica(directive.save)
         self.act()
+        if self.reports.follow(directive) and not self.gone:
+            self.send()
 
     def _apply_handoff(self, directive: Directive) -> None:
         handoff = directive.handoff
@@ -541,7 +546,7 @@ class SimulatedPod:
 
     # --- reports
 
-    def send(self) -> None:
+    def send(self, is_urgent: bool = True) -> None:
         self.sequence += 1
         if self.uid in self.cluster.unreachable:
             return
@@ -553,12 +558,12 @@ class SimulatedPod:
                 step=self.ranks.step,
                 exit_code=self.ranks.exit_code,
                 stalled_seconds=self.cluster.clock.now - self.ranks.moved_at,
+                compute_seconds=self.compute_seconds,
                 instrumented=self.cluster.is_script,
                 first_step=self.ranks.first_step if self.cluster.is_script else None,
             )
             ranks = (state,)
-        self.cluster.report(
-            self.uid,
+        report = self.reports.select(
             Report(
                 boot=self.boot_id,
                 sequence=self.sequence,
@@ -591,7 +596,11 @@ class SimulatedPod:
                 terminating=self.local.terminated_at is not None,
                 uploads_done=self.uploader.done and not (self.ranks is not None and self.ranks.alive),
             ),
+            self.cluster.clock.now,
+            is_urgent=is_urgent,
         )
+        if report is not None:
+            self.cluster.report(self.uid, report)
 
     def _describe_use(self) -> CheckpointUse | None:
         ranks, restored = self.ranks, self.restored

@@ -36,7 +36,7 @@ rereading its token each time.
 """
 REPORT_INTERVAL_SECONDS = 1.0
 MAX_REPORT_INTERVAL_SECONDS = 3.0
-"""An agent reports at least this often, however busy the operator is."""
+"""Unless it may be quiet (see `pacing`), an agent reports at least this often, however busy the operator is."""
 ROUTINE_STALL_SECONDS = 5.0
 """A report is no longer routine once a rank has made no progress for this long."""
 DELETION_CONFIRMATION_SECONDS = 5.0
@@ -739,6 +739,8 @@ class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The time since one of this pod's own snapshots was last waiting for upload, or None if none has been seen."""
     uploads_done: bool = False
     """Whether the ranks have exited and every pending upload has either been committed or failed permanently."""
+    quiet_seconds: Seconds = 0.0
+    """For this long, the agent sends another report only if something changes or the operator asks for one."""
 
     @property
     def is_routine(self) -> bool:
@@ -900,7 +902,11 @@ class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
     probes: tuple[ProbeTarget, ...] = ()
     benchmark: BenchmarkRequest | None = None
     routine_interval_seconds: float = REPORT_INTERVAL_SECONDS
-    """The time between routine reports. It grows with the number of agents. At the maximum, not every one is answered."""
+    """The time between routine reports. It grows with the number of agents."""
+    idle_limit_seconds: float = 0.0
+    """The agent may be quiet until a rank has been inactive for this long. This is 0 unless the job is plainly healthy."""
+    quiet_seconds: float = 0.0
+    """The time between the keepalives of a quiet agent. It grows with the number of agents."""
     restart_boot: str = ""
     """The agent with this boot ID must exit with an error, so that the kubelet restarts its container."""
     finish: bool = False

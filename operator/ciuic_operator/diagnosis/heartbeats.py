@@ -9,9 +9,9 @@ import math
 from dataclasses import dataclass
 
 from ciuic_api.spec.watchdog import Detector
+from ciuic_api.wire.pacing import HEARTBEAT_TIMEOUT_SECONDS as HEARTBEAT_TIMEOUT_SECONDS
 from ciuic_operator.model.world import RECONNECT_SECONDS, Agent, Pod, World
 
-HEARTBEAT_TIMEOUT_SECONDS = 10.0
 SUSPECT_AFTER_SECONDS = 6.0
 """A pod that has been unreachable for this long is blamed when other ranks fail or stall. Peers may overcount by 1 s."""
 MAX_OUTAGE_SKEW_SECONDS = 60.0

@@ -112,6 +112,8 @@ class Plan:
     recheck_after: float = 30.0
     """The job is reconciled again after this many seconds, unless an event triggers it earlier."""
     waiting: Waiting | None = None
+    idle_limit_seconds: float = 0.0
+    """If this is set, the agents may be quiet until a rank has been inactive for so long."""
 
     def is_waiting_for(self, kind: WaitKind) -> bool:
         return self.waiting is not None and self.waiting.kind is kind

@@ -39,7 +39,7 @@ from ciuic_api.status.job import TERMINAL, State
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status_limits import fit_to_schema
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.lifecycle.directives import add_measurements, build_directives
+from ciuic_operator.planner.lifecycle.directives import add_requests, build_directives
 
 from . import stop, waits
 from .checkpoints import resume
@@ -194,6 +194,6 @@ def plan(world: World) -> Plan:
     status = suspension.hold_observed_generation(world.job, status)
     # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(status, persisted=world.job.status)
-    directives = add_measurements(result, build_directives(observed, status))
+    directives = add_requests(result, build_directives(observed, status))
     recheck_after = min([result.recheck_after, *world.move_delays.values()])
     return replace(result, status=status, directives=directives, recheck_after=recheck_after)

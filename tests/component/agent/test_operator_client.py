@@ -43,6 +43,52 @@ async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monke
         await agent_server.stop()
 
 
+async def test_quiet_agent_reports_changes_and_answers_a_recall(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(operator_client, "REPORT_INTERVAL_SECONDS", 0.01)
+    agent_server, built = FakeAgentServer(free_ports(1)[0]), []
+    await agent_server.start()
+    current = training_report(1)
+
+    def build_report() -> Report:
+        built.append(current)
+        return current
+
+    agent_server.directives[1] = Directive(attempt=1, run=True, slot=1, idle_limit_seconds=15, quiet_seconds=3600)
+    client = OperatorClient(agent_config(server_url=agent_server.url), Path("no token"), build_report, lambda _: None)
+    task = asyncio.create_task(client.run())
+    try:
+        await agent_server.wait_for_report(1, "it is quiet", lambda report: report.quiet_seconds)
+        await eventually("it keeps looking", lambda: len(built) > 20 + len(agent_server.reports[1]))
+        current = training_report(1, importing=True)
+        await agent_server.wait_for_report(1, "a change is sent", lambda report: report.importing)
+        await agent_server.send_directive(1, Directive(attempt=1, run=True, slot=1))
+        await agent_server.wait_for_report(1, "it is recalled", lambda report: not report.quiet_seconds)
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await agent_server.stop()
+
+
+async def test_agent_leaves_an_operator_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(operator_client, "PING_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(operator_client, "PONG_SECONDS", 0.01)
+    requests = []
+
+    async def ignore(request: web.BaseRequest) -> web.WebSocketResponse:
+        requests.append(request)
+        await (connection := web.WebSocketResponse(autoping=False)).prepare(request)
+        async for _ in connection:
+            pass
+        return connection
+
+    async with RawTestServer(ignore) as server:
+        config = agent_config(server_url=str(server.make_url("/")))
+        task = asyncio.create_task(OperatorClient(config, Path("no token"), lambda: training_report(0), print).run())
+        await eventually("it connects again", lambda: len(requests) > 1)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
 @pytest.mark.parametrize(("is_terminating", "level"), [(False, "WARNING"), (True, "DEBUG")])
 async def test_refusal_is_no_warning_in_a_terminating_pod(
     is_terminating: bool, level: str, caplog: pytest.LogCaptureFixture

@@ -3,15 +3,17 @@
 import asyncio
 import logging
 import ssl
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
 
 from ciuic.protocol.phases import Phase
-from ciuic_api.wire import messages
+from ciuic_api.wire import messages, pacing
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogObservation, Metrics, RankState, Report
 from ciuic_operator.runtime.agent_server import certificates, server
@@ -23,7 +25,7 @@ from ciuic_operator.runtime.agent_server.server import (
     AgentServer,
 )
 from ciuic_operator.runtime.tenant_limits import TenantLimits
-from tests.support.builders import exited_report, training_report
+from tests.support.builders import training_report
 from tests.support.waiting import eventually
 
 JOB = "job-uid"
@@ -136,22 +138,25 @@ async def test_a_directive_is_pushed_when_it_changes_and_not_when_it_does_not(ha
     assert await directive(socket) == second, "an equal directive was pushed again"
 
 
-@pytest.mark.parametrize(("token", "slot", "answered"), [("t0", 0, True), ("t1", 1, False)])
-async def test_busy_server_slows_routine_reports_and_answers_only_slot_0(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch, token: str, slot: int, answered: bool
+async def test_quiet_agent_is_fresh_until_it_is_asked_to_report(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "ROUTINE_REPORTS_PER_SECOND", 0.1)
-    monkeypatch.setattr(server, "KEEPALIVE_SECONDS", 3600.0)
-    socket, uid = await harness.connect(token), f"pod-{slot}"
-    await eventually("connected", lambda: harness.agent_server.connected)
-    harness.agent_server.publish(JOB, {uid: Directive(attempt=1, run=True, slot=slot)})
-    assert (await directive(socket)).routine_interval_seconds == messages.MAX_REPORT_INTERVAL_SECONDS
-    await socket.send_bytes(messages.encode(training_report(slot)))
-    await eventually("the report is stored", lambda: uid in harness.agent_server.agents(JOB))
-    harness.agent_server.publish(JOB, {uid: Directive(attempt=2, run=True, slot=slot)})
-    assert [(await directive(socket)).attempt for _ in range(1 + answered)] == [1, 2][not answered :]
-    await socket.send_bytes(messages.encode(exited_report(slot, -9, sequence=2)))
-    assert (await directive(socket)).attempt == 2, "a failure is always answered"
+    def read_age_in(seconds: float) -> float:
+        with monkeypatch.context() as patch:
+            patch.setattr(server, "time", Mock(monotonic=lambda: time.monotonic() + seconds))
+            return harness.agent_server.agents(JOB)["pod-0"].heartbeat_age_seconds
+
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0, idle_limit_seconds=15)})
+    socket = await harness.connect()
+    for sequence, idle_seconds in enumerate((0.0, 1.0, 20.0, 0.0)):
+        ranks = (RankState(rank=0, step=sequence, stalled_seconds=idle_seconds),)
+        report = training_report(0, sequence=sequence, ranks=ranks, quiet_seconds=0 if idle_seconds > 15 else 9999)
+        await socket.send_bytes(messages.encode(report))
+        assert (await directive(socket)).quiet_seconds == server.QUIET_STEP_SECONDS
+    assert harness.changes == [False, True], "only the first report and the stall need a pass"
+    assert read_age_in(20) == messages.MAX_REPORT_INTERVAL_SECONDS and read_age_in(60) > 30
+    harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0)})
+    assert read_age_in(20) >= 20
 
 
 async def test_no_directive_is_sent_without_the_lease(harness: Harness) -> None:
@@ -377,7 +382,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     ],
 )
 def test_urgent_report_fields_wake_the_planner(change: dict[str, object]) -> None:
-    assert server.extract_triggers(replace_report(**change)) != server.extract_triggers(REPORT)
+    assert pacing.extract_triggers(replace_report(**change)) != pacing.extract_triggers(REPORT)
 
 
 @pytest.mark.parametrize("data", [b'{"boot":"\xff"}', b'{"unknown":' + b"[" * 100_000], ids=["encoding", "nesting"])

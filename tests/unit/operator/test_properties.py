@@ -21,6 +21,7 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus
 from ciuic_api.training.model import REQUIRED_CONFIG_FIELDS
 from ciuic_api.wire import messages
+from ciuic_api.wire.pacing import extract_triggers
 from ciuic_cli.commands import submit
 from ciuic_cli.common.errors import CliError
 from ciuic_operator import planner
@@ -29,7 +30,6 @@ from ciuic_operator.model.world import World
 from ciuic_operator.outputs.alerts.formats import FORMATS
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.pods.builder import build_rank_pod
-from ciuic_operator.runtime.agent_server.server import extract_triggers
 from tests.component.operator.test_parse_job import body
 from tests.support.builders import PATH, world
 from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields

@@ -137,8 +137,15 @@ def _add_automatic_save(world: World, restores: dict[int, Restore], base: Checkp
     return completed
 
 
-def add_measurements(plan: Plan, directives: dict[str, Directive]) -> dict[str, Directive]:
-    """Return the directives with the preflight probes and benchmarks that a plan requests."""
+def add_requests(plan: Plan, directives: dict[str, Directive]) -> dict[str, Directive]:
+    """Return the directives with the preflight probes and benchmarks that a plan requests, or its permission to be quiet."""
+    if plan.idle_limit_seconds:
+        return {
+            uid: directive
+            if directive.slot == SPARE
+            else replace(directive, idle_limit_seconds=plan.idle_limit_seconds)
+            for uid, directive in directives.items()
+        }
     if not plan.probes and not plan.benchmarks:
         return directives
     return {

@@ -1,5 +1,7 @@
 """The planner rule for a job whose ranks have started and that has no known fault."""
 
+from dataclasses import replace
+
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
@@ -12,6 +14,8 @@ from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_run
 from ciuic_operator.model.status import seconds_since, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
+
+from .quiet import find_idle_limit, seconds_until_sweep
 
 MIN_UPTIME_SECONDS = 600
 RECHECK_SECONDS = 5.0
@@ -32,6 +36,9 @@ def report_running(world: World) -> Plan:
     if status.state is State.RUNNING or _has_started_training(world, status):
         size = f" on {status.nodes} of {world.job.spec.nodes} nodes" if status.nodes is not None else ""
         message = f"{_describe_training_ranks(world)}{size} (attempt {status.attempt})."
+        if idle_limit_seconds := find_idle_limit(world, status):
+            plan = make_running_plan(world, status, message, seconds_until_sweep(world))
+            return replace(plan, idle_limit_seconds=idle_limit_seconds)
         next_timeout_seconds = min(seconds_until_stall(world), seconds_until_timeout(world))
         recheck_after = min(RECHECK_SECONDS, max(MIN_RECHECK_SECONDS, next_timeout_seconds))
         return make_running_plan(world, status, message, recheck_after)

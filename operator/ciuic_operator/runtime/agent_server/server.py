@@ -23,11 +23,11 @@ from aiohttp import web
 from ciuic_api.runtime.listener import Connection, Limits, Listener
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
-from ciuic_api.wire import messages
+from ciuic_api.wire import messages, pacing
 from ciuic_api.wire.limits import UnknownMessageError
 from ciuic_api.wire.messages import Directive, Report
-from ciuic_operator.diagnosis.heartbeats import HEARTBEAT_TIMEOUT_SECONDS
-from ciuic_operator.model.world import MAX_REPORT_AGE_SECONDS, Agent
+from ciuic_operator.model.contact import Contact
+from ciuic_operator.model.world import Agent
 from ciuic_operator.runtime.tenant_limits import RateLimit, TenantLimits
 
 from .auth import Claim, Peer, Refused
@@ -40,8 +40,10 @@ ROUTINE_REJECTIONS = frozenset({"gone-job", "gone-pod", "replaced-pod"})
 """These rejections occur in normal operation, because an agent keeps reconnecting until its pod has terminated."""
 ROUTINE_REPORTS_PER_SECOND = 2000
 """Agents are asked to slow down their routine reports, as far as they may, to keep the total below this rate."""
-KEEPALIVE_SECONDS = 7.5
-"""At the longest report interval, a routine report is answered only after this long. Agents ping after 10 s of silence."""
+QUIET_STEP_SECONDS, AGENTS_PER_QUIET_STEP = 5.0, 1500
+"""The time between keepalives grows by one step for this many agents."""
+SPEED_CHECK_SECONDS = 3.0
+"""A quiet job is planned this long after a rank's speed has changed, so that noisy measurements cause few passes."""
 MIN_COUNTED_BYTES = 2048
 """For the rate limit, a smaller frame counts as this size."""
 REPAIR_FACTOR = 32
@@ -62,55 +64,12 @@ _REPORT_TYPES = (aiohttp.WSMsgType.BINARY, aiohttp.WSMsgType.TEXT)
 _OPEN_TYPES = (*_REPORT_TYPES, aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
 
 
-def extract_triggers(report: Report) -> tuple[object, ...]:
-    """Return the report fields whose changes trigger an immediate reconcile. Steps and phases are only polled."""
-    failure = report.failure
-    return (
-        report.boot,
-        report.attempt,
-        report.state,
-        [(rank.rank, rank.exit_code) for rank in report.ranks],
-        None if failure is None else (failure.reason, failure.rank, failure.exit_code, failure.message),
-        report.local_checkpoints,
-        report.replica_checkpoints,
-        report.is_collecting,
-        report.handoff_slot,
-        report.importing,
-        report.fork_point,
-        report.run,
-        report.restore_failed,
-        report.preflight,
-        report.preparation and (report.preparation.message, report.preparation.problem),
-        report.rendezvous,
-        report.listener,
-        [peer.incarnation for peer in report.peers if peer.unreachable_seconds >= HEARTBEAT_TIMEOUT_SECONDS],
-        # The first completed step of an attempt ends a recovery.
-        report.metrics is None,
-        report.upload.committed,
-        report.upload.failing_seconds > 0,
-        report.uploads_done,
-        report.diagnostics,
-        report.gpu_faults,
-        report.blocked_volume,
-        report.rollback,
-        report.divergence and report.divergence.cause,
-        report.terminating,
-        # The text of these two contains numbers that can change with every step.
-        len(report.resource_pressure),
-        [warning.reason for warning in report.warnings],
-        [(observation.name, observation.seen_seconds_ago is None, observation.stopped) for observation in report.log],
-    )
-
-
 @dataclass(slots=True)
 class _ReceivedReport:
     """This holds the latest report from one pod's agent and when it arrived."""
 
     peer: Peer
-    report: Report
-    triggers: tuple[object, ...]
-    received_at: float
-    stable_since: float
+    contact: Contact
     memory_bytes: int
 
 
@@ -120,9 +79,6 @@ class _Connection:
     socket: web.WebSocketResponse
     send_requested: asyncio.Event = field(default_factory=asyncio.Event)
     """Setting this event sends a changed directive to the agent."""
-    needs_answer: bool = False
-    answer_due_at: float = 0.0
-    """Routine reports that arrive before this time are not answered."""
     paused_handler: asyncio.Task[object] | None = None
     """The task that reads this connection, while it waits for its namespace's rate limit."""
 
@@ -130,20 +86,15 @@ class _Connection:
 @dataclass(frozen=True)
 class _PublishedDirective:
     planned: Directive
-    routine_interval_seconds: float
+    intervals: tuple[float, float]
     encoded: bytes
 
-    @property
-    def keepalive_seconds(self) -> float:
-        """Return how long the agent needs no answers after this directive. Slot 0 needs them to delete old checkpoints."""
-        is_slowest = self.routine_interval_seconds >= messages.MAX_REPORT_INTERVAL_SECONDS
-        return KEEPALIVE_SECONDS if is_slowest and self.planned.slot != 0 else 0.0
 
-
-def compute_routine_interval(agents: int) -> float:
-    """Return the seconds between routine reports. Whole seconds keep directives from changing with every new connection."""
-    seconds = math.ceil(agents / ROUTINE_REPORTS_PER_SECOND)
-    return float(min(max(messages.REPORT_INTERVAL_SECONDS, seconds), messages.MAX_REPORT_INTERVAL_SECONDS))
+def compute_intervals(agents: int) -> tuple[float, float]:
+    """Return the seconds between routine reports and between keepalives. Steps keep directives from changing often."""
+    routine_seconds = max(messages.REPORT_INTERVAL_SECONDS, math.ceil(agents / ROUTINE_REPORTS_PER_SECOND))
+    quiet_seconds = QUIET_STEP_SECONDS * (1 + agents // AGENTS_PER_QUIET_STEP)
+    return min(routine_seconds, messages.MAX_REPORT_INTERVAL_SECONDS), min(quiet_seconds, pacing.MAX_QUIET_SECONDS)
 
 
 def _estimate_memory_bytes(data: bytes) -> int:
@@ -194,6 +145,7 @@ class AgentServer:
         self._rejections = OnceLogger(log, MAX_LOGGED_REJECTIONS)
         self._closing: set[asyncio.Task[bool]] = set()
         self._connected_at: dict[str, float] = {}
+        self._speed_checks: set[str] = set()
         self._listener = Listener(
             {("GET", messages.PATH): self._serve, ("DELETE", messages.PATH): self._serve}, Limits(), on_drop
         )
@@ -206,13 +158,7 @@ class AgentServer:
         """Return the latest report and connection state of each of the job's agents, keyed by pod UID."""
         now = time.monotonic()
         return {
-            uid: Agent(
-                pod_uid=uid,
-                report=received.report,
-                connected=uid in self._connections,
-                heartbeat_age_seconds=max(0.0, now - received.received_at),
-                stable_seconds=max(0.0, now - received.stable_since),
-            )
+            uid: received.contact.describe(uid, now, connected=uid in self._connections)
             for uid, received in self._reports.get(job_uid, {}).items()
         }
 
@@ -220,14 +166,20 @@ class AgentServer:
         """Replace all of a job's directives, keyed by pod UID, and send the changed ones to their agents immediately."""
         before = self._directives.get(job_uid, {})
         after: dict[str, _PublishedDirective] = {}
-        interval = compute_routine_interval(self.connected)
+        intervals, now = compute_intervals(self.connected), time.monotonic()
+        for uid, received in self._reports.get(job_uid, {}).items():
+            if uid not in directives or not directives[uid].idle_limit_seconds:
+                received.contact.end_quiet(now)
         for uid, directive in directives.items():
             previous = before.get(uid)
-            if previous is not None and previous.planned == directive and previous.routine_interval_seconds == interval:
+            if previous is not None and previous.planned == directive and previous.intervals == intervals:
                 after[uid] = previous
                 continue
-            encoded = messages.encode(msgspec.structs.replace(directive, routine_interval_seconds=interval))
-            after[uid] = _PublishedDirective(directive, interval, encoded)
+            quiet_seconds = intervals[1] if directive.idle_limit_seconds else 0.0
+            paced = msgspec.structs.replace(
+                directive, routine_interval_seconds=intervals[0], quiet_seconds=quiet_seconds
+            )
+            after[uid] = _PublishedDirective(directive, intervals, messages.encode(paced))
             if uid in self._connections:
                 self._connections[uid].send_requested.set()
         self._directives[job_uid] = after
@@ -334,6 +286,8 @@ class AgentServer:
             sender.cancel()
             if self._connections.get(peer.pod_uid) is connection:
                 del self._connections[peer.pod_uid]
+                if (received := self._reports.get(peer.job_uid, {}).get(peer.pod_uid)) is not None:
+                    received.contact.record_disconnect(time.monotonic())
                 self._on_change(peer.job_uid, False)
         return socket
 
@@ -370,7 +324,7 @@ class AgentServer:
             if refusal is not None:
                 await self._reject(connection, refusal)
                 return
-            if connection.needs_answer:
+            if message.type in _REPORT_TYPES:
                 await self._send_directive(connection)
             if message.type is aiohttp.WSMsgType.PING:  # The library would answer any number of them for free.
                 await socket.pong(data)
@@ -394,30 +348,33 @@ class AgentServer:
     def _store_report(self, connection: _Connection, report: Report, memory_bytes: int) -> None:
         peer = connection.peer
         previous = self._reports.get(peer.job_uid, {}).get(peer.pod_uid)
-        now, is_routine, triggers = time.monotonic(), report.is_routine, extract_triggers(report)
-        has_changed = previous is None or previous.triggers != triggers
-        connection.needs_answer = not is_routine or now >= connection.answer_due_at
-        # Most reports in a large cluster have no effect. Their pod is checked again within KEEPALIVE_SECONDS.
-        if has_changed or connection.needs_answer or report.metrics is not None:
-            self._check(peer)
+        self._check(peer)
         # Agents report their original incarnation, which is in the pod name. The label changes when a spare is promoted.
         if not peer.pod_name.endswith(f"-{report.incarnation}"):
             message = f"the report has incarnation {report.incarnation}, which does not match pod {peer}"
             raise Refused(403, "wrong-incarnation", message, str(peer))
-        if previous is not None and previous.report.boot == report.boot and report.sequence <= previous.report.sequence:
+        before = previous.contact.report if previous is not None else None
+        if before is not None and before.boot == report.boot and report.sequence <= before.sequence:
             return
         self._reserve_memory(peer, memory_bytes - (previous.memory_bytes if previous else 0))
-        if previous is None or now - previous.received_at > MAX_REPORT_AGE_SECONDS:
-            received = _ReceivedReport(peer, report, triggers, now, now, memory_bytes)
-            self._reports.setdefault(peer.job_uid, {})[peer.pod_uid] = received
-        else:  # New objects that outlive each report would have to be scanned by the garbage collector.
-            previous.report, previous.received_at, previous.memory_bytes = report, now, memory_bytes
-            if has_changed:
-                previous.triggers = triggers
+        now = time.monotonic()
+        received = previous or _ReceivedReport(peer, Contact.begin(report, now), 0)
+        self._reports.setdefault(peer.job_uid, {})[peer.pod_uid] = received
+        published = self._directives.get(peer.job_uid, {}).get(peer.pod_uid)
+        idle_limit_seconds = published.planned.idle_limit_seconds if published is not None else 0.0
+        received.contact.record(report, now, may_be_quiet=idle_limit_seconds > 0)
+        received.memory_bytes = memory_bytes
         if report.metrics is not None:
             self._on_metrics(peer.job_uid, report)
-        if has_changed:
-            self._on_change(peer.job_uid, not is_routine)
+        if before is None or pacing.needs_pass(before, report, idle_limit_seconds):
+            self._on_change(peer.job_uid, not report.is_routine)
+        elif idle_limit_seconds and peer.job_uid not in self._speed_checks and pacing.has_speed_changed(before, report):
+            self._speed_checks.add(peer.job_uid)
+            asyncio.get_running_loop().call_later(SPEED_CHECK_SECONDS, self._check_speed, peer.job_uid)
+
+    def _check_speed(self, job_uid: str) -> None:
+        self._speed_checks.remove(job_uid)
+        self._on_change(job_uid, False)
 
     async def _send_changes(self, connection: _Connection) -> None:
         while True:
@@ -428,11 +385,9 @@ class AgentServer:
     async def _send_directive(self, connection: _Connection) -> None:
         """Send the latest directive to an agent, if it has one."""
         peer = connection.peer
-        connection.needs_answer = False
         current = self._directives.get(peer.job_uid, {}).get(peer.pod_uid)
         if current is None or not self._is_leader():
             return
-        connection.answer_due_at = time.monotonic() + current.keepalive_seconds
         try:
             await connection.socket.send_bytes(current.encoded)
         except (ConnectionError, aiohttp.ClientError) as error:
