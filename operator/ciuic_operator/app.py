@@ -65,6 +65,8 @@ class Components:
     watches: tuple[Watch[PodRecord] | Watch[NodeRecord] | Watch[AscendRecord], ...]
     list_pods: Callable[[], list[PodRecord]]
     """Returns the pods whose agents connect to this operator."""
+    list_active_jobs: Callable[[], set[str]]
+    """Returns the UIDs of the jobs that have unfinished pods."""
     checks: dict[str, Check]
     """The liveness probe runs these checks, keyed by name."""
 
@@ -94,18 +96,26 @@ def build_components(
         if (uid := jobs.find_uid(pod.namespace, pod.job)) is not None:
             reconciler.wake(uid)
 
+    def wake_jobs_on(node: str) -> None:
+        for record in pods.by_index("node", node):
+            collector.assess(record.uid)
+            if not (record.pod.has_terminated and record.owner in jobs.finished):
+                wake_job_of(record)
+
     def node_changed(before: NodeRecord | None, after: NodeRecord | None) -> None:
         record = after or before
         assert record is not None
         if before is None or after is None or before.node != after.node:
-            for pod in pods.by_index("node", record.node.name):
-                collector.assess(pod.uid)
-                wake_job_of(pod)
+            wake_jobs_on(record.node.name)
 
     def ascend_devices_changed(before: AscendRecord | None, after: AscendRecord | None) -> None:
         if after is not None and after.signals != (before.signals if before is not None else ()):
-            for pod in pods.by_index("node", after.node):
-                wake_job_of(pod)
+            wake_jobs_on(after.node)
+
+    def retire(job_uid: str) -> None:
+        release(job_uid)
+        alerts.retire(job_uid)
+        recorder.retire(job_uid)
 
     async def record_exit(claim: Claim) -> bool:
         record = await authenticator.identify(claim)
@@ -113,13 +123,16 @@ def build_components(
         return record.pod.has_sidecars
 
     def forget(job_uid: str) -> None:
+        release(job_uid)
+        alerts.forget(job_uid)
+        recorder.forget(job_uid)
+
+    def release(job_uid: str) -> None:
         agent_server.forget_job(job_uid)
         observer.forget(job_uid)
         executor.forget(job_uid)
         creation_errors.forget(job_uid)
         groups.forget(job_uid)
-        alerts.forget(job_uid)
-        recorder.forget(job_uid)
 
     async def list_pods(namespace: str) -> AsyncIterator[Page]:
         # The cache limits the pods that belong to no job, so it must know the jobs that kopf has not delivered yet.
@@ -237,8 +250,10 @@ def build_components(
         limits=limits,
         forget=forget,
         on_reconciled=record_pass,
+        on_retired=retire,
+        reload=lambda uid: intake.reload(uid),
     )
-    intake = JobIntake(
+    intake: JobIntake = JobIntake(
         jobs=jobs,
         read_json=kube.get_job_json,
         on_updated=reconciler.on_job_updated,
@@ -280,7 +295,12 @@ def build_components(
     metrics.registry.register(GpuSeries(lambda: (parsed.job for parsed in jobs.all()), agent_server.agents))
     metrics.registry.register(UnmanagedSeries(reconciler.list_unmanaged_jobs))
     metrics.registry.register(VerdictSeries(lambda: verdicts.record.list_current(now())))
-    metrics.register_sources(jobs=lambda: (p.job for p in jobs.all()), agents=lambda: agent_server.connected, ages=ages)
+    metrics.register_sources(
+        jobs=lambda: (p.job for p in jobs.all()),
+        finished=jobs.finished.values(),
+        agents=lambda: agent_server.connected,
+        ages=ages,
+    )
 
     def check_reconcile_loops() -> str | None:
         stuck = reconciler.find_stuck_jobs(STALL_TIMEOUT_SECONDS)
@@ -300,6 +320,7 @@ def build_components(
         list_pods=lambda: [
             record for record in pods if record.pod.server_identity == platform.server_url and jobs.is_managed(record)
         ],
+        list_active_jobs=lambda: {record.owner for record in pods if not record.pod.has_terminated},
         checks={
             "watch of pods": make_progress_check(lambda: max(watch.stuck_seconds() for watch in pod_watches.values())),
             "watch of nodes": make_progress_check(node_watch.stuck_seconds),

@@ -1,7 +1,8 @@
 """This module starts the operator's components in order and shuts them down together.
 
 Startup order: leader election Lease, certificate, pod and node caches, agent server, leader label, kopf. Jobs
-come last, because a job that is planned before its pods are cached would seem to have lost them.
+come last, because a job that is planned before its pods are cached would seem to have lost them. Jobs with pods are read
+before kopf lists all jobs, so that their recovery does not wait for thousands of finished ones.
 
 Shutdown order: reconcile loops, agent server, kopf, Lease, alerts. Running passes may finish first, and the Lease is
 released so that a standby takes over at once.
@@ -198,7 +199,7 @@ async def run_as_leader(
         for watch in components.watches:
             await run_unless_stopped(stop, watch.settled.wait())
         await components.agent_server.start(config.agent_server_port, rotator.tls)
-        await run_unless_stopped(stop, retry_api_call("jobs", kube.list_job_keys))
+        _, job_keys = await run_unless_stopped(stop, retry_api_call("jobs", kube.list_job_keys))
         if config.pod_name:
             label_pod = functools.partial(kube.label_leader, config.release_namespace, config.pod_name)
             await run_unless_stopped(stop, retry_api_call("the leader label of this pod", label_pod))
@@ -212,6 +213,9 @@ async def run_as_leader(
         start("verdicts", components.verdicts.run())
         start("lag", probes.measure_lag())
         start("fencing", pause_while_expired(lease, components.agent_server))
+        active = components.list_active_jobs()
+        await run_unless_stopped(stop, components.intake.read_first(key for key in job_keys if key.uid in active))
+        del job_keys
         # Start kopf last: on exit, it cancels every task that was created after it.
         start("kopf", watch_jobs(config, components, stop, stop_kopf))
         probes.set_liveness_checks({**components.checks, "tasks": describe_failure})

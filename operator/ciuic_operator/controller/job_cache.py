@@ -6,6 +6,8 @@ The resync exists because kopf does not report deletions that happen while it is
 looks like an idle one. It lists the metadata of all jobs every minute, removes deleted jobs, has missed changes read and
 measures how far the watch is behind.
 
+A finished job is reduced to a `FinishedJob`. Its next update makes it a full job again.
+
 Changes reach the cache through the intake, which gives each namespace a share of the CPU for decoding and parsing jobs. Beyond that
 share, it keeps only the names of the changed jobs and reads their newest versions later, so no edit is lost and none piles up.
 """
@@ -23,13 +25,15 @@ from ciuic_api.records import AcceptedSpec
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.runtime.token_bucket import TokenBucket
-from ciuic_api.status.job import flatten_fields
+from ciuic_api.status.job import State, flatten_fields
+from ciuic_operator.model.finished_job import FinishedJob
 from ciuic_operator.model.world import Job
 from ciuic_operator.runtime.errors import KubeError, NotFound
 from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, JobKey
 from ciuic_operator.runtime.kube.objects import PodRecord
 
 from .parse_job import ParsedJob, Refusal, SpecSource, parse
+from .run_grants import locate_run
 
 log = logging.getLogger(__name__)
 RESYNC_SECONDS = 60.0
@@ -41,6 +45,7 @@ NEW_JOB_MILLISECONDS = 10.0
 FREE_READ_BYTES, READ_MILLISECONDS_PER_BYTE = 256 * 1024, 0.0005
 """Reading a large job again is also charged with an estimate of the API server's CPU time, which exceeds the operator's."""
 READ_RETRY_SECONDS = 1.0
+HEAD_START_SECONDS = 5.0
 LOGGED_DELAY_SECONDS = 0.2
 
 
@@ -52,6 +57,7 @@ class JobCache:
         self._agent_image = agent_image
         self._clock = clock
         self._by_uid: dict[str, ParsedJob] = {}
+        self.finished: dict[str, FinishedJob] = {}
         self._by_name: dict[tuple[str, str], str] = {}
         self._refusals: dict[str, Refusal] = {}
         self._watched_versions: dict[str, int] = {}
@@ -79,7 +85,7 @@ class JobCache:
 
     def has_job(self, namespace: str, uid: str) -> bool:
         """Return whether a namespace has a job with this UID, or had it at the last recorded list."""
-        if (job := self.find_job(uid)) is not None:
+        if (job := self.find_job(uid) or self.finished.get(uid)) is not None:
             return job.namespace == namespace
         return any((namespace, uid) in self._listed.get(scope, ()) for scope in (namespace, ALL_NAMESPACES))
 
@@ -103,14 +109,35 @@ class JobCache:
         cached = self._by_uid.get(str(meta["uid"]))
         if cached is not None and int(cached.version) >= int(meta["resourceVersion"]):
             return False
+        if (finished := self.finished.get(meta["uid"])) is not None and finished.version > int(meta["resourceVersion"]):
+            return False
         parsed = self._parse(body, _find_accepted_spec(cached, body))
+        self.finished.pop(parsed.job.uid, None)
         self._by_uid[parsed.job.uid] = parsed
         name = parsed.job.namespace, parsed.job.name
-        current = self._by_uid.get(self._by_name.get(name, ""))
         # A late event for a deleted job must not take the name from the job that replaced it.
-        if current is None or int(current.version) <= int(parsed.version):
+        if self.get_version(self._by_name.get(name, "")) <= int(parsed.version):
             self._by_name[name] = parsed.job.uid
         return True
+
+    def get_version(self, uid: str) -> int:
+        """Return the resourceVersion of a cached or finished job, or 0 if it is unknown."""
+        known = self._by_uid.get(uid) or self.finished.get(uid)
+        return 0 if known is None else int(known.version)
+
+    def retire(self, uid: str) -> None:
+        """Reduce a finished job to the little that must be known about it."""
+        parsed = self._by_uid.pop(uid)
+        job = parsed.job
+        self.finished[uid] = FinishedJob(
+            namespace=job.namespace,
+            name=job.name,
+            uid=uid,
+            version=int(parsed.version),
+            state=State(job.status.state or State.COMPLETE),
+            reason=job.status.reason or "",
+            run=locate_run(job) if job.status.attempt > 0 else None,
+        )
 
     def restore(self, uid: str, body: Mapping[str, Any], accepted: AcceptedSpec) -> None:
         """Parse a cached job again with its last accepted spec, unless `body` is older or belongs to another job."""
@@ -141,17 +168,18 @@ class JobCache:
             return parse({**body, "metadata": {**meta, "labels": {}, "annotations": {}}}, *images, None, message)
 
     def remove(self, uid: str) -> None:
-        cached = self._by_uid.pop(uid, None)
+        job = self.find_job(uid) or self.finished.pop(uid, None)
+        self._by_uid.pop(uid, None)
         self._refusals.pop(uid, None)
         self._watched_versions.pop(uid, None)
         self._missed_changes.pop(uid, None)
-        if cached is not None and self.find_uid(cached.job.namespace, cached.job.name) == uid:
-            del self._by_name[cached.job.namespace, cached.job.name]
+        if job is not None and self.find_uid(job.namespace, job.name) == uid:
+            del self._by_name[job.namespace, job.name]
 
     def compare(self, version: int, keys: Iterable[JobKey]) -> tuple[list[str], list[JobKey]]:
         """Compare the cache with a job list. Return the UIDs of deleted jobs and the jobs with changes that the watch missed."""
         listed = {key.uid: key for key in keys}
-        versions = self._watched_versions | {uid: int(cached.version) for uid, cached in self._by_uid.items()}
+        versions = self._watched_versions | {uid: self.get_version(uid) for uid in (*self._by_uid, *self.finished)}
         deleted = [uid for uid, known_version in versions.items() if uid not in listed and known_version <= version]
         missed = []
         for key in listed.values():
@@ -213,7 +241,7 @@ class JobIntake:
         """Handle a job from kopf's watch. A body without a spec stands for a job that was too large for kopf to decode."""
         key = msgspec.convert(body["metadata"], JobKey)
         self._jobs.record_watched(key.uid, int(key.resource_version))
-        if self._is_cached(key):
+        if self._jobs.get_version(key.uid) >= int(key.resource_version):
             return
         namespace = self._get_namespace(key.namespace)
         if "spec" not in body or namespace.budget.delay_seconds():
@@ -232,6 +260,18 @@ class JobIntake:
         namespace.unread[key.uid] = key
         if namespace.reader is None or namespace.reader.done():
             namespace.reader = spawn(self._read_all(namespace), name=f"changed jobs in {key.namespace}")
+
+    def reload(self, uid: str) -> None:
+        """Read a finished job again, because something has happened to it."""
+        if (job := self._jobs.finished.get(uid)) is not None:
+            self.read_later(JobKey(job.namespace, job.name, uid, str(job.version)))
+
+    async def read_first(self, keys: Iterable[JobKey]) -> None:
+        """Read jobs before the watch lists all others. Those that take too long are read while it does."""
+        for key in keys:
+            self.read_later(key)
+        if readers := [namespace.reader for namespace in self._namespaces.values() if namespace.reader is not None]:
+            await asyncio.wait(readers, timeout=HEAD_START_SECONDS)
 
     def stop(self) -> None:
         for namespace in self._namespaces.values():

@@ -147,7 +147,7 @@ class Observer:
         self._path_secret = path_secret
         self._now = now
         self._clock = clock
-        self._run_grants = RunGrants(lambda: (parsed.job for parsed in jobs.all()))
+        self._run_grants = RunGrants(lambda: (parsed.job for parsed in jobs.all()), jobs.finished.values())
         self._owners: dict[str, _OwnerLookup] = {}
         """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
         self._list_lock = asyncio.Lock()

@@ -1,4 +1,4 @@
-"""The reconciler runs one task per job, from the first time that the job is seen until it is deleted.
+"""The reconciler runs one task per job, from the first time that the job is seen until it is deleted or has finished.
 
 Each pass has three steps. `observe` copies the caches and the agents' reports into an immutable World. The planner turns
 it into a Plan. `execute` writes the status, and only then sends directives and changes pods. The task then sleeps until
@@ -12,6 +12,7 @@ Invariants:
 - One job cannot stop the others. Its errors only make its own task back off, its passes have a timeout, and a pass waits
   while the job's namespace is over its limit.
 - No job is abandoned silently. If it cannot be planned, it gets the minimal plan of `planner.lifecycle.unmanaged`.
+- A finished job is retired once nothing is left to do: its task ends, and any wake-up has it read again.
 - Failures come first. An urgent wake-up skips the queue of routine passes and shortens an error backoff.
 
 The tasks are not kopf daemons or timers, because those put a finalizer on the job and cost too much at 1,000 jobs.
@@ -19,6 +20,7 @@ The tasks are not kopf daemons or timers, because those put a finalizer on the j
 
 import asyncio
 import logging
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -29,8 +31,9 @@ from typing import Any
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
-from ciuic_api.status.job import JobStatus
+from ciuic_api.status.job import TERMINAL, JobStatus
 from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.status import seconds_since
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
@@ -55,6 +58,9 @@ UNMANAGED_AFTER_FAILURES = 3
 """A job is reported as unmanaged once this many passes have failed for a reason other than the API server, without a success."""
 PASS_TIMEOUT_SECONDS = 240.0
 """A slow pass is canceled and retried before it can fail the liveness probe and restart the operator for all jobs."""
+RETIRE_AFTER_SECONDS = 300.0
+"""A job that has finished under this operator stays loaded for this long, so that its final metrics are scraped."""
+MIN_RETIRED_SECONDS = 60.0
 ROUTINE_TURNS_PER_ITERATION = 4
 """At most this many routine passes run before the event loop reads from its sockets again."""
 
@@ -80,6 +86,9 @@ class _Loop:
     bugs: int = 0
     """The number of passes since the last successful one that failed for a reason other than the API server."""
     is_unmanaged: bool = False
+    has_been_active: bool = False
+    idle_seconds: float = 0.0
+    """The time until a finished job expires, if the last pass has found nothing else to do for it. Otherwise this is 0."""
 
 
 @dataclass(frozen=True)
@@ -139,6 +148,8 @@ class Reconciler:
         read_job: Callable[[str, str], Awaitable[Mapping[str, Any]]],
         forget: Callable[[str], None],
         on_reconciled: Callable[[World, JobStatus], None] = lambda world, status: None,
+        on_retired: Callable[[str], None] = lambda uid: None,
+        reload: Callable[[str], None] = lambda uid: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._jobs = jobs
@@ -152,6 +163,9 @@ class Reconciler:
         self._forget = forget
         """This callback receives the UID of each deleted job."""
         self._on_reconciled = on_reconciled
+        self._on_retired = on_retired
+        self._reload = reload
+        self._expiry_timers: dict[str, asyncio.TimerHandle] = {}
         self._clock = clock
         self._loops: dict[str, _Loop] = {}
         self._turns = TurnQueue()
@@ -166,6 +180,7 @@ class Reconciler:
         generation = int(body["metadata"].get("generation", 0))
         loop = self._loops.get(uid)
         if loop is None and self._jobs.get(uid) is not None:
+            self._cancel_expiry(uid)
             loop = self._loops[uid] = _Loop(uid, self._limits[body["metadata"]["namespace"]], generation)
             loop.task = spawn(self._run(loop), name=f"job {uid}")
         elif loop is not None and updated:
@@ -178,6 +193,9 @@ class Reconciler:
         """Stop reconciling a deleted job. Kubernetes garbage collection deletes its pods."""
         loop = self._loops.pop(uid, None)
         if loop is None:
+            if uid in self._jobs.finished:
+                self._cancel_expiry(uid)
+                self._forget(uid)
             self._jobs.remove(uid)  # The watch may have delivered a version that was never parsed.
             return
         parsed = self._jobs.get(uid)
@@ -193,6 +211,7 @@ class Reconciler:
         """Request a reconcile of a job. Unless it is urgent, it queues behind the routine passes of other jobs."""
         loop = self._loops.get(uid)
         if loop is None:
+            self._reload(uid)
             return
         loop.woken.set()
         if urgent:
@@ -217,6 +236,8 @@ class Reconciler:
     async def stop(self, seconds: float) -> None:
         """Wait up to `seconds` for running reconcile passes to finish, then cancel all loops."""
         self._stopping = True
+        for uid in list(self._expiry_timers):
+            self._cancel_expiry(uid)
         busy = [
             loop.task for loop in self._loops.values() if loop.task is not None and loop.pass_started_at is not None
         ]
@@ -240,6 +261,7 @@ class Reconciler:
             loop.urgent.clear()
             loop.woken.clear()
             loop.edited.clear()
+            loop.idle_seconds = 0.0
             loop.pass_started_at = self._clock()
             wait = await self._try_reconcile(loop)
             loop.pass_started_at = None
@@ -248,8 +270,25 @@ class Reconciler:
             if isinstance(wait, _Backoff):
                 await _wait_for_event(loop.edited, wait.min_seconds)
                 await _wait_for_event(loop.urgent, wait.seconds - wait.min_seconds)
+            elif loop.idle_seconds > (linger_seconds := RETIRE_AFTER_SECONDS if loop.has_been_active else 0.0):
+                await _wait_for_event(loop.woken, linger_seconds)
+                if not loop.woken.is_set():
+                    self._retire(loop.uid, loop.idle_seconds - linger_seconds)
+                    return
             elif wait > 0:
                 await _wait_for_event(loop.woken, wait)
+
+    def _retire(self, uid: str, idle_seconds: float) -> None:
+        del self._loops[uid]
+        self._specs.forget(uid)
+        self._on_retired(uid)
+        self._jobs.retire(uid)
+        if math.isfinite(idle_seconds):
+            self._expiry_timers[uid] = asyncio.get_running_loop().call_later(idle_seconds, self._reload, uid)
+
+    def _cancel_expiry(self, uid: str) -> None:
+        if (timer := self._expiry_timers.pop(uid, None)) is not None:
+            timer.cancel()
 
     async def _try_reconcile(self, loop: _Loop) -> float | _Backoff | None:
         """Run one reconcile pass. Return how long to wait for the next one, or None if the job is gone."""
@@ -309,13 +348,20 @@ class Reconciler:
         with _count_planning(loop):
             plan = self._plan(observation.world)
         self._metrics.record_reconcile(str(plan.reason))
-        if loop.last_reason != str(plan.reason):
+        is_history = (
+            not loop.has_been_active and plan.status.state in TERMINAL and plan.status == observation.world.job.status
+        )
+        if loop.last_reason != str(plan.reason) and not is_history:
             loop.last_reason = str(plan.reason)
             attempt = plan.status.attempt
             log.info("%s: %s (attempt %d): %s", self._name(loop.uid), plan.reason, attempt, plan.message)
         plan = await self._specs.save(observation.parsed, plan)
         wait = await self._execute(observation.world, observation.parsed.version, plan)
         loop.is_unmanaged = False
+        loop.has_been_active |= observation.world.job.status.state not in TERMINAL
+        stored = self._jobs.find_job(loop.uid)
+        if wait >= MIN_RETIRED_SECONDS and stored is not None and stored.status == plan.status:
+            loop.idle_seconds = _measure_idle_seconds(observation.world, plan)
         with _count_planning(loop):
             self._on_reconciled(observation.world, plan.status)
         await asyncio.sleep(0)  # Back-to-back passes must let other tasks run.
@@ -359,6 +405,17 @@ class Reconciler:
     def _name(self, uid: str) -> str:
         parsed = self._jobs.get(uid)
         return uid if parsed is None else f"{parsed.job.namespace}/{parsed.job.name}"
+
+
+def _measure_idle_seconds(world: World, plan: Plan) -> float:
+    """Return the time until the TTL of a finished job if nothing else is left to do, and otherwise 0."""
+    job = world.job
+    if not {job.status.state, plan.status.state} <= {*TERMINAL} or plan.actions:
+        return 0.0
+    if not all(pod.has_terminated for pod in world.pods):
+        return 0.0
+    ttl = job.spec.run_policy.ttl_seconds_after_finished
+    return math.inf if ttl is None else max(0.0, ttl - seconds_since(job.status.completion_time, world.now))
 
 
 @contextmanager

@@ -4,8 +4,9 @@ A job holds its run from its first attempt until it is deleted, so grants surviv
 namespaces, because a tenant could otherwise block a run in a store that it cannot even access.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
+from ciuic_operator.model.finished_job import FinishedJob
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner import JobPhase, determine_phase
 from ciuic_operator.planner.lifecycle.startup import needs_run_grant
@@ -13,7 +14,8 @@ from ciuic_operator.pods.builder import store_config
 
 
 class RunGrants:
-    def __init__(self, list_jobs: Callable[[], Iterable[Job]]) -> None:
+    def __init__(self, list_jobs: Callable[[], Iterable[Job]], finished: Collection[FinishedJob] = ()) -> None:
+        self._finished = finished
         self._list_jobs = list_jobs
         self._pending: set[str] = set()
         """The UIDs of the jobs that were granted their run but have not persisted their first attempt yet."""
@@ -24,16 +26,19 @@ class RunGrants:
         self.release(job.uid)
         if determine_phase(world) is not JobPhase.PREPARING or job.problems or not needs_run_grant(world):
             return None
-        location = _locate_run(job)
+        location = locate_run(job)
         for other in self._list_jobs():
             has_grant = other.status.attempt > 0 or other.uid in self._pending
             if (
                 has_grant
                 and other.uid != job.uid
                 and other.namespace == job.namespace
-                and _locate_run(other) == location
+                and locate_run(other) == location
             ):
                 return other.name
+        for finished in self._finished:
+            if location is not None and (finished.namespace, finished.run) == (job.namespace, location):
+                return finished.name
         self._pending.add(job.uid)
         return None
 
@@ -41,7 +46,7 @@ class RunGrants:
         self._pending.discard(job_uid)
 
 
-def _locate_run(job: Job) -> tuple[str, str, str] | None:
+def locate_run(job: Job) -> tuple[str, str, str] | None:
     config = store_config(job.namespace, job.name, job.spec.checkpoint)
     if config is None:
         return None

@@ -5,7 +5,7 @@ Per-job series are computed from the job cache at scrape time, so they disappear
 
 import logging
 from collections import Counter as Tally
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
@@ -17,6 +17,7 @@ from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.verdicts import Verdict
 from ciuic_api.wire.messages import Throttle
+from ciuic_operator.model.finished_job import FinishedJob
 from ciuic_operator.model.status import parse_time
 from ciuic_operator.model.world import Agent, Job, get_current_step
 
@@ -31,7 +32,8 @@ STATISTIC_WORDS = {Statistic.MEAN: "Mean", Statistic.MIN: "Lowest", Statistic.MA
 
 
 class _JobSeries(Collector):
-    def __init__(self, jobs: Callable[[], Iterable[Job]]) -> None:
+    def __init__(self, jobs: Callable[[], Iterable[Job]], finished: Collection[FinishedJob]) -> None:
+        self._finished = finished
         self._jobs = jobs
 
     def collect(self) -> Iterable[Metric]:
@@ -52,6 +54,7 @@ class _JobSeries(Collector):
     def _build_families(self, jobs: list[Job]) -> Iterable[Metric]:
         states = GaugeMetricFamily("deepseekjob_jobs", "Number of jobs in each state.", labels=["state"])
         tally = Tally(job.status.state for job in jobs)
+        tally.update(finished.state for finished in self._finished)
         for state in State:
             states.add_metric([state], tally[state])
         yield states
@@ -64,6 +67,9 @@ class _JobSeries(Collector):
             job_states.add_metric(
                 [job.namespace, job.name, job.status.state or State.PENDING, job.status.reason or ""], 1
             )
+        for finished in self._finished:
+            if finished.state is State.FAILED:  # Alerts fire until the job is retried or deleted.
+                job_states.add_metric([finished.namespace, finished.name, finished.state, finished.reason], 1)
         yield job_states
         values: tuple[tuple[str, str, Callable[[JobStatus], float | None]], ...] = (
             (
@@ -290,10 +296,15 @@ class Metrics:
             self._recoveries.labels(stage)
 
     def register_sources(
-        self, *, jobs: Callable[[], Iterable[Job]], agents: Callable[[], int], ages: Mapping[str, Callable[[], float]]
+        self,
+        *,
+        jobs: Callable[[], Iterable[Job]],
+        agents: Callable[[], int],
+        ages: Mapping[str, Callable[[], float]],
+        finished: Collection[FinishedJob] = (),
     ) -> None:
         """Register the callbacks that supply jobs, agent counts and watch ages at scrape time."""
-        self.registry.register(_JobSeries(jobs))
+        self.registry.register(_JobSeries(jobs, finished))
         self._agents.set_function(agents)
         for name, age in ages.items():
             self._ages.labels(name).set_function(age)

@@ -46,6 +46,7 @@ class Harness:
     hold: asyncio.Event | None = None
     """If present, this event blocks executions until it is set."""
     forgotten: list[str] = field(default_factory=list)
+    reloaded: list[str] = field(default_factory=list)
     now: float = 0.0
 
     def __post_init__(self) -> None:
@@ -62,6 +63,7 @@ class Harness:
             limits=self.limits,
             read_job=self.read,
             forget=self.forgotten.append,
+            reload=self.reloaded.append,
             clock=lambda: self.now,
         )
 
@@ -355,3 +357,17 @@ async def test_namespace_over_its_limit_is_slowed_and_others_are_not(
         harness.reconciler.wake("u")
         await eventually("the next pass", lambda count=count: len(slowed) > count, pause=0.001)  # type: ignore[misc]
     assert not slowed[0] and set(harness.passes) == {"u"}
+
+
+@pytest.mark.parametrize("ttl", [None, 1])
+async def test_retired_job_is_read_again_when_it_is_woken_or_expires(harness: Harness, ttl: int | None) -> None:
+    body = job_body("u", 5) | {"status": {"state": "Complete", "completionTime": "2026-11-29T23:59:59.100Z"}}
+    body["spec"] = body["spec"] | {"runPolicy": {"ttlSecondsAfterFinished": ttl}}
+    harness.reconciler.on_job_updated(body)
+    await eventually("it is retired", lambda: "u" in harness.jobs.finished)
+    assert harness.jobs.get("u") is None and not harness.jobs.update(job_body("u", 4))
+    if ttl is None:
+        harness.reconciler.wake("u")
+    await eventually("it is read again", lambda: harness.reloaded == ["u"])
+    harness.reconciler.on_job_updated(body)
+    await harness.expect_passes(2)

@@ -6,9 +6,11 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
+from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Owner
 from ciuic_operator import planner
-from ciuic_operator.controller.run_grants import RunGrants
+from ciuic_operator.controller.run_grants import RunGrants, locate_run
+from ciuic_operator.model.finished_job import FinishedJob
 from ciuic_operator.model.world import Job, World
 from tests.support.builders import CLUSTER, PATH, PODS, JobStatus, job, quiesced_report, run_state, world
 
@@ -46,6 +48,12 @@ def test_second_job_waits_until_the_first_is_deleted() -> None:
 )
 def test_grant_is_derived_from_the_persisted_status(other: Job, holder: str | None) -> None:
     assert RunGrants(lambda: [other, SECOND]).request(scanned(SECOND, owner=None)) == holder
+
+
+def test_finished_job_keeps_its_run() -> None:
+    fields: dict[str, Any] = {"uid": "old", "version": 1, "state": State.COMPLETE, "reason": ""}
+    finished = FinishedJob(namespace="team", name="old", run=locate_run(FIRST), **fields)
+    assert RunGrants(lambda: [SECOND], [finished]).request(scanned(SECOND, owner=None)) == "old"
 
 
 def test_job_that_may_not_take_the_run_over_holds_no_grant() -> None:

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from datetime import datetime
 
 import aiohttp
@@ -28,25 +29,35 @@ class AlertDispatcher:
         self._senders = {sender.receiver.name: sender for sender in senders}
         self._now = now
         self._observed: dict[str, Job] = {}
+        self._resolutions: dict[str, list[tuple[AlertSender, Alert]]] = {}
 
     def observe(self, job: Job) -> None:
         """Queue alerts for the changes since the job was last observed. The status must already be persisted."""
         previous = self._observed.get(job.uid)
         self._observed[job.uid] = job
+        self._resolutions.pop(job.uid, None)
         if previous is None or previous.status == job.status:
             return
-        self._dispatch(job, detect_alerts(job, previous.status, self._now()))
+        for sender, alert in self._route(job, detect_alerts(job, previous.status, self._now())):
+            sender.put(alert)
         if is_blocked(previous.status) and not is_blocked(job.status):
             self._withdraw(job.uid)
 
+    def retire(self, job_uid: str) -> None:
+        """Keep only the resolutions that the deletion of a finished job will send."""
+        job = self._observed.pop(job_uid, None)
+        if job is not None and (resolutions := self._route(job, resolve_open_alerts(job, self._now()))):
+            self._resolutions[job_uid] = resolutions
+
     def forget(self, job_uid: str) -> None:
         """Resolve the open alerts of a deleted job and stop tracking it."""
-        job = self._observed.pop(job_uid, None)
-        if job is not None:
-            self._dispatch(job, resolve_open_alerts(job, self._now()))
+        self.retire(job_uid)
+        for sender, alert in self._resolutions.pop(job_uid, ()):
+            sender.put(replace(alert, at=self._now()))
         self._withdraw(job_uid)
 
-    def _dispatch(self, job: Job, alerts: Iterable[Alert]) -> None:
+    def _route(self, job: Job, alerts: Iterable[Alert]) -> list[tuple[AlertSender, Alert]]:
+        routed = []
         try:
             for alert in alerts:
                 for name in {route.receiver for route in job.spec.alerts or () if route.accepts(alert.kind)}:
@@ -54,9 +65,10 @@ class AlertDispatcher:
                     if sender is None or not sender.receiver.allows(job.namespace):
                         continue  # The job's UnknownReceiver warning reports this.
                     if not alert.quiet or sender.receiver.type is ReceiverType.ALERTMANAGER:
-                        sender.put(alert)
+                        routed.append((sender, alert))
         except Exception:  # A bug in alerting must not block the job's recovery.
             log.exception("%s/%s: failed to queue alerts", job.namespace, job.name)
+        return routed
 
     async def run(self) -> None:
         """Deliver alerts to all receivers until the task is canceled."""

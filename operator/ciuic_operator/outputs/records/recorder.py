@@ -79,6 +79,7 @@ class _Buffer:
     incidents: dict[int, Incident] = field(default_factory=dict)
     last_metrics: Metrics | None = None
     gpus_sampled_at: float = 0.0
+    is_retired: bool = False
     seen_incidents: list[tuple[Incident, int]] = field(default_factory=list)
     """The incidents in the last observed status, each with the number of pods that reported diagnostics for it."""
     schedules: dict[Part, _Schedule] = field(default_factory=lambda: {part: _Schedule() for part in RECORDED_PARTS})
@@ -126,6 +127,13 @@ class Recorder:
     def forget(self, job_uid: str) -> None:
         self._buffers.pop(job_uid, None)
 
+    def retire(self, job_uid: str) -> None:
+        """Forget a finished job as soon as its records are written."""
+        if (buffer := self._buffers.get(job_uid)) is not None:
+            buffer.is_retired = True
+            if not any(schedule.changed for schedule in buffer.schedules.values()):
+                self.forget(job_uid)
+
     def _observe(self, world: World, status: JobStatus) -> None:
         buffer, is_idle = self._buffers.get(world.job.uid), status.state in IDLE_STATES
         before = world.job.status if buffer is None else buffer.world.job.status
@@ -139,7 +147,7 @@ class Recorder:
             buffer = self._buffers[job.uid] = _Buffer(retained)
             if 0 in world.reports:  # This may be the last report of a job that finished while the operator was down.
                 self.add_metrics(job.uid, world.reports[0])
-        buffer.world = retained
+        buffer.world, buffer.is_retired = retained, False
         urgent = (before.state, before.reason) != (status.state, status.reason)
         if status.attempt and (world.slot_agents or not (is_idle or world.reconnecting)):
             buffer.mark_changed(Part.RANKS, urgent)
@@ -235,6 +243,8 @@ class Recorder:
         schedule.interval_seconds = max(INTERVAL_SECONDS, size / RECORD_BYTES_PER_SECOND)
         if buffer.world.job.status.state in IDLE_STATES and not any(each.changed for each in buffer.schedules.values()):
             buffer.world = World(now=buffer.world.now, job=buffer.world.job)  # Release the pods and reports.
+            if buffer.is_retired:
+                self.forget(job.uid)
         return size
 
     async def _write_ranks(self, buffer: _Buffer) -> int:

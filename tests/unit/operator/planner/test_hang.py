@@ -88,12 +88,13 @@ def test_no_stall_is_detected(description: str, reports: tuple[Report, ...]) -> 
 @pytest.mark.parametrize(
     ("reports", "seconds"),
     [
-        ((stalled_report(0, 1.0), stalled_report(1, 1.0)), 5.0),
+        ((stalled_report(0, 1.0), stalled_report(1, 1.0)), 60.0),
+        ((stalled_report(0, TIMEOUT / 2), stalled_report(1, 1.0)), 5.0),
         ((stalled_report(0, TIMEOUT - 2), stalled_report(1, TIMEOUT - 3)), 1.9),
         ((stalled_report(0, TIMEOUT + 1), stalled_report(1, TIMEOUT - 3)), 2.9),
         ((stalled_report(0, TIMEOUT - 0.2), stalled_report(1, TIMEOUT - 0.2)), 0.5),
     ],
-    ids=["training", "two seconds left", "one rank within its timeout", "minimum interval"],
+    ids=["training", "half of the timeout", "two seconds left", "one rank within its timeout", "minimum interval"],
 )
 def test_recheck_is_scheduled_for_the_phase_timeout(reports: tuple[Report, ...], seconds: float) -> None:
     assert plan(make_hang_world(learned(), *reports)).recheck_after == pytest.approx(seconds)

@@ -1,0 +1,17 @@
+"""The little that the operator keeps of a finished job, until something happens to it."""
+
+from dataclasses import dataclass
+
+from ciuic_api.status.job import State
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FinishedJob:
+    namespace: str
+    name: str
+    uid: str
+    version: int
+    state: State
+    reason: str
+    run: tuple[str, str, str] | None
+    """The location of the checkpoint run that the job holds until it is deleted."""
