@@ -43,6 +43,7 @@ BENCHMARKS = {
     "memory-growth": Benchmark("memory_growth", "A rank's memory over 5,000 steps", measures_time=False),
     "simulated-ranks": Benchmark("simulated_ranks.__main__", "Host CPU time and memory of one rank of a large job"),
     "scale": Benchmark("scale", "The operator with 10,000 agents"),
+    "finished-jobs": Benchmark("finished_jobs", "The operator's memory with 10,000 finished jobs", measures_time=False),
     "large-job": Benchmark("large_job", "The operator with 1,000 pods and with 1,000 jobs", uses_cluster=True),
     "article-tricks": Benchmark("article_tricks", "Huge pages, sample latency and layer-wise warmup"),
     "interfaces": Benchmark("interfaces", "All-reduce over a right and a wrong network interface; needs root"),

@@ -8,7 +8,6 @@ import asyncio
 import multiprocessing
 import os
 import random
-import re
 import ssl
 import statistics
 import struct
@@ -23,16 +22,19 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 from unittest.mock import Mock
 
-import msgspec
 import uvloop
+from msgspec import structs
 
+from ciuic.protocol.phases import Phase
 from ciuic_agent.operator_client import compute_report_interval
 from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.pacing import ReportFilter
 from ciuic_operator import planner
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
-from ciuic_operator.controller.execute import Executor
+from ciuic_operator.controller.execute import PROGRESS_SECONDS, PROGRESS_WRITES_PER_SECOND, Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import Observation, Observer
 from ciuic_operator.controller.reconcile import Reconciler
@@ -56,16 +58,18 @@ PODS = 10
 CLIENTS = 2
 """The number of processes that run fake agents."""
 MAX_CONCURRENT_CONNECTS = 32
-RESYNC_SECONDS = 5.0
-"""The interval between reconciles of a healthy job."""
-MEASURED_SECONDS = 30.0
+RANKS = 8
+STEP_SECONDS, SNAPSHOT_STEPS = 3.0, 10
+"""A snapshot every 10 steps is the default of the built-in trainer."""
+SETTLING_SECONDS, MEASURED_SECONDS, FAILING_SECONDS = 25.0, 50.0, 30.0
+"""The measurement covers one sweep of 1,000 jobs."""
 FAILURES = 100
 """The number of failures injected during the measurement, each in a different job."""
+BINARY_FRAME = 0x82
 PING, PING_SECONDS = b"\x89\x80\0\0\0\0", 10.0
 """Like a real agent, a simulated one sends this empty WebSocket frame while it sends nothing else."""
-TARGET_CORES, TARGET_P99_SECONDS = 0.4, 0.5
+TARGET_CORES, TARGET_P99_SECONDS = 0.2, 0.3
 """The targets for 10,000 agents: the operator's CPU usage, and the time from a failure report to the restart directive."""
-ROUTINE_INTERVAL = re.compile(rb'"routine_interval_seconds":([\d.]+)')
 
 
 def name_of(number: int) -> tuple[str, str]:
@@ -77,25 +81,64 @@ def name_of(number: int) -> tuple[str, str]:
 # ---- the agents
 
 
-def frame(report: messages.Report, sequence: int) -> bytes:
-    """Encode a report as a client WebSocket frame with an all-zero mask."""
-    text = messages.encode(msgspec.structs.replace(report, sequence=sequence))
-    return struct.pack("!BBH4x", 0x82, 0x80 | 126, len(text)) + text
+def build_report(slot: int, attempt: int, step: int) -> messages.Report:
+    """Return the report of a pod that trains on 8 GPUs, with the usual noise in its measurements."""
+    ranks = tuple(
+        messages.RankState(
+            rank=slot * RANKS + number,
+            phase=Phase.STEP,
+            step=step,
+            micro_step=8 * step + 3,
+            stalled_seconds=random.random() / 3,
+            compute_seconds=round(random.uniform(0.34, 0.36), 6),
+            total_steps=10**9,
+        )
+        for number in range(RANKS)
+    )
+    gpu = messages.GpuUsage(
+        busy_percent=random.randint(95, 100),
+        used_bytes=71_234_567_890,
+        total_bytes=85_899_345_920,
+        temperature_celsius=random.randint(60, 70),
+        power_watts=random.randint(600, 700),
+        clock_mhz=1980,
+        throttle=messages.Throttle.POWER_CAP,
+        uncorrected_errors=0,
+        busy_seconds=step * STEP_SECONDS,
+    )
+    metrics = messages.Metrics(
+        step=step, loss=random.random(), tokens_per_second=1e6, steps_per_second=1 / STEP_SECONDS
+    )
+    phases = (Phase.STEP, Phase.DATA, Phase.CHECKPOINT)
+    return builders.training_report(
+        slot,
+        attempt,
+        ranks=ranks,
+        gpus=(gpu,) * RANKS,
+        metrics=metrics if slot == 0 else None,
+        local_checkpoints=tuple(CheckpointId((step // SNAPSHOT_STEPS - age) * SNAPSHOT_STEPS, 1) for age in range(2)),
+        listener=messages.Listener(address=f"10.0.0.{slot}:40000", certificate="0" * 64, shard_port=40001),
+        peers=tuple(messages.PeerHealth(incarnation=(slot + side) % PODS, unreachable_seconds=0) for side in (1, -1)),
+        phase_times=tuple(messages.PhaseTime(phase=phase, count=step, p99_seconds=STEP_SECONDS) for phase in phases),
+        load=0.4,
+    )
 
 
 @dataclass(eq=False)
 class FakeAgent(asyncio.Protocol):
+    """Follows directives and selects its reports with the real rules. It builds only those that may be selected."""
+
     number: int
-    answers: list[float]
-    """Seconds from each report to the directive that answers it."""
     recoveries: list[float]
     """Seconds from the report of a failure to the directive of the next attempt."""
     transport: Any = field(init=False)
     upgraded: asyncio.Event = field(default_factory=asyncio.Event)
-    sequence: int = 0
-    sent_at: float = 0.0
-    answer_seconds: float = 0.0
-    routine_interval_seconds: float = messages.REPORT_INTERVAL_SECONDS
+    reports: ReportFilter = field(default_factory=ReportFilter)
+    directive: messages.Directive = field(default_factory=lambda: messages.Directive(attempt=1, run=True, slot=0))
+    received: bytes = b""
+    timer: asyncio.TimerHandle | None = None
+    sent_count: int = 0
+    sent_sizes: list[int] = field(default_factory=list)
     failed_at: float = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -116,48 +159,64 @@ class FakeAgent(asyncio.Protocol):
         self.transport.write("\r\n".join([*lines, "", ""]).encode())
 
     def data_received(self, data: bytes) -> None:
-        now = time.monotonic()
-        if match := ROUTINE_INTERVAL.search(data):
-            self.routine_interval_seconds = float(match[1])
         if not self.upgraded.is_set():
             assert data.startswith(b"HTTP/1.1 101"), data[:200]
             self.upgraded.set()
-        elif self.failed_at and b'"attempt":2,"run":false' in data:
-            self.recoveries.append(now - self.failed_at)
-            self.failed_at = 0.0
-        elif self.sent_at:
-            self.answer_seconds = now - self.sent_at
-            self.answers.append(self.answer_seconds)
-            self.sent_at = 0.0
+            data = data.partition(b"\r\n\r\n")[2]
+        self.received += data
+        while len(self.received) >= 2:
+            start, size = (4, int.from_bytes(self.received[2:4])) if self.received[1] == 126 else (2, self.received[1])
+            if len(self.received) < start + size:
+                return
+            message, self.received = self.received[: start + size], self.received[start + size :]
+            if message[0] == BINARY_FRAME:
+                self.follow(messages.decode_directive(message[start:]))
 
-    async def report(self) -> None:
-        """Send heartbeats at the same intervals as a real agent."""
-        await asyncio.sleep(random.random() * messages.REPORT_INTERVAL_SECONDS)
-        slot = self.number % PODS
-        report = builders.training_report(slot)
-        while True:
-            if not self.failed_at:
-                self.sequence += 1
-                expects_answer = slot == 0 or self.routine_interval_seconds < messages.MAX_REPORT_INTERVAL_SECONDS
-                self.sent_at = time.monotonic() if expects_answer else 0.0
-                self.transport.write(frame(report, self.sequence))
-            pause = compute_report_interval(report, self.routine_interval_seconds, self.answer_seconds)
-            await asyncio.sleep(pause)
-            if self.sent_at:
-                await asyncio.sleep(messages.MAX_REPORT_INTERVAL_SECONDS - pause)
+    def follow(self, directive: messages.Directive) -> None:
+        has_changed = (directive.attempt, directive.run) != (self.directive.attempt, self.directive.run)
+        self.directive = directive
+        if self.failed_at and directive.attempt > 1:
+            self.recoveries.append(time.monotonic() - self.failed_at)
+            self.failed_at = 0.0
+        if self.reports.follow(directive) or has_changed:
+            self.report(is_urgent=True)
+
+    def report(self, is_urgent: bool = False) -> None:
+        slot, attempt, now = self.number % PODS, self.directive.attempt, time.monotonic()
+        # The pods of a job step together, and each job has its own phase.
+        position = now / STEP_SECONDS + self.number // PODS * 0.618
+        report = build_report(slot, attempt, int(position))
+        if self.failed_at:
+            first, *others = report.ranks
+            report = structs.replace(report, ranks=(structs.replace(first, exit_code=-9), *others))
+        elif not self.directive.run:
+            report = builders.quiesced_report(slot, attempt, local_checkpoints=report.local_checkpoints)
+        owner = messages.Owner(uid=name_of(self.number)[0], cluster=builders.CLUSTER, attempt=attempt)
+        run = builders.run_state(attempt, owner=owner, attempts=self.directive.lineage) if slot == 0 else None
+        report = structs.replace(report, sequence=self.sent_count + 1, run=run)
+        if (selected := self.reports.select(report, now, is_urgent=is_urgent)) is not None:
+            text = messages.encode(selected)
+            self.transport.write(struct.pack("!BBH4x", BINARY_FRAME, 0x80 | 126, len(text)) + text)  # The mask is 0.
+            self.sent_count += 1
+            self.sent_sizes.append(len(text))
+        seconds = compute_report_interval(report, self.directive.routine_interval_seconds, 0.0)
+        if self.reports.quiet_seconds:
+            snapshot_seconds = (SNAPSHOT_STEPS - position % SNAPSHOT_STEPS) * STEP_SECONDS + random.random()
+            seconds = min(snapshot_seconds, self.reports.sent_at + self.reports.quiet_seconds - now)
+        if self.timer is not None:
+            self.timer.cancel()
+        self.timer = asyncio.get_running_loop().call_later(seconds, self.report)
 
     def fail(self) -> None:
-        self.sequence += 1
-        self.failed_at, self.sent_at = time.monotonic(), 0.0
-        self.transport.write(frame(builders.exited_report(self.number % PODS, -9), self.sequence))
+        self.failed_at = time.monotonic()
+        self.report(is_urgent=True)
 
 
 async def run_agents(numbers: range, port: int, authority: bytes, pipe: Connection) -> None:
     """Connect the agents, wait for the start signal on the pipe, and send back the measured latencies."""
     context = ssl.create_default_context(cadata=authority.decode())
-    answers: list[float] = []
     recoveries: list[float] = []
-    agents = [FakeAgent(number, answers, recoveries) for number in numbers]
+    agents = [FakeAgent(number, recoveries) for number in numbers]
     free = asyncio.Semaphore(MAX_CONCURRENT_CONNECTS)
     loop = asyncio.get_running_loop()
 
@@ -173,22 +232,22 @@ async def run_agents(numbers: range, port: int, authority: bytes, pipe: Connecti
             if agent.upgraded.is_set():
                 agent.transport.write(PING)
     connections.result()
-    await asyncio.sleep(1)  # The answers to the last pings are not part of the measurement.
-    reports = [asyncio.create_task(agent.report()) for agent in agents]
+    for agent in agents:
+        loop.call_later(random.random() * messages.MAX_REPORT_INTERVAL_SECONDS, agent.report)
     pipe.send("connected")
     await asyncio.to_thread(pipe.recv)
-    answers.clear()
-    reports_before = sum(agent.sequence for agent in agents)
+    for agent in agents:
+        agent.sent_sizes.clear()
+    await asyncio.sleep(MEASURED_SECONDS)
+    pipe.send([size for agent in agents for size in agent.sent_sizes])
     # The last pods of different jobs: each fails once.
     failing = [agent for agent in agents if agent.number % PODS == PODS - 1][: FAILURES // CLIENTS]
     for agent in failing:
         agent.fail()
-        await asyncio.sleep(MEASURED_SECONDS / len(failing))
-    for task in reports:
-        task.cancel()
+        await asyncio.sleep(FAILING_SECONDS / len(failing))
     # A failure that was never answered counts with its age, so that it cannot improve the result by being left out.
     recoveries += [time.monotonic() - agent.failed_at for agent in agents if agent.failed_at]
-    pipe.send((answers, recoveries, sum(agent.sequence for agent in agents) - reports_before))
+    pipe.send(recoveries)
     pipe.recv()
 
 
@@ -220,8 +279,9 @@ class Operator:
 
     def __init__(self, agents: int) -> None:
         names = [name_of(number) for number in range(agents)]
-        self.statuses: dict[str, JobStatus] = {job: builders.status() for job, _ in names}
+        self.statuses: dict[str, JobStatus] = {job: builders.status(next_incarnation=PODS) for job, _ in names}
         self.jobs = JobCache()
+        self.passes = 0
         self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
         for number, (job, name) in enumerate(names):
             pod = builders.pod(number % PODS, name=name, uid=name)
@@ -229,7 +289,7 @@ class Operator:
                 PodRecord(uid=name, version=1, namespace="team", job=job, owner=job, pod=pod)
             )
         self.limits_reached: Counter[str] = Counter()
-        limits = TenantLimits(lambda namespace, seconds: self.limits_reached.update(["CPU budget"]))
+        limits = TenantLimits(lambda namespace, seconds: self.limits_reached.update(["namespace"]))
         self.reconciler = Reconciler(
             limits=limits,
             jobs=self.jobs,
@@ -241,7 +301,8 @@ class Operator:
             read_job=Mock(),
             forget=Mock(),
         )
-        parts = {"spec": builders.spec(PODS).to_json(), "status": builders.status(next_incarnation=PODS).to_json()}
+        spec = builders.spec(PODS, ranksPerNode=RANKS, training={"steps": 10**9})
+        parts = {"spec": spec.to_json(), "status": builders.status(next_incarnation=PODS).to_json()}
         for job in self.statuses:
             body = job_body(job, name=job, meta={"labels": {LABEL_WATCHDOG: "true"}}) | parts
             self.reconciler.on_job_updated(body)
@@ -271,13 +332,17 @@ class Operator:
         pods = tuple(record.pod for record in self.pods.by_index("job", ("team", uid)))
         job = replace(parsed.job, status=self.statuses[uid])
         return Observation(
-            world=World(now=datetime.now(UTC), job=job, pods=pods, agents=self.server.agents(uid)), parsed=parsed
+            world=World(
+                now=datetime.now(UTC), job=job, pods=pods, cluster=builders.CLUSTER, agents=self.server.agents(uid)
+            ),
+            parsed=parsed,
         )
 
     async def execute(self, world: World, version: str, plan: Plan) -> float:
         self.statuses[world.job.uid] = plan.status
         self.server.publish(world.job.uid, plan.directives)
-        return RESYNC_SECONDS
+        self.passes += 1
+        return min(plan.recheck_after, max(PROGRESS_SECONDS, len(self.statuses) / PROGRESS_WRITES_PER_SECOND))
 
 
 def resident_bytes() -> int:
@@ -305,41 +370,52 @@ async def measure(agents: int) -> str:
     started_at = time.monotonic()
     await asyncio.gather(*map(receive, pipes))
     connecting = time.monotonic() - started_at
-    used, started_at = time.process_time(), time.monotonic()
+    await asyncio.sleep(SETTLING_SECONDS)
     for pipe in pipes:
         pipe.send("measure")
-    figures = await asyncio.gather(*map(receive, pipes))
-    share = (time.process_time() - used) / (time.monotonic() - started_at)
+
+    async def measure_phase() -> tuple[float, int, list[Any]]:
+        """Return the share of a core, the number of passes and the clients' figures."""
+        used, started_at, passes = time.process_time(), time.monotonic(), operator.passes
+        figures = [figure for result in await asyncio.gather(*map(receive, pipes)) for figure in result]
+        return (time.process_time() - used) / (time.monotonic() - started_at), operator.passes - passes, figures
+
+    share, passes, sizes = await measure_phase()
+    failing_share, _, recoveries = await measure_phase()
     memory = (resident_bytes() - empty) / agents
     for pipe in pipes:
         pipe.send("end")
     await operator.reconciler.stop(0)
     await operator.server.stop()
-    answers, recoveries = ([seconds for result in figures for seconds in result[part]] for part in (0, 1))
     print(f"{agents} agents connected in {connecting:.0f} s")
-    reports = sum(result[2] for result in figures)
-    return section(agents, share, memory, reports, answers, recoveries, operator.limits_reached)
+    print(
+        "jobs:", dict(Counter(f"{status.state} in attempt {status.attempt}" for status in operator.statuses.values()))
+    )
+    return section(agents, [share, failing_share], memory, sizes, passes, recoveries, operator.limits_reached)
 
 
 def section(
     agents: int,
-    share: float,
+    shares: list[float],
     memory: float,
-    reports: int,
-    answers: list[float],
+    sizes: list[int],
+    passes: int,
     recoveries: list[float],
     limits: Counter[str],
 ) -> str:
     load = f"{os.getloadavg()[0]:.0f}"
-    microseconds_per_report = 1e6 * share * MEASURED_SECONDS / reports
     rows = [
-        ("operator CPU", f"{100 * share:.0f} % of a core, {microseconds_per_report:.0f} µs per report"),
-        ("reports received", f"{reports / MEASURED_SECONDS:.0f} per second"),
+        ("operator CPU", f"{100 * shares[0]:.1f} % of a core"),
+        ("operator CPU during the failures", f"{100 * shares[1]:.1f} % of a core"),
+        (
+            "reports received",
+            f"{len(sizes) / MEASURED_SECONDS:.0f} per second, of {statistics.mean(sizes) / 1024:.1f} KiB",
+        ),
+        ("planning passes", f"{passes / MEASURED_SECONDS:.0f} per second"),
         ("memory", f"{memory / 1024:.0f} KiB per agent"),
-        ("heartbeat round trip", _percentiles(answers)),
         ("failure report to restart directive", _percentiles(recoveries)),
         (
-            "budgets and limits reached",
+            "limits reached",
             ", ".join(f"{name} ({count} times)" for name, count in limits.items()) or "none",
         ),
     ]
@@ -349,16 +425,17 @@ def section(
 Measured with `make bench NAME=scale ARGS={agents}` on {datetime.now(UTC):%Y-%m-%d},
 commit {get_commit()}, on {describe_machine()}.
 The load average was {load}. On the same machine, {CLIENTS} processes simulate {agents} agents of {agents // PODS} jobs
-that send heartbeats over TLS. The agent server, authenticator, reconcile loops and planner are real.
-There is no API server, so the cost of writing statuses and of recording curves for the dashboard is not included.
-The measurement begins with the first report of every agent, as after an operator restart. See
-[the design](design/control-loop.md#a-reconcile-pass) for how heartbeats are paced.
+over TLS. Each pod has {RANKS} GPUs, completes a step every {STEP_SECONDS:.0f} s and takes a snapshot every {SNAPSHOT_STEPS} steps.
+All jobs are healthy for {MEASURED_SECONDS:.0f} s. Then {len(recoveries)} jobs fail and recover within {FAILING_SECONDS:.0f} s.
+The agent server, authenticator, reconcile loops and planner are real,
+and so is [the choice of reports](design/control-loop.md#the-cost-follows-changes). There is no API server, so the cost of writing
+statuses and of recording curves for the dashboard is not included.
 
 | measurement | result |
 | --- | --- |
 {table}
 
-{describe_targets(share, recoveries)}
+{describe_targets(shares[0], recoveries)}
 """
 
 
