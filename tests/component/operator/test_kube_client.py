@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from ciuic_api.device_claims import CLAIM_TEMPLATES, CLAIMS, DEVICE_CLASSES
 from ciuic_api.records import RECORD_PLURAL, History, Part, build_record
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schedulers.kueue import KUEUE
@@ -96,6 +97,8 @@ async def all_calls(kube: Kube) -> None:
     await kube.patch_group(KUEUE.resource, "team", "g", 7, {"status": {}})
     for resource in [listed for scheduler in SCHEDULERS.values() for listed in scheduler.listed_resources]:
         assert [page async for page in kube.pages(resource)]
+    for resource in (CLAIMS, CLAIM_TEMPLATES, DEVICE_CLASSES):
+        await kube.get_object(resource, None, "gpus")
     await kube.get_pod("team", "p")
     await kube.is_pod_gone("team", "p", "u")
     await kube.pod_events("team", "u")
@@ -127,7 +130,7 @@ async def test_rbac_rules_match_the_api_calls() -> None:
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
     assert recorder.used | by_kopf == granted
     public = {name for name in vars(Kube) if not name.startswith("_")}
-    assert len(public) == 36, f"a call was added: name it in all_calls as well ({sorted(public)})"
+    assert len(public) == 37, f"a call was added: name it in all_calls as well ({sorted(public)})"
 
 
 WRITES: dict[str, tuple[Any, ...]] = {
