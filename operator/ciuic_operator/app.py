@@ -31,7 +31,7 @@ from ciuic_operator.runtime.agent_server.auth import Authenticator, Claim
 from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
 from ciuic_operator.runtime.agent_server.server import AgentServer
 from ciuic_operator.runtime.clock import SteadyClock, system_time
-from ciuic_operator.runtime.kube.client import CONFIG_MAPS, NODES, PODS, Kube, Page
+from ciuic_operator.runtime.kube.client import CONFIG_MAPS, NODES, PODS, JobKey, Kube, Page
 from ciuic_operator.runtime.kube.events import EventRecorder
 from ciuic_operator.runtime.kube.informer import Store, Watch
 from ciuic_operator.runtime.kube.objects import (
@@ -65,8 +65,8 @@ class Components:
     watches: tuple[Watch[PodRecord] | Watch[NodeRecord] | Watch[AscendRecord], ...]
     list_pods: Callable[[], list[PodRecord]]
     """Returns the pods whose agents connect to this operator."""
-    list_active_jobs: Callable[[], set[str]]
-    """Returns the UIDs of the jobs that have unfinished pods."""
+    list_active_jobs: Callable[[], set[JobKey]]
+    """Returns the jobs that have unfinished pods."""
     checks: dict[str, Check]
     """The liveness probe runs these checks, keyed by name."""
 
@@ -320,7 +320,11 @@ def build_components(
         list_pods=lambda: [
             record for record in pods if record.pod.server_identity == platform.server_url and jobs.is_managed(record)
         ],
-        list_active_jobs=lambda: {record.owner for record in pods if not record.pod.has_terminated},
+        list_active_jobs=lambda: {
+            JobKey(record.namespace, record.job, record.owner, "0")
+            for record in pods
+            if not record.pod.has_terminated and jobs.has_job(record.namespace, record.owner)
+        },
         checks={
             "watch of pods": make_progress_check(lambda: max(watch.stuck_seconds() for watch in pod_watches.values())),
             "watch of nodes": make_progress_check(node_watch.stuck_seconds),

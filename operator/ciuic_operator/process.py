@@ -199,7 +199,8 @@ async def run_as_leader(
         for watch in components.watches:
             await run_unless_stopped(stop, watch.settled.wait())
         await components.agent_server.start(config.agent_server_port, rotator.tls)
-        _, job_keys = await run_unless_stopped(stop, retry_api_call("jobs", kube.list_job_keys))
+        if not all(watch.synced.is_set() for watch in components.watches):  # The watch of pods also lists the jobs.
+            await run_unless_stopped(stop, retry_api_call("jobs", kube.list_job_keys))
         if config.pod_name:
             label_pod = functools.partial(kube.label_leader, config.release_namespace, config.pod_name)
             await run_unless_stopped(stop, retry_api_call("the leader label of this pod", label_pod))
@@ -213,9 +214,7 @@ async def run_as_leader(
         start("verdicts", components.verdicts.run())
         start("lag", probes.measure_lag())
         start("fencing", pause_while_expired(lease, components.agent_server))
-        active = components.list_active_jobs()
-        await run_unless_stopped(stop, components.intake.read_first(key for key in job_keys if key.uid in active))
-        del job_keys
+        await run_unless_stopped(stop, components.intake.read_first(components.list_active_jobs()))
         # Start kopf last: on exit, it cancels every task that was created after it.
         start("kopf", watch_jobs(config, components, stop, stop_kopf))
         probes.set_liveness_checks({**components.checks, "tasks": describe_failure})

@@ -33,7 +33,7 @@ from .objects import ASCEND_LABEL, STOP_DEADLINE_SECONDS, PodRecord, parse_pod
 from .transport import CALL_SECONDS, MAX_OBJECT_BYTES, Query, Transport
 
 JsonObject = dict[str, Any]
-PAGE_SIZE = 500
+PAGE_SIZE, JOB_PAGE_SIZE = 500, 100
 MAX_PAGE_BYTES = 4 * 1024**2
 """A larger page is requested again with fewer objects. This leaves 8 KiB for each object of a full page."""
 MAX_EVENT_LIST_BYTES = 1024**2
@@ -268,7 +268,7 @@ class Kube:
     async def list_job_keys_in(self, namespace: str) -> tuple[int, tuple[JobKey, ...]]:
         """List the metadata of the jobs in one namespace, or in ALL_NAMESPACES."""
         version, keys = 0, list[JobKey]()
-        async for page in self.pages(JOBS, namespace, METADATA_LIST):
+        async for page in self.pages(JOBS, namespace, METADATA_LIST, page_size=JOB_PAGE_SIZE):
             version = int(page.metadata.resource_version)
             keys += [_decode_job_item(raw).metadata for raw in page.items or ()]
         return version, tuple(keys)
@@ -333,13 +333,17 @@ class Kube:
     # ---- pods and nodes
 
     async def pages(
-        self, resource: Resource, namespace: str = ALL_NAMESPACES, accept: str = "application/json"
+        self,
+        resource: Resource,
+        namespace: str = ALL_NAMESPACES,
+        accept: str = "application/json",
+        page_size: int = PAGE_SIZE,
     ) -> AsyncIterator[Page]:
         """List all objects of a resource. A page has at most MAX_PAGE_BYTES, or one object.
 
         Its items are freed before the next page is read. Raises Gone if the continue token expires.
         """
-        path, count, position = resource.path(namespace), PAGE_SIZE, list[tuple[str, str]]()
+        path, count, position = resource.path(namespace), page_size, list[tuple[str, str]]()
         while True:
             query = [("limit", str(count)), *position, *_selector(resource)]
             max_bytes = MAX_PAGE_BYTES if count > 1 else MAX_OBJECT_BYTES
@@ -361,7 +365,7 @@ class Kube:
                 return
             position = [("continue", page.metadata.next_page)]
             if page_bytes < MAX_PAGE_BYTES // 3:
-                count = min(PAGE_SIZE, 2 * count)
+                count = min(page_size, 2 * count)
 
     def watch(
         self, resource: Resource, version: str, idle_timeout_seconds: float, namespace: str = ALL_NAMESPACES
