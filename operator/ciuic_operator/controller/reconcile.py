@@ -420,11 +420,11 @@ def _measure_idle_seconds(world: World, plan: Plan) -> float:
 
 @contextmanager
 def _count_planning(loop: _Loop) -> Iterator[None]:
-    started_at = time.thread_time()
+    started_at = time.perf_counter()
     try:
         yield
     finally:
-        loop.limits.planning_milliseconds.consume(1000 * (time.thread_time() - started_at))
+        loop.limits.count_planning(1000 * (time.perf_counter() - started_at))
 
 
 async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:

@@ -12,8 +12,10 @@ from collections.abc import Callable
 from ciuic_api.runtime.token_bucket import TokenBucket
 
 REPORT_BYTES_PER_SECOND = 16 * 1024**2
-PLANNING_MILLISECONDS_PER_SECOND = 500.0
-"""Passes are limited by their CPU time, because the size of a job and its reports does not predict that."""
+PLANNING_MILLISECONDS_PER_SECOND = 300.0
+"""Passes are limited by the time for which they occupy the event loop, because the size of a job does not predict that."""
+SHORT_PASS_MILLISECONDS = 5.0
+"""This much of each pass counts half. Many short passes, as after a restart, delay other namespaces less than a long one."""
 BURST_SECONDS = 8.0
 NOTICEABLE_DELAY_SECONDS = 1.0
 SLOWED_SECONDS = 60.0
@@ -49,6 +51,9 @@ class NamespaceLimits:
     def __init__(self, on_delay: Callable[[float], None]) -> None:
         self.report_bytes = RateLimit(REPORT_BYTES_PER_SECOND, on_delay)
         self.planning_milliseconds = RateLimit(PLANNING_MILLISECONDS_PER_SECOND, on_delay)
+
+    def count_planning(self, milliseconds: float) -> None:
+        self.planning_milliseconds.consume(milliseconds - min(milliseconds, SHORT_PASS_MILLISECONDS) / 2)
 
     @property
     def is_slowed(self) -> bool:
