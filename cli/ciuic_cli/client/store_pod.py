@@ -24,7 +24,8 @@ from ciuic_store.backends.base import StoreUnreachableError
 from .kube import EXEC_TIMEOUT_SECONDS, Cluster, ExecStream, Json
 from .liveness import LEASE_PATH
 from .location import RunLocation
-from .store_pod_spec import build_pod, fit_resources, may_run_as_root
+from .quota import list_limit_rules, read_free_quota
+from .store_pod_spec import LIMITS, build_pod, fit_resources, may_run_as_root
 
 POLL_SECONDS = 0.5
 START_POLL_SECONDS = 0.1
@@ -38,6 +39,7 @@ LIFETIME_SECONDS = 24 * 3600
 SERVER_RESPONSE_SECONDS = 120.0
 COMMAND_LIMITS = {"cpu": "2", "memory": "4Gi"}
 """A copy holds many parts of a download and of an upload at the same time."""
+QUOTA_REMEDY = "stop a job, or ask an administrator for more quota; `kubectl describe quota` shows what is left"
 
 
 def run_in_pod(
@@ -70,7 +72,7 @@ def run_in_pod(
     manifest = build_pod(location, image, command, user=user, claims=claims, converts_model=trainer_image is not None)
     if trainer_image is None:
         manifest["spec"]["containers"][0]["resources"]["limits"] = dict(COMMAND_LIMITS)
-    name = _create_pod(cluster, location, manifest, COMMAND_ROLE)
+    name = _create_pod(cluster, location, manifest, COMMAND_ROLE, may_shrink=trainer_image is None)
     try:
         _wait_until_started(cluster, name)
         return _follow_output(cluster, name, print_line)
@@ -195,14 +197,15 @@ def read_published(cluster: Cluster, annotation: str) -> str:
     )
 
 
-def _create_pod(cluster: Cluster, location: RunLocation, manifest: Json, role: str) -> str:
+def _create_pod(cluster: Cluster, location: RunLocation, manifest: Json, role: str, *, may_shrink: bool = True) -> str:
     """Create a pod and return its name. First delete the finished pods that killed clients have left in the namespace."""
     namespace, spec = f"/api/v1/namespaces/{cluster.namespace}", manifest["spec"]
     manifest["metadata"]["labels"][LABEL_STORE_POD] = role
-    limit_ranges = []
-    with suppress(NotFoundError, ApiRejectedError):  # The default amounts meet most of them.
-        limit_ranges = cluster.list_objects(f"{namespace}/limitranges")
-    fit_resources(spec["containers"][0]["resources"], limit_ranges)
+    room = {}
+    for name in LIMITS:
+        if may_shrink and (free := read_free_quota(cluster, f"limits.{name}")):
+            room[name] = free / 2 if role == SERVER_ROLE else free  # A second pod may start before a server is gone.
+    fit_resources(spec["containers"][0]["resources"], list_limit_rules(cluster), room)
     try:
         for pod in cluster.list_objects(f"{namespace}/pods", LABEL_STORE_POD):
             if _is_abandoned(pod):
@@ -212,7 +215,8 @@ def _create_pod(cluster: Cluster, location: RunLocation, manifest: Json, role: s
             spec["tolerations"] = pod["spec"].get("tolerations", [])
         return str(cluster.create_pod(manifest)["metadata"]["name"])
     except ApiRejectedError as error:
-        raise CliError(f"a temporary pod for the store was refused: {error}") from error
+        remedy = f"; {QUOTA_REMEDY}" if "exceeded quota" in str(error) else ""  # The API server has no code for it.
+        raise CliError(f"a temporary pod for the store was refused: {error}{remedy}") from error
 
 
 def _is_abandoned(pod: Json) -> bool:
@@ -272,6 +276,8 @@ def _follow_output(cluster: Cluster, name: str, print_line: Callable[[str], None
                 printed += 1
             if result is not None and result["exitCode"] >= 128:
                 cause = status.get("message") or result.get("message") or result.get("reason")
+                if result.get("reason") == "OOMKilled":
+                    cause = f"{cause}. If a quota has lowered its memory limit, {QUOTA_REMEDY}"
                 raise CliError(f"pod {name} exited with code {result['exitCode']}: {cause}")
             if result is not None:
                 return int(result["exitCode"])

@@ -124,9 +124,11 @@ def may_run_as_root(location: RunLocation) -> bool:
     return location.is_trusted or get_security_context(location.class_template).get("runAsUser") == 0
 
 
-def fit_resources(resources: Json, limit_ranges: Iterable[Json]) -> None:
-    """Change the requests and limits of a pod's only container, so that they meet the namespace's LimitRanges."""
-    rules = [rule for item in limit_ranges for rule in item["spec"]["limits"] if rule["type"] in ("Container", "Pod")]
+def fit_resources(resources: Json, rules: Sequence[Json], room: Mapping[str, float]) -> None:
+    """Change the requests and limits of a pod's only container, so that they meet the rules of LimitRanges.
+
+    A limit also shrinks to its amount in `room`, but not below the request.
+    """
     for name, unit, scale in (("cpu", "m", 1000), ("memory", "", 1)):
 
         def list_amounts(field: str, sources: Iterable[Json] = rules, name: str = name) -> list[float]:
@@ -134,7 +136,8 @@ def fit_resources(resources: Json, limit_ranges: Iterable[Json]) -> None:
 
         request = max(list_amounts("requests", [resources]) + list_amounts("min"))
         if limits := list_amounts("limits", [resources]) or list_amounts("default"):
-            limit = min([max([limits[0], *list_amounts("min")]), *list_amounts("max")])
+            limit = min(limits[0], max(request, room.get(name, math.inf)))
+            limit = min([max([limit, *list_amounts("min")]), *list_amounts("max")])
             request = max([min(request, limit), *(limit / ratio for ratio in list_amounts("maxLimitRequestRatio"))])
             resources["limits"][name] = f"{round(limit * scale)}{unit}"
         resources["requests"][name] = f"{math.ceil(round(request * scale, 3))}{unit}"

@@ -191,3 +191,14 @@ def test_default_keys_are_used_only_for_the_default_store(api: FakeApi) -> None:
     assert locate_run(cluster, "gone", {"path": "s3://bucket/runs/"}).secret_name == "keys"
     other = locate_run(cluster, "gone", {"path": "s3://other"})
     assert (other.secret_name, other.s3, other.prefix) == (None, {}, "x/gone")
+
+
+@pytest.mark.parametrize(("used", "limit_mib"), [("0", 328), ("356Mi", 256)])
+def test_pod_shrinks_to_the_quota_and_a_refusal_has_a_remedy(api: FakeApi, used: str, limit_mib: int) -> None:
+    quota = {"spec": {"hard": {"limits.memory": "656Mi"}}, "status": {"used": {"limits.memory": used}}}
+    api.responses["GET /api/v1/namespaces/x/resourcequotas"] = (200, {"items": [quota]})
+    api.responses[f"POST {PODS}"] = (403, {"message": "exceeded quota: team"})
+    with pytest.raises(CliError, match="more quota"), open_run_store(Cluster(api, "x"), VOLUME) as store:
+        store.get("key")
+    (spec,) = (parts["body"]["spec"] for method, _, parts in api.requests if method == "POST")
+    assert spec["containers"][0]["resources"]["limits"] == {"cpu": "1000m", "memory": str(limit_mib * 2**20)}
