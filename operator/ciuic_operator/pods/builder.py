@@ -279,7 +279,8 @@ def build_common_pod(job: Job) -> PodBody:
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
     _add_store_volume(job, pod)
     _add_default_tolerations(pod)
-    _add_to_memory_limit(pod, tier)
+    if memory_tier_bytes(job):
+        _add_to_memory_limit(pod, tier)
     if memory_tier_bytes(job) >= SMALL_TIER_BYTES or job.quota_scheduler is not None:
         _request_memory_tier(job, pod)
     snapshot_bytes = memory_tier_bytes(job) or _estimate_unreserved_bytes(job)

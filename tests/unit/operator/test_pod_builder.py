@@ -164,6 +164,13 @@ def test_operator_labels_override_the_template() -> None:
     assert build_rank_pod(job(podTemplate=template), 1, 7, PLATFORM)["metadata"]["labels"]["ciuic.io/slot"] == "1"
 
 
+def test_pod_without_a_memory_tier_gets_exactly_its_memory() -> None:
+    resources = {"requests": {"memory": "256Mi"}, "limits": {"memory": "656Mi"}}
+    pod = build_rank_pod(job(training=None, checkpoint=None, command=["true"], resources=resources), 0, 0, PLATFORM)
+    amounts = pod["spec"]["containers"][0]["resources"]
+    assert (amounts["requests"]["memory"], amounts["limits"]["memory"]) == ("256Mi", "656Mi")
+
+
 def test_memory_tier_is_added_to_the_limit() -> None:
     pod = build_rank_pod(job(**CASES["refined"]), 0, 0, PLATFORM)
     limit = int(pod["spec"]["containers"][0]["resources"]["limits"]["memory"])
