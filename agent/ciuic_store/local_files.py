@@ -3,11 +3,13 @@
 Everything that can write to the store chooses the names, so they are not trusted:
 
 - Files are written only below the destination, and never through a symbolic link.
+- Names with control characters, including those that change the direction of text, are left out.
 - Conflicts are found before the first byte is written. An existing file is replaced only with `--force`.
 - A file gets its name only when it is complete, so an interrupted download leaves no truncated file.
 """
 
 import os
+import re
 import sys
 import threading
 import uuid
@@ -19,6 +21,8 @@ from ciuic_store.archive import FileTree, FileVersion, StoredFile
 from ciuic_store.errors import ExportError
 
 CONCURRENT_FILES = 4
+_CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufffd]")
+"""An S3 listing may show U+FFFD in place of a control character. No object has the listed name then."""
 
 
 def write_files(
@@ -66,14 +70,16 @@ def write_files(
 
 
 def _select_safe_files(files: Sequence[StoredFile]) -> list[StoredFile]:
-    """Leave out, with a warning, the names and links that do not stay below the destination."""
+    """Leave out, with a warning, misleading names, and the names and links that do not stay below the destination."""
     root = f"/{uuid.uuid4().hex}"  # No link can name this directory, so one that leaves it never returns.
-    named = [file for file in files if is_plain_path(file.name)]
+    named = [file for file in files if is_plain_path(file.name) and not _CONTROLS.search(file.name)]
     tree = FileTree({f"{root}/{file.name}": FileVersion(file.size_bytes, 0, file.link) for file in named})
     safe = []
     for file in files:
         path = f"{root}/{file.name}"
-        if not is_plain_path(file.name) or tree.is_directory(path):
+        if _CONTROLS.search(file.name):
+            _warn(f"{file.name!r} is left out, because its name has a control character; rename it in the job")
+        elif not is_plain_path(file.name) or tree.is_directory(path):
             _warn(f"{file.name!r} is left out, because it is not a valid name for a file in the destination")
         elif file.link and not tree.is_inner_link(path, [root]):
             _warn(f"the link {file.name!r} is left out, because {file.link!r} is not a downloaded file")

@@ -99,3 +99,11 @@ def test_interrupted_download_keeps_the_old_file(tmp_path: Path) -> None:
     with pytest.raises(ConnectionError):
         write(tmp_path, StoredFile("model", 2, read))
     assert read_tree(tmp_path) == {"model": b"old"}
+
+
+@pytest.mark.parametrize("name", ["a\ufffd]0;pwn\ufffd.txt", "a\x1b.txt", "a\nb", "a\x9b/b", "a\u202etxt.exe"])
+def test_name_with_a_control_character_is_skipped(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    assert write(tmp_path, make_file(name), make_file("link", name), make_file("模型 1")) == ["模型 1"]
+    assert f"{name!r} is left out" in capsys.readouterr().err and read_tree(tmp_path) == {"模型 1": b"x"}
