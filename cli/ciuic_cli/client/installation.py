@@ -68,12 +68,18 @@ def _check_operator(cluster: Cluster) -> tuple[Health, str]:
 
 def _check_classes(cluster: Cluster) -> tuple[Health, str]:
     classes = cluster.list_objects(CLASSES.path())
-    try:
-        for body in classes:
+    errors = []
+    for body in classes:
+        try:
             read_class(body["metadata"]["name"], body["spec"])
+        except ClassError as error:
+            errors.append(str(error))
+    try:
         default = select_class(classes, cluster.namespace, None)
     except ClassError as error:
-        return Health.ERROR, str(error)
+        errors.append(str(error))
+    if errors:
+        return Health.ERROR, "\n".join(dict.fromkeys(errors))
     return (
         Health.OK,
         f"{len(classes)} in the cluster; the default of namespace {cluster.namespace} is {default.name or 'none'}",

@@ -30,10 +30,12 @@ def test_checks_without_permission_are_skipped(cluster: Mock) -> None:
     assert result.exit_code == 0 and result.output.count("Skipped") == 3 and "cannot tell whether" in result.output
 
 
-def test_invalid_class_is_an_error(cluster: Mock) -> None:
+def test_each_invalid_class_is_named(cluster: Mock) -> None:
     classes = [job_class("other", podTemplate={"spec": {"nodeSelecter": {}}})]
+    classes.append(job_class("third", podTemplate={"spec": {"toleratons": []}}))
     cluster.list_objects.side_effect = lambda path: classes if path.endswith("classes") else []
-    assert "nodeSelecter" in CliRunner().invoke(app, ["doctor", "-o", "json"]).output
+    output = CliRunner().invoke(app, ["doctor", "-o", "json"]).output
+    assert "nodeSelecter" in output and "toleratons" in output
 
 
 def test_stopped_operator_is_an_error(cluster: Mock) -> None:
