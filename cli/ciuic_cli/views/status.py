@@ -131,7 +131,7 @@ def format_job_line(job: JobSummary) -> str:
 
 def _render_headline(job: JobSummary, now: datetime) -> Text:
     text = Text.assemble((job.name, "bold"), "  ", _render_state(job.state), "  ", (job.reason, "cyan"))
-    start = job.started if job.is_finished or job.state == "Running" else job.state_since
+    start = job.started if job.is_finished else job.state_since
     if start:
         end = datetime.fromisoformat(job.completion_time) if job.completion_time else now
         text.append(f"  {'took' if job.completion_time else 'for'} {_format_age(start, end)}", style="dim")

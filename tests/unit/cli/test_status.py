@@ -33,6 +33,11 @@ def test_running_job_shows_progress() -> None:
     assert "next" not in text and "failure" not in text
 
 
+def test_running_time_excludes_the_time_spent_pending() -> None:
+    started, running = ((NOW - timedelta(seconds=seconds)).isoformat() for seconds in (184, 31))
+    assert "Running  Training  for 31 s" in render(load_summary("running", startTime=started, stateSince=running))
+
+
 def test_cropped_view_shows_advice_before_pods() -> None:
     lines = []
     for cropped in (True, False):
