@@ -17,6 +17,7 @@ from rich.progress import Progress
 from ciuic.protocol.units import format_bytes
 from ciuic_api import names
 from ciuic_api.plurals import format_count
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_cli.client import kube
 from ciuic_cli.client.job_summary import summarize_job
@@ -105,11 +106,15 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
     out.print(
         f"The log, metrics, code, outputs and checkpoints that it has stored stay in {location.uri}", soft_wrap=True
     )
-    out.print(describe_saved(job))
+    if job.last_committed is not None:  # Otherwise the run may still have checkpoints that this job has never seen.
+        out.print(describe_saved(job))
     print_hint(f"To read the log:     kubectl deepseek logs {name}{options}")
     print_hint(f"To get the outputs:  kubectl deepseek download {name}{options}")
     print_hint(f"To list checkpoints: kubectl deepseek checkpoints list {name}{options}")
-    print_hint(f"To free the space:   kubectl deepseek delete {name} --purge{options}")
+    # A run with a chosen name may be another job's, unless this job has trained in it.
+    has_trained = job.step > 0 or job.last_committed is not None or job.state == State.COMPLETE
+    if job.reason != Reason.RUN_OWNED and (has_trained or location.run == names.default_run(location.namespace, name)):
+        print_hint(f"To free the space:   kubectl deepseek delete {name} --purge{options}")
 
 
 def _format_run_options(cluster: Cluster, name: str, location: RunLocation) -> str:

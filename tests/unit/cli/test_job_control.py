@@ -115,3 +115,23 @@ def test_new_run_gets_the_code_of_the_job(monkeypatch: pytest.MonkeyPatch, tmp_p
     monkeypatch.setattr("ciuic_cli.commands.lifecycle.open_run_store", lambda *_: nullcontext(store))
     assert run(monkeypatch, api, "restart", "tiny", "--new-run").exit_code == 0
     assert [path.read_bytes() for path in tmp_path.glob("runs/*/tiny-*/code/ab.tar.gz")] == [b"code"]
+
+
+@pytest.mark.parametrize(
+    ("reason", "run_name", "step", "is_own"),
+    [
+        ("RunOwned", "x/tiny", 0, False),
+        ("Queued", "shared", 0, False),
+        ("Queued", "shared", 5, True),
+        ("Queued", "x/tiny", 0, True),
+    ],
+)
+def test_delete_claims_nothing_about_a_run_that_may_be_foreign(
+    monkeypatch: pytest.MonkeyPatch, reason: str, run_name: str, step: int, is_own: bool
+) -> None:
+    api = FakeApi(responses("running", state="Pending", reason=reason, step=step, lastCommitted=None))
+    api.responses[f"DELETE {TINY}"] = (200, {})
+    location = RunLocation(namespace="x", path="s3://bucket", run=run_name)
+    monkeypatch.setattr(RunLocation, "from_job", lambda _: location)
+    output = run(monkeypatch, api, "delete", "tiny").output
+    assert "Deleted job" in output and "No checkpoint" not in output and ("--purge" in output) == is_own
