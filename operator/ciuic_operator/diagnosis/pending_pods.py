@@ -33,6 +33,15 @@ OBJECT_REMEDIES = {
     r"unbound immediate PersistentVolumeClaims": "Run `kubectl describe pvc` to see why the claim has no volume.",
 }
 """Maps patterns in the messages of Kubernetes to remedies, which can refer to the pattern's groups. The first match wins."""
+REJECTION_REMEDIES = {
+    r"must specify (limits|requests)\.": "Set these amounts in resources.{0} of the job or its class. The quota requires them.",
+    r"must specify (cpu|memory)": "Set these amounts in resources.requests of the job or its class. The quota requires them.",
+    r"exceeded quota": "Lower the job's resources, stop another job, or ask an administrator for more quota.",
+    r"violates PodSecurity": (
+        "Set the named fields in the podTemplate of the job or its class. For an image that runs as root, set"
+        " podTemplate.spec.securityContext.runAsUser to another user, such as 65532."
+    ),
+}
 SCHEDULING_REMEDIES = {
     r"cannot allocate all claims": (
         "Free or add nodes that have the claimed devices. `kubectl get resourceslices` shows what DRA drivers offer, and"
@@ -107,6 +116,11 @@ def explain_pending_pod(world: World, pod: Pod) -> Delay:
         return Delay(Reason.WAITING_FOR_AGENTS, f"the agent in pod {pod.name} has not connected yet")
     activity = f"starting ({pod.waiting_reason})" if pod.waiting_reason else "being scheduled"
     return Delay(Reason.WAITING_FOR_PODS, f"pod {pod.name} is {activity}")
+
+
+def find_rejection_remedy(message: str) -> str | None:
+    """Return the remedy for the message with which the API server has refused a pod."""
+    return _find_remedy(REJECTION_REMEDIES, message)
 
 
 def _explain_config_error(spec: JobSpec, pod: Pod, message: str) -> Delay:

@@ -17,7 +17,12 @@ from ciuic_operator.diagnosis.heartbeats import (
     disconnected_seconds,
     find_unreachable_pods,
 )
-from ciuic_operator.diagnosis.pending_pods import ACTION_REQUIRED_REASONS, REASON_PRIORITY, explain_pending_pod
+from ciuic_operator.diagnosis.pending_pods import (
+    ACTION_REQUIRED_REASONS,
+    REASON_PRIORITY,
+    explain_pending_pod,
+    find_rejection_remedy,
+)
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan import Action, CreatePod, DeletePod, Plan
 from ciuic_operator.model.plan_builders import (
@@ -195,14 +200,15 @@ def create_missing_pods(world: World) -> Plan | None:
         state, message = starting_state(status), f"Creating {description}."
         return make_plan(world, status, state, Reason.CREATING_PODS, message, actions=tuple(actions), urgent=True)
     kind, reason = WaitKind.INTERVENTION, Reason.POD_CONFIG_ERROR
-    message = join_sentences(f"Cannot create {description}: {world.pod_rejection}")
+    cause = join_sentences(f"Cannot create {description}: {world.pod_rejection}")
+    explanation: str | Notice = Notice(cause, remedy=find_rejection_remedy(world.pod_rejection))
     if _may_quota_be_outdated(world):
-        kind, reason, message = WaitKind.PODS, Reason.CREATING_PODS, f"Creating {description}."
+        kind, reason, explanation = WaitKind.PODS, Reason.CREATING_PODS, f"Creating {description}."
     return make_wait_plan(
         world,
         kind,
         reason,
-        message,
+        explanation,
         status=status,
         actions=tuple(actions),
         urgent=True,
