@@ -31,6 +31,8 @@ from ciuic_api.reasons import Reason, Severity
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.spec.job_class import apply_class, pin_class
+from ciuic_api.spec.pod.template import build_effective_template
+from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import State
 from ciuic_api.status.problems import Problem
 from ciuic_api.wire.agent_config import get_code_key
@@ -40,6 +42,7 @@ from ciuic_cli.client.job_summary import JobSummary
 from ciuic_cli.client.kube import Cluster, Json
 from ciuic_cli.client.liveness import OperatorMonitor, warn_unless_operator_runs
 from ciuic_cli.client.location import RunLocation
+from ciuic_cli.client.quota import requires_cpu_limit
 from ciuic_cli.client.store import open_run_store
 from ciuic_cli.common.console import err, print_hint, print_warning
 from ciuic_cli.common.errors import ApiRejectedError, CliError
@@ -83,7 +86,10 @@ def run_project(
         list[str] | None,
         typer.Option("--env", "-e", help="NAME=VALUE, or NAME to copy it from this shell. Repeatable."),
     ] = None,
-    cpu: Annotated[str | None, typer.Option(help="CPU cores to request for each pod, such as 8.")] = None,
+    cpu: Annotated[
+        str | None,
+        typer.Option(help="CPU cores to request for each pod, such as 8. Also the limit, if a quota requires one."),
+    ] = None,
     memory: Annotated[str | None, typer.Option(help="Memory of each pod, such as 64Gi.")] = None,
     checkpoint_directory: Annotated[
         str | None, typer.Option(help="Directory in which the script saves (default: detected for known frameworks).")
@@ -151,6 +157,8 @@ def run_project(
         is_chosen = gpus == 0 or accelerator or "accelerator" in job_class.settings
         offered = None if is_chosen else _read_accelerator(cluster)
         job = build_job(template, options, name, cluster.namespace, code, offered, job_class)
+        if cpu and not _has_cpu_limit(apply_class(pin_class(job, job_class))) and requires_cpu_limit(cluster):
+            job["spec"]["resources"].setdefault("limits", {})["cpu"] = cpu
         effective = apply_class(pin_class(job, job_class))
         location = _locate_run(cluster, effective)
         _warn_about_omissions(selection, [*job["spec"]["command"], *job["spec"].get("args", ())])
@@ -194,6 +202,12 @@ def _read_accelerator(cluster: Cluster) -> Accelerator | None:
     with suppress(ApiRejectedError):  # Most tenants may not list nodes.
         return find_accelerator(list_devices(cluster, cluster.list_objects("/api/v1/nodes")))
     return None
+
+
+def _has_cpu_limit(job: Json) -> bool:
+    template = build_effective_template(job["spec"])
+    owners = (find_trainer_container(template), template.get("spec", {}))
+    return any("cpu" in owner.get("resources", {}).get("limits", {}) for owner in owners)
 
 
 def _locate_run(cluster: Cluster, job: Json) -> RunLocation:

@@ -194,3 +194,20 @@ def test_cause_of_each_restart_is_described_once() -> None:
         job = job.model_copy(update={"failure_history": (failure,), "state": "Restarting", "reason": failure.reason})
         assert reporter.describe_changes(job) == f"Attempt {attempt} ended: The pod was deleted."
         assert reporter.describe_changes(job) is None
+
+
+def test_cpu_is_also_the_limit_only_if_a_quota_lacks_one(project: Project) -> None:
+    def plan_limits() -> Any:
+        return project.plan("--cpu 100m -- true")["spec"].get("resources", {}).get("limits")
+
+    answers, namespace = project.api.responses, "GET /api/v1/namespaces/x"
+    answers[f"{namespace}/resourcequotas"] = (403, {})
+    assert plan_limits() is None
+    answers[f"{namespace}/resourcequotas"] = (200, {"items": [{"spec": {"hard": {"limits.cpu": "4"}}}]})
+    assert plan_limits() == {"cpu": "100m"}
+    rule = {"type": "Container", "default": {"cpu": "2"}}
+    answers[f"{namespace}/limitranges"] = (200, {"items": [{"spec": {"limits": [rule]}}]})
+    assert plan_limits() is None
+    del answers[f"{namespace}/limitranges"]
+    answers[LIST_CLASSES] = (200, {"items": [job_class("x", checkpoint=STORE, resources={"limits": {"cpu": "2"}})]})
+    assert plan_limits() is None
