@@ -85,7 +85,14 @@ class _ClientErrorFilter(logging.Filter):
         return not isinstance(error, _CLIENT_ERRORS)
 
 
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Drop the traceback with which uvloop reports that a client has closed its socket in the middle of a TLS record."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not (isinstance(error, RuntimeError) and str(record.msg).startswith("Fatal error on SSL protocol"))
+
+
 log.addFilter(_ClientErrorFilter())
+logging.getLogger("asyncio").addFilter(_is_worth_logging)
 
 
 class Connection(web.RequestHandler):
