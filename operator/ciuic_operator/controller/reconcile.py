@@ -339,7 +339,8 @@ class Reconciler:
         observation = await self._observe(loop.uid)
         if observation is None:
             return None
-        if loop.limits.is_slowed:
+        # The warning costs a status write, which for a huge invalid job would load the API server.
+        if loop.limits.is_slowed and observation.world.pods:
             observation = replace(observation, world=replace(observation.world, is_slowed=True))
         if cause := observation.parsed.explain_unmanaged(has_pods=bool(observation.world.pods)):
             return await self._report_unmanaged(loop, observation, cause)

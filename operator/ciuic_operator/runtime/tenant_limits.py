@@ -10,9 +10,12 @@ import time
 from collections.abc import Callable
 
 from ciuic_api.runtime.token_bucket import TokenBucket
+from ciuic_api.wire.messages import MAX_REPORT_BYTES, REPORT_INTERVAL_SECONDS
 
 REPORT_BYTES_PER_SECOND = 16 * 1024**2
-PLANNING_MILLISECONDS_PER_SECOND = 300.0
+POD_BYTES_PER_SECOND = MAX_REPORT_BYTES / REPORT_INTERVAL_SECONDS
+"""No agent needs more, even if each of its reports has the largest size."""
+PLANNING_MILLISECONDS_PER_SECOND = 200.0
 """Passes are limited by the time for which they occupy the event loop, because the size of a job does not predict that."""
 SHORT_PASS_MILLISECONDS = 5.0
 """This much of each pass counts half. Many short passes, as after a restart, delay other namespaces less than a long one."""
@@ -41,10 +44,29 @@ class RateLimit(TokenBucket):
         started_at = time.monotonic()
         async with self._queue:
             await asyncio.sleep(self.delay_seconds())
-        now = time.monotonic()
-        self._on_delay(now - started_at)
-        if now - started_at >= NOTICEABLE_DELAY_SECONDS:
-            self.slowed_until = now + max(SLOWED_SECONDS, 2 * (now - started_at))
+        self.record_delay(time.monotonic() - started_at)
+
+    def record_delay(self, seconds: float) -> None:
+        self._on_delay(seconds)
+        if seconds >= NOTICEABLE_DELAY_SECONDS:
+            self.slowed_until = time.monotonic() + max(SLOWED_SECONDS, 2 * seconds)
+
+
+class PodLimit(TokenBucket):
+    """Limits the report bytes of one connection. Its short waits add up until they are worth a warning."""
+
+    def __init__(self, namespace: RateLimit) -> None:
+        super().__init__(POD_BYTES_PER_SECOND, POD_BYTES_PER_SECOND * BURST_SECONDS)
+        self._namespace = namespace
+        self._waited_seconds = 0.0
+
+    async def wait(self) -> None:
+        seconds = self.delay_seconds()
+        await asyncio.sleep(seconds)
+        self._waited_seconds += seconds
+        if self._waited_seconds >= BURST_SECONDS:
+            self._namespace.record_delay(self._waited_seconds)
+            self._waited_seconds = 0.0
 
 
 class NamespaceLimits:

@@ -28,7 +28,7 @@ from ciuic_api.wire.limits import UnknownMessageError
 from ciuic_api.wire.messages import Directive, Report
 from ciuic_operator.model.contact import Contact
 from ciuic_operator.model.world import Agent
-from ciuic_operator.runtime.tenant_limits import RateLimit, TenantLimits
+from ciuic_operator.runtime.tenant_limits import PodLimit, RateLimit, TenantLimits
 
 from .auth import Claim, Peer, Refused
 
@@ -305,21 +305,24 @@ class AgentServer:
     async def _receive(self, connection: _Connection, stream: Connection) -> None:
         socket, peer = connection.socket, connection.peer
         rate = self._limits[peer.namespace].report_bytes
+        own_rate = PodLimit(rate)
         while True:
             message = await socket.receive()
             if message.type is aiohttp.WSMsgType.ERROR:
                 self._record_rejection(_build_frame_error(message.data, peer))
             if message.type not in _OPEN_TYPES:
                 return
-            if rate.must_wait:
+            if own_rate.delay_seconds() or rate.must_wait:
                 connection.paused_handler = asyncio.current_task()
+                await own_rate.wait()
                 await rate.wait()
                 connection.paused_handler = None
             if self._connections.get(peer.pod_uid) is not connection:
                 return
             data = message.data.encode() if isinstance(message.data, str) else message.data
             stream.release_bytes(len(data) + FRAME_HEADER_BYTES)
-            rate.consume(max(len(data), MIN_COUNTED_BYTES))
+            for bucket in (rate, own_rate):
+                bucket.consume(max(len(data), MIN_COUNTED_BYTES))
             refusal = self._handle_report(connection, data, rate) if message.type in _REPORT_TYPES else None
             if refusal is not None:
                 await self._reject(connection, refusal)

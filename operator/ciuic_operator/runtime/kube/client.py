@@ -57,7 +57,7 @@ TOKEN_REVIEWS = Resource("authentication.k8s.io", "v1", "tokenreviews")
 WEBHOOKS = Resource("admissionregistration.k8s.io", "v1", "mutatingwebhookconfigurations")
 GROUPS = tuple(scheduler.resource for scheduler in SCHEDULERS.values())
 """The resources with which a job asks a scheduler to admit all of its pods together."""
-LARGE_JOB_BYTES, LARGE_JOB_BYTES_PER_SECOND = 256 * 1024, 1024**2
+LARGE_JOB_BYTES = LARGE_JOB_BYTES_PER_SECOND = 256 * 1024
 """The responses with large jobs of one namespace are decoded at this rate, because one can take 0.1 s."""
 LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
 
@@ -286,7 +286,7 @@ class Kube:
 
     async def _decode_job(self, namespace: str, content: bytes) -> JsonObject:
         if len(content) > LARGE_JOB_BYTES:
-            rate = self._large_job_rates.setdefault(namespace, TokenBucket(LARGE_JOB_BYTES_PER_SECOND, 4 * 1024**2))
+            rate = self._large_job_rates.setdefault(namespace, TokenBucket(LARGE_JOB_BYTES_PER_SECOND, 2 * 1024**2))
             rate.consume(len(content))
             await asyncio.sleep(rate.delay_seconds())
         return _decode_object(content)
