@@ -50,7 +50,8 @@ def _is_settled(world: World, status: JobStatus) -> bool:
     if status.wait or status.stop or status.slow_rank or status.nodes is not None or get_pending_request(status):
         return False
     is_resuming = status.resume is not None and status.resume.outcome is ResumeOutcome.PENDING
-    return not (is_resuming or world.awaits_script_step or world.is_slowed)
+    # A slowed job may be quiet too. Otherwise a large namespace would never get back below its limits.
+    return not (is_resuming or world.awaits_script_step)
 
 
 def _has_log_evidence(world: World) -> bool:
