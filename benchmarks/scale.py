@@ -140,6 +140,8 @@ class FakeAgent(asyncio.Protocol):
     sent_count: int = 0
     sent_sizes: list[int] = field(default_factory=list)
     failed_at: float = 0.0
+    response_seconds: float | None = None
+    """The time that the operator took to answer the last report, or None if it has not answered."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
@@ -175,6 +177,8 @@ class FakeAgent(asyncio.Protocol):
     def follow(self, directive: messages.Directive) -> None:
         has_changed = (directive.attempt, directive.run) != (self.directive.attempt, self.directive.run)
         self.directive = directive
+        if self.response_seconds is None:
+            self.response_seconds = time.monotonic() - self.reports.sent_at
         if self.failed_at and directive.attempt > 1:
             self.recoveries.append(time.monotonic() - self.failed_at)
             self.failed_at = 0.0
@@ -194,12 +198,13 @@ class FakeAgent(asyncio.Protocol):
         owner = messages.Owner(uid=name_of(self.number)[0], cluster=builders.CLUSTER, attempt=attempt)
         run = builders.run_state(attempt, owner=owner, attempts=self.directive.lineage) if slot == 0 else None
         report = structs.replace(report, sequence=self.sent_count + 1, run=run)
+        response_seconds = now - self.reports.sent_at if self.response_seconds is None else self.response_seconds
         if (selected := self.reports.select(report, now, is_urgent=is_urgent)) is not None:
             text = messages.encode(selected)
             self.transport.write(struct.pack("!BBH4x", BINARY_FRAME, 0x80 | 126, len(text)) + text)  # The mask is 0.
-            self.sent_count += 1
+            self.sent_count, self.response_seconds = self.sent_count + 1, None
             self.sent_sizes.append(len(text))
-        seconds = compute_report_interval(report, self.directive.routine_interval_seconds, 0.0)
+        seconds = compute_report_interval(report, self.directive.routine_interval_seconds, response_seconds)
         if self.reports.quiet_seconds:
             snapshot_seconds = (SNAPSHOT_STEPS - position % SNAPSHOT_STEPS) * STEP_SECONDS + random.random()
             seconds = min(snapshot_seconds, self.reports.sent_at + self.reports.quiet_seconds - now)
