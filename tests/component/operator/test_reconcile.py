@@ -18,12 +18,13 @@ from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import Observation
 from ciuic_operator.controller.reconcile import Reconciler
 from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.world import World
+from ciuic_operator.model.world import Pod, World
 from ciuic_operator.outputs import probes
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.runtime import tenant_limits
 from ciuic_operator.runtime.errors import Conflict, LeaseLost, NotFound, Unavailable
 from ciuic_operator.runtime.tenant_limits import TenantLimits
+from tests.support.builders import pod
 from tests.support.kube_objects import job_body
 from tests.support.waiting import eventually
 
@@ -32,6 +33,8 @@ NOW = datetime(2026, 11, 30, tzinfo=UTC)
 
 @dataclass
 class Harness:
+    pods: tuple[Pod, ...] = ()
+
     jobs: JobCache = field(default_factory=JobCache)
     metrics: Metrics = field(default_factory=Metrics)
     limits: TenantLimits = field(default_factory=TenantLimits)
@@ -71,7 +74,7 @@ class Harness:
         parsed = self.jobs.get(uid)
         if parsed is None:
             return None
-        return Observation(world=World(now=NOW, job=parsed.job), parsed=parsed)
+        return Observation(world=World(now=NOW, job=parsed.job, pods=self.pods), parsed=parsed)
 
     def plan(self, world: World) -> Plan:
         self.passes.append(world.job.uid)
@@ -345,7 +348,7 @@ async def test_namespace_over_its_limit_is_slowed_and_others_are_not(
         slowed.append(world.is_slowed)
         return Reason.TRAINING
 
-    harness.decide = decide
+    harness.decide, harness.pods = decide, (pod(0),)
     harness.limits["hostile"].planning_milliseconds.consume(1e9)
     for uid, namespace in (("a", "hostile"), ("b", "hostile"), ("u", "team")):
         harness.reconciler.on_job_updated(job_body(uid, 5, name=uid, meta={"namespace": namespace}))
@@ -354,6 +357,7 @@ async def test_namespace_over_its_limit_is_slowed_and_others_are_not(
     while len(slowed) < 2 or not slowed[-1]:
         harness.limits["team"].planning_milliseconds.consume(100)
         count = len(slowed)
+        assert count < 50, "the job is never slowed"
         harness.reconciler.wake("u")
         await eventually("the next pass", lambda count=count: len(slowed) > count, pause=0.001)  # type: ignore[misc]
     assert not slowed[0] and set(harness.passes) == {"u"}
