@@ -84,7 +84,7 @@ class ClassRunPolicy(Schema):
 
 
 class ClassSpec(Schema):
-    """Who may use a class, and the settings that it gives to their jobs. The settings mean the same as in a job."""
+    """A class lists the namespaces that may use it, and default settings for their jobs. These mean the same as in a job."""
 
     model_config = ConfigDict(json_schema_extra=rules(CUSTOM_ACCELERATOR_RULE))
 

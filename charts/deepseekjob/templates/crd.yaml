@@ -4772,8 +4772,8 @@ spec:
         properties:
           spec:
             type: object
-            description: Who may use a class, and the settings that it gives to their jobs. The settings mean the same as
-              in a job.
+            description: A class lists the namespaces that may use it, and default settings for their jobs. These mean the
+              same as in a job.
             x-kubernetes-validations:
             - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
               rule: (has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)

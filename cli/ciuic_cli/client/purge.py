@@ -37,7 +37,7 @@ _NESTED_CLAIM = re.compile(r"(.+/)claims/g\d+\.[\w.-]+\.json")
 
 
 class PurgeRefusedError(CliError):
-    """The run is not the job's, or somebody still needs it."""
+    """The run belongs to another job, is in use, or has a pinned checkpoint."""
 
 
 @dataclass(frozen=True)

@@ -126,7 +126,7 @@ class JobCache:
         return 0 if known is None else int(known.version)
 
     def retire(self, uid: str) -> None:
-        """Reduce a finished job to the little that must be known about it."""
+        """Replace a finished job with its `FinishedJob` summary."""
         parsed = self._by_uid.pop(uid)
         job = parsed.job
         self.finished[uid] = FinishedJob(

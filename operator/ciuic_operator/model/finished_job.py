@@ -1,4 +1,4 @@
-"""The little that the operator keeps of a finished job, until something happens to it."""
+"""The summary that replaces a finished job in the cache, until the job or one of its pods changes."""
 
 from dataclasses import dataclass
 

@@ -292,7 +292,7 @@ class Agent:
     report: Report
     connected: bool
     heartbeat_age_seconds: float
-    """The time since the last report. It stands still while the agent may be quiet; see `contact`."""
+    """The time since the last report. It does not increase while the agent may be quiet; see `contact`."""
     stable_seconds: float = 1e9
     """The agent has sent heartbeats without interruption for this many seconds."""
 
