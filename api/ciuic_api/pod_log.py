@@ -32,16 +32,20 @@ class Position(NamedTuple):
 
 
 class LogLine(NamedTuple):
+    """One line of a job's log, with its origin. `Job.logs` yields these."""
+
     time: float
-    """The Unix time on the pod's node."""
+    """The Unix time in seconds, from the clock of the pod's node."""
     attempt: int | None
     """The attempt, which is 0 before the first one and None if it is unknown."""
     slot: int | None
+    """The index of the pod in its job, or None for a line that concerns no single pod."""
     rank: int | None
     """The rank that printed the line, or None for the agent's lines and for notices."""
     text: str
     """The line as a terminal would show it, without the rank's prefix. It may contain escape sequences."""
     position: Position | None = None
+    """The place of the line in its pod's log, by which readers remove duplicates, or None if it is unknown."""
     is_notice: bool = False
     """Whether a reader has added the line, for example to say that lines are missing."""
     is_unfinished: bool = False

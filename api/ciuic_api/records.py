@@ -46,18 +46,29 @@ class Sample(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     time: float
+    """The Unix time in seconds."""
     count: int = 1
+    """The number of samples that were merged into this one."""
     attempt: int = 0
+    """The attempt that reported the step."""
     step: int = 0
+    """The training step."""
     loss: float | None = None
+    """The training loss. Like each metric below, it is None if it was not reported."""
     max_loss: float | None = None
     """The highest loss in a summary, which keeps spikes visible."""
     eval_loss: float | None = None
+    """The loss on the evaluation data."""
     learning_rate: float | None = None
+    """The learning rate."""
     gradient_norm: float | None = None
+    """The norm of the gradients."""
     max_gradient_norm: float | None = None
+    """The highest gradient norm in a summary."""
     tokens_per_second: float | None = None
+    """The throughput of the whole job in tokens."""
     steps_per_second: float | None = None
+    """The throughput in training steps."""
     nonfinite: bool = False
     """Whether a loss was NaN or infinite. Such values are omitted from the other fields."""
     values: dict[str, float] = {}

@@ -7,33 +7,44 @@ if TYPE_CHECKING:
 
 
 class ClientError(Exception):
-    """The base of all errors of the client. The message gives the cause and the remedy, and is meant for people."""
+    """The base class of all errors of the client. It is also raised itself, for example for an invalid task.
+
+    The message gives the cause and the remedy, and names a setting by its option in `kubectl deepseek`. It is meant for
+    people and may change, so catch a subclass instead of comparing the text.
+    """
 
 
 class NotFoundError(ClientError):
-    """The requested Kubernetes object does not exist."""
+    """The job, its run in the store, or another object that the call needs does not exist."""
 
 
 class ApiUnreachableError(ClientError):
-    """The API server did not respond, was overloaded or returned a server error. The request can be retried."""
+    """The API server did not respond, was overloaded or returned a server error.
+
+    The call can be retried. A request that changes something may have had its effect, so look for the job before you repeat
+    `Client.run`.
+    """
 
 
 class ApiRejectedError(ClientError):
-    """The API server rejected the request. `causes` holds the (field, message) pairs from its response."""
+    """The API server has rejected the request, for example because you lack a permission. A retry does not help."""
 
     def __init__(self, message: str, causes: tuple[tuple[str, str], ...] = (), code: int = 0) -> None:
         super().__init__(message)
         self.causes = causes
+        """The invalid fields that the response names, as pairs of a field's path and a message."""
         self.code = code
+        """The HTTP status, such as 403 for a missing permission, or 0 if it is unknown."""
 
 
 class WaitTimeoutError(ClientError):
-    """A wait has reached its time limit. The job is not affected."""
+    """`Job.wait` or `Job.poll` has reached its time limit. The job is not affected, so you can wait again."""
 
 
 class JobFailedError(ClientError):
-    """A job has failed or was stopped. `status.problem` has the cause of a failure and its remedy."""
+    """`Job.wait` has found that the job has failed or was stopped."""
 
     def __init__(self, message: str, status: "JobSummary") -> None:
         super().__init__(message)
         self.status = status
+        """The job's final status. `status.problem` has the cause of a failure and its remedy."""

@@ -32,14 +32,24 @@ OUTAGE_SECONDS = 600.0
 
 
 class Job:
-    """A DeepSeekJob. `Client.run`, `Client.get_job` and `Client.list_jobs` return it.
+    """A handle to one DeepSeekJob. Get it from `Client.run`, `Client.get_job` or `Client.list_jobs`.
 
-    Every method raises ClientError if a request fails. Those that need the job itself raise NotFoundError after its deletion.
+    The handle caches nothing, so each call shows the current state. Every method raises `ClientError` if a request fails.
+    After the job's deletion, `logs`, `metrics` and `download` read the store, and other requests raise `NotFoundError`.
+
+    Example:
+        ```python
+        job = Client().get_job("my-job")
+        for line in job.logs(follow=True):
+            print(line.text)
+        print(job.wait().step)
+        ```
     """
 
     def __init__(self, cluster: Cluster, name: str, store: Json | None = None) -> None:
         self.cluster = cluster
         self.name = name
+        """The name of the DeepSeekJob."""
         self._store = store or {}
         """The `checkpoint` settings that the user has given, which replace the job's."""
 
@@ -47,19 +57,41 @@ class Job:
         return f"Job({self.cluster.namespace}/{self.name})"
 
     def status(self) -> JobSummary:
-        """Return the job's state, progress, checkpoints, failures and pods."""
+        """Read the current status of the job and its pods.
+
+        Returns:
+            The job's state, progress, checkpoints, failures and pods. The result does not change; call again for a newer one.
+
+        Raises:
+            NotFoundError: The job does not exist.
+        """
         return self.cluster.get_summary(self.name)
 
     def wait(self, timeout_seconds: float | None = None, *, check: bool = True) -> JobSummary:
-        """Wait until the job has completed, has failed or was stopped, and return its status.
+        """Wait until the job has completed, has failed or was stopped.
+
+        The wait continues while the job restarts, and for up to 10 minutes while the API server is unreachable.
 
         Args:
-            timeout_seconds: The longest wait. The default is no limit. The job continues after a timeout.
-            check: Whether to raise an error unless the job has completed.
+            timeout_seconds: The longest time to wait. The default is no limit. The job continues after a timeout.
+            check: If true, raise an error unless the job has completed. If false, return the status in every case.
+
+        Returns:
+            The final status. Its `pods` are empty; `status` lists them.
 
         Raises:
-            JobFailedError: With `check`, the job has failed or was stopped. The error has its `status`.
-            WaitTimeoutError: The time has passed.
+            JobFailedError: `check` is true, and the job has failed or was stopped. The error has the `status`.
+            WaitTimeoutError: `timeout_seconds` have passed.
+            NotFoundError: The job does not exist, or was deleted during the wait.
+            ApiUnreachableError: The API server has not answered for 10 minutes.
+
+        Example:
+            ```python
+            try:
+                job.wait(timeout_seconds=3600)
+            except JobFailedError as error:
+                print(error.status.reason, error.status.message)
+            ```
         """
         for body in self.poll(timeout_seconds, "finished"):
             status = summarize_job(body, [])
@@ -71,10 +103,26 @@ class Job:
         return status
 
     def poll(self, timeout_seconds: float | None, goal: str) -> Iterator[Json]:
-        """Yield the job's object about once a second, for the caller to wait for its own condition.
+        """Read the job about once a second. Use this to wait for a condition of your own, and leave the loop when it holds.
+
+        Args:
+            timeout_seconds: The longest time to poll, or None for no limit.
+            goal: The words that complete "JOB has not ..." in the message of a timeout, such as `started`.
+
+        Yields:
+            The DeepSeekJob as a dictionary, with the settings of its class.
 
         Raises:
-            WaitTimeoutError: The time has passed. The message says that the job "has not `goal`".
+            WaitTimeoutError: `timeout_seconds` have passed.
+            NotFoundError: The job does not exist, or was deleted during the wait.
+            ApiUnreachableError: The API server has not answered for 10 minutes.
+
+        Example:
+            ```python
+            for body in job.poll(600, "started"):
+                if body.get("status", {}).get("state") == State.RUNNING:
+                    break
+            ```
         """
         operator, started_at = OperatorMonitor(self.cluster), time.monotonic()
         answered_at = started_at
@@ -105,23 +153,51 @@ class Job:
         records: bool = False,
         on_poll: Callable[[JobSummary], None] = lambda status: None,
     ) -> Iterator[LogLine]:
-        """Yield the lines of the log, from the pods and the store. Each has a `text`, `rank`, `attempt` and `time`.
+        """Read the job's log, across restarts and replaced pods.
+
+        The lines come from the pods and from the store, so this also works after the job was deleted. Nothing is read, and
+        no error is raised, until you iterate over the result.
 
         Args:
-            rank: A rank's number, `all`, or `failed` for the rank that failed last.
-            follow: Whether to yield new lines until the job has finished, or was stopped or deleted.
+            rank: The number of a rank, `all` for all ranks and agents, or `failed` for the rank that failed last.
+            follow: If true, also yield new lines until the job has finished, or was stopped or deleted.
             tail: The number of recent lines to begin with. The default is all lines.
-            attempt: The only attempt to include.
-            records: Whether to yield only the records of the built-in trainer's tracker JsonStdout.
-            on_poll: With `follow`, this receives the job's status every few seconds, between two lines.
+            attempt: The only attempt to include, counted from 1. The default is all attempts.
+            records: If true, yield only the JSON records of the built-in trainer's tracker JsonStdout.
+            on_poll: With `follow`, this function receives the job's status every few seconds, between two lines.
+
+        Returns:
+            An iterator over the lines, oldest first. Each has a `text`, a `rank`, an `attempt` and a `time`.
+
+        Raises:
+            NotFoundError: The job does not exist, and the store has no log of it.
+            ClientError: The job has no such rank or attempt. Without `follow`, also if it has no log yet.
+
+        Example:
+            ```python
+            for line in job.logs("all", tail=20):
+                print(line.rank, line.text)
+            ```
         """
         request = LogRequest(rank=str(rank), follow=follow, tail=tail, attempt=attempt, records=records)
         return read_log(self.cluster, self.name, self._store, request, on_poll)
 
     def metrics(self) -> list[Sample]:
-        """Return the job's curves, oldest first. Each sample has a `step`, a `loss`, and other metrics in `values`.
+        """Read the job's training curves, which the dashboard also shows. This also works after the job was deleted.
 
-        A job keeps 1,200 samples. Beyond that, older ones are merged into their means.
+        The samples may skip steps. A job keeps 1,200 of them; beyond that, older ones are merged into their means.
+
+        Returns:
+            The samples, oldest first. Each has a `step`, a `loss` if one was reported, and the script's own metrics in
+            `values`. The list is empty if the job has not reported a step yet.
+
+        Raises:
+            NotFoundError: The job does not exist, and the store has no run of it.
+
+        Example:
+            ```python
+            losses = [sample.loss for sample in job.metrics() if sample.loss is not None]
+            ```
         """
         if not self._store:
             with suppress(NotFoundError):
@@ -144,20 +220,34 @@ class Job:
         force: bool = False,
         on_progress: results.ProgressCallback = lambda done_bytes, total_bytes: None,
     ) -> results.Download:
-        """Copy the job's outputs, or one of its checkpoints, to this machine. Nothing is written outside the destination.
+        """Copy the job's outputs, or one of its checkpoints, to this machine. This also works after the job was deleted.
 
-        A running job gives the files that it has written so far. The output of the built-in trainer is its exported model.
+        The outputs are the files that the command has written below its working directory and its checkpoint directory. A
+        running job gives those that it has written so far. The output of the built-in trainer is its exported model.
+        Nothing is written outside the destination.
 
         Args:
-            destination: The directory. The default is the job's name in the current directory.
+            destination: The directory to write to. The default is the job's name in the current directory.
             checkpoint: A checkpoint to download instead of the outputs: `latest`, `best`, a step, or a name such as `1000.a2`.
             attempt: The attempt whose outputs to download. The default is the last one that has any.
-            include: Paths or patterns, such as `metrics.csv`, `plots` or `*.json`, that select files. The default is all.
-            force: Whether to replace files that already exist.
-            on_progress: This receives the bytes that were written so far, and their total.
+            include: Paths or patterns that select files, such as `metrics.csv`, `plots` or `*.json`. The default is all files,
+                except those of a running job that are larger than 64 MiB.
+            force: If true, replace files that already exist.
+            on_progress: This function receives the number of bytes that were written so far, and their total.
+
+        Returns:
+            The paths and the total size of the files that were written.
 
         Raises:
+            ClientError: There are no such outputs or no such checkpoint, `include` matches nothing, a file exists and `force`
+                is false, or both `checkpoint` and `attempt` are given.
             OSError: A file cannot be written.
+
+        Example:
+            ```python
+            job.download("results", include=["*.csv"])
+            job.download("newest", checkpoint="latest")
+            ```
         """
         if checkpoint is not None and attempt is not None:
             raise ClientError(
@@ -174,28 +264,46 @@ class Job:
             return results.download_checkpoint(repository, location, requested, target)
 
     def stop(self) -> None:
-        """Ask the job to save a final checkpoint and release its nodes. `wait(check=False)` returns when it has done so.
+        """Ask the job to save a final checkpoint and release its nodes. `resume` continues it later.
+
+        This returns at once. `wait(check=False)` returns when the job has stopped. Stopping a stopped job has no effect.
 
         Raises:
-            ClientError: The job has already finished.
+            ClientError: The job has already completed or failed.
         """
         self._set_suspended(True)
 
     def resume(self) -> bool:
-        """Continue a stopped job from its newest checkpoint. Returns False if it was not stopped.
+        """Continue a stopped job from its newest checkpoint. This returns at once, before the new pods run.
+
+        Returns:
+            True if the job was stopped. False if it was not, in which case nothing has changed.
 
         Raises:
-            ClientError: The job has already finished.
+            ClientError: The job has already completed or failed.
         """
         return self._set_suspended(False)
 
     def delete(self) -> None:
-        """Delete the job and its pods, without a final checkpoint. What it has stored stays in the store."""
+        """Delete the job and its pods, without a final checkpoint. To save one, first call `stop` and `wait(check=False)`.
+
+        This returns at once. The job's checkpoints, outputs and log stay in the store.
+
+        Raises:
+            NotFoundError: The job does not exist.
+        """
         body = self.cluster.get_job(self.name)
         self.cluster.delete_job(self.name, body["metadata"]["uid"])
 
     def format_command(self, subcommand: str) -> str:
-        """Return the command line that applies a subcommand of the plugin to this job."""
+        """Format the command line that applies a subcommand of the plugin to this job, for use in a message.
+
+        Args:
+            subcommand: The name of the subcommand, such as `status`.
+
+        Returns:
+            A command such as `kubectl deepseek status my-job -n team-a`, with the client's context and kubeconfig.
+        """
         return f"kubectl deepseek {subcommand} {self.name} -n {self.cluster.namespace}{self.cluster.options}"
 
     def _set_suspended(self, suspended: bool) -> bool:

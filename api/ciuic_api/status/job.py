@@ -35,17 +35,24 @@ FINGERPRINT_MAX = 200
 
 
 class State(enum.StrEnum):
+    """The lifecycle state of a job. Each member equals its text in `status.state`, such as `Running`."""
+
     PENDING = "Pending"
     """Pods are being created or scheduled, are pulling their image, or are running preflight checks."""
     STARTING = "Starting"
     """The ranks of the first attempt are starting."""
     RUNNING = "Running"
+    """The ranks are running."""
     RESTARTING = "Restarting"
+    """The ranks are being stopped and started again, for example after a failure."""
     SUSPENDING = "Suspending"
     """The job is saving a final checkpoint and deleting its pods, to be suspended or to apply an update."""
     SUSPENDED = "Suspended"
+    """The job was stopped or waits for its scheduler. It holds no nodes, and can continue."""
     COMPLETE = "Complete"
+    """The job has finished successfully."""
     FAILED = "Failed"
+    """The job has failed, and does not run again unless it is retried."""
 
 
 TERMINAL = frozenset({State.COMPLETE, State.FAILED})

@@ -44,39 +44,60 @@ class Pod:
 
 
 class JobSummary(JobStatus):
-    """A job's status, together with the facts about its spec and its pods that the commands need."""
+    """The status of a job at one time, with facts about its spec and its pods. `Job.status` and `Job.wait` return it.
+
+    It also has every status field of the DeepSeekJob in snake case, such as `reason`, `message`, `problem` and `restarts`.
+    The fields of groups such as `status.progress` are direct attributes, for example `loss`. Times are text in RFC 3339 format.
+
+    Example:
+        ```python
+        status = job.status()
+        print(f"{status.state} at step {status.step}: {status.message}")
+        ```
+    """
 
     namespace: str
+    """The namespace of the job."""
     name: str
+    """The name of the job."""
     state: str  # type: ignore[assignment]
-    """The lifecycle state, which may be one that this version does not know."""
+    """The lifecycle state. Compare it with the members of `State`. A newer operator may report one that is not among them."""
     nodes: int
+    """The current number of training pods. It can differ from `spec.nodes` in an elastic job."""
     ranks_per_node: int
+    """The number of ranks in each pod."""
     step: int
+    """The last training step that was reported, or 0 if there is none."""
     watchdog: bool
+    """True if the job is restarted after a failure."""
     capabilities: Capabilities
+    """The features that follow from the job's spec, such as `has_store`."""
     avoided_nodes: tuple[str, ...]
     """The nodes that the user has excluded through the job's annotation."""
     created: str | None
+    """The time at which the job was created."""
     pods: tuple[Pod, ...]
+    """The job's pods, ordered by slot. Each has a `name`, a `slot`, a `node` and a `phase`."""
     retry_pending: bool
     """True if the job has failed, and the operator has yet to act on an edit or a restart request that retries it."""
     idle_seconds: int | None = None
-    """The time for which no rank has made progress, if it was read and is unusually long."""
+    """The time for which no rank has made progress, if it is unusually long. Only `kubectl deepseek status` sets it."""
 
     @property
     def is_finished(self) -> bool:
+        """True if the job has completed or failed, and no retry is pending. A stopped job has not finished."""
         return self.state in TERMINAL and not self.retry_pending
 
     @property
     def saves_on_request(self) -> bool:
+        """True if the job can save a checkpoint when it is asked to, for example before it is stopped."""
         if self.capabilities.has_managed_loop:
             return self.capabilities.has_store
         return self.saves is not None and self.saves.on_request
 
     @property
     def started(self) -> str | None:
-        """When the job first started. Unlike `start_time`, this does not change when the job is resumed."""
+        """The time of the job's first start, or None. Unlike `start_time`, it does not change when the job is resumed."""
         times = (self.start_time, self.goodput.since if self.goodput is not None else None)
         return min((time for time in times if time is not None), default=None)
 
@@ -89,7 +110,15 @@ class JobSummary(JobStatus):
         return warnings
 
     def suggest_command(self, problem: Problem | None = None, options: str = "") -> str | None:
-        """Return the command to run next for a problem of this job or, by default, for its current state."""
+        """Suggest the command that helps to investigate or fix a problem.
+
+        Args:
+            problem: A problem of this job. The default is its current problem or, if it has none, its current state.
+            options: Text to append to the command, with a leading space, such as ` --context prod`.
+
+        Returns:
+            A command line, or None if there is nothing to suggest.
+        """
         problem = problem or self.problem
         if problem is None:
             return suggest_command(self.reason, self.namespace, self.name, options=options)

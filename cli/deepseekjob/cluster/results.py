@@ -55,16 +55,16 @@ class Target:
 
 @dataclass(frozen=True)
 class Download:
-    """The result of `Job.download`."""
+    """The files that `Job.download` has written to this machine."""
 
     subject: str
     """A description of the download, such as "the outputs of attempt 2"."""
     directory: Path
-    """The destination."""
+    """The directory to which the files were written."""
     files: tuple[Path, ...]
     """The files that were written. Their paths begin with `directory`."""
     size_bytes: int
-    """The total size of the files."""
+    """The total size of the files in bytes."""
 
 
 def download_results(cluster: Cluster, location: RunLocation, attempt: int | None, target: Target) -> Download:
