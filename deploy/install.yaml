@@ -4161,8 +4161,7 @@ spec:
                       properties:
                         phase:
                           type: string
-                          description: The current activity of a rank. Progress records store the index of a member, so add
-                            new members at the end.
+                          description: The current activity of a rank, which selects its hang timeout.
                           enum:
                           - init
                           - compile

@@ -1,13 +1,11 @@
 """Everything that runs inside a user's process. It needs only Python 3.9.
 
-Scripts can import two modules, and both do nothing outside a DeepSeekJob:
+The agent puts this package on the `PYTHONPATH` of every rank, so there is nothing to install. Three modules are public, and
+docs/python-api.md describes them. Scripts can import `progress` and `saves`, which do nothing outside a DeepSeekJob. A package
+can support another framework through `adapters`.
 
-    from ciuic import progress, saves
-
-The agent puts this package on the `PYTHONPATH` of every rank, so there is nothing to install. A package can support
-another framework through `ciuic.adapters`. The other modules are
-internal. `hook` observes scripts that import nothing of ours and forks them for warm restarts, and `ipc` has the
-files and sockets through which a rank talks to its agent. The built-in trainer uses the same modules as any script.
+The other modules are internal. `hook` observes scripts that import nothing of ours and forks them for warm restarts, and `ipc`
+has the files and sockets through which a rank talks to its agent. The built-in trainer uses the same modules as any script.
 
 This package imports no other package of the project, because the user's image has none of their dependencies and may have
 an older Python. For the same reason, importing it must stay cheap and must not import PyTorch.

@@ -1,14 +1,19 @@
-"""The progress API, which custom scripts and the built-in trainer use. All functions do nothing without an agent.
+"""Lets a training script report its steps, metrics and phases. The built-in trainer uses the same functions.
 
+A report is a write to shared memory, which the pod's agent reads once per second. If all ranks call `step`, the job's status
+shows the step and the loss, and hangs are detected. The first call of `step` or `restored` turns off the automatic step reports
+of the startup hook. Outside a DeepSeekJob, the functions only check their arguments.
+
+Example:
     from ciuic import progress
 
-    progress.restored(first_step)             # after loading a checkpoint
-    with progress.phase("eval"): ...          # around slow work: init, compile, restore, eval, checkpoint, data
-    progress.heartbeat()                      # during slow work that is still advancing
-    progress.step(step, loss=loss, top1=0.7)  # after each optimizer step, with any metrics
-
-Reports go to shared memory. If all ranks call `step`, the job's status shows the step and loss, and hangs are detected.
-The first call of `step` or `restored` turns off the automatic step reports of the startup hook.
+    progress.restored(first_step)
+    for step in range(first_step + 1, total_steps + 1):
+        loss = train_step()
+        progress.step(step, loss=loss)
+        if step % 1000 == 0:
+            with progress.phase("eval"):
+                evaluate()
 """
 
 from __future__ import annotations
@@ -29,26 +34,44 @@ from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES, STANDAR
 from .ipc import flight_recorder
 from .system import ptrace
 
+__all__ = ["heartbeat", "phase", "restored", "step"]
+
 MAX_STEPS = 10**15
 _writer: ProgressWriter | None = None
 
 
 def restored(completed: int) -> None:
-    """Report that the script has restored a checkpoint and resumes after `completed` steps."""
+    """Report the step at which training resumes.
+
+    Every rank calls this once, after it has loaded a checkpoint and before its first step. The rank is then in the phase
+    `compile`, because the first step takes longer than the others.
+
+    Args:
+        completed: The number of optimizer steps that the checkpoint contains.
+    """
     if writer := get_writer():
         writer.set_source(Source.EXPLICIT)
-        writer.enter(Phase.COMPILE)  # the first step takes longer than others
+        writer.enter(Phase.COMPILE)
         writer.restored(completed)
 
 
 def step(completed: int, **metrics: SupportsFloat | None) -> None:
-    """Report the number of completed optimizer steps, and any metrics. The status and the dashboard show those of rank 0.
+    """Report a completed optimizer step and its metrics.
 
-    `loss`, `eval_loss`, `learning_rate`, `gradient_norm` and `tokens_per_second` have charts of their own. Up to 32 other names
-    are kept, and further ones cause a warning. A value is a number or a tensor with one element, and None is skipped. Reading
-    a tensor waits for its device.
+    Every rank calls this after each step. The status and the dashboard show the metrics of rank 0.
 
-    Raises ValueError if `completed` is negative or at least 10**15, or a name is invalid. Raises TypeError for another value.
+    Args:
+        completed: The number of completed optimizer steps since the start of the run, including those before a restart.
+        **metrics: Numbers, or tensors with one element. None is skipped. Reading a tensor waits for its device. `loss`,
+            `eval_loss`, `learning_rate`, `gradient_norm` and `tokens_per_second` have charts of their own. Up to 32 other
+            names are kept, and further ones cause a warning.
+
+    Raises:
+        ValueError: `completed` is negative or at least `10**15`, or a name does not have 1 to 48 printable characters.
+        TypeError: A metric is neither a number nor a tensor with one element.
+
+    Example:
+        progress.step(step, loss=loss, learning_rate=scheduler.get_last_lr()[0], accuracy=0.7)
     """
     if not 0 <= completed < MAX_STEPS:
         raise ValueError(f"progress.step received {completed}; pass the number of completed steps, from 0 to 10**15")
@@ -96,7 +119,16 @@ def _warn_about_limit() -> None:
 
 @contextmanager
 def phase(name: str) -> Iterator[None]:
-    """Run a block in the named phase, so that this phase's hang timeout applies. Raises ValueError for an unknown name."""
+    """Run a block with the hang timeout of another phase.
+
+    Put this around work between two steps that takes much longer than a step. The previous phase resumes after the block.
+
+    Args:
+        name: `init`, `compile`, `restore`, `eval`, `checkpoint` or `data`. `watchdog.timeouts` sets their timeouts.
+
+    Raises:
+        ValueError: There is no phase with this name.
+    """
     new_phase = Phase(name)
     writer = get_writer()
     if writer is None:
@@ -107,7 +139,10 @@ def phase(name: str) -> Iterator[None]:
 
 
 def heartbeat() -> None:
-    """Report that the current phase is still advancing, which restarts its hang timeout."""
+    """Report that the current phase is still advancing, which restarts its hang timeout.
+
+    Call this in a long loop that completes no step, for example after each batch of an evaluation.
+    """
     if writer := get_writer():
         writer.enter(writer.current.phase)
 

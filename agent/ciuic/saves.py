@@ -1,16 +1,6 @@
 """Lets a plain training loop save when the job is drained or suspended, or when a user asks for it.
 
-    from ciuic.saves import save_if_requested
-
-    def save() -> str:
-        ...                                   # the script's usual save
-        return path
-
-    for step in range(first_step + 1, total_steps + 1):
-        ...
-        save_if_requested(step, save)
-
-Scripts that use a supported framework do not need this. Without an agent or the startup hook, the call does nothing.
+Scripts that use a supported framework do not need this module. Without an agent or the startup hook, it does nothing.
 """
 
 from __future__ import annotations
@@ -21,15 +11,38 @@ from ciuic.hook.checkpoints import PathLike, checkpoints
 from ciuic.hook.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope
 
+__all__ = ["save_if_requested"]
+
 _current: tuple[int, Callable[[], PathLike]] | None = None
 
 
 def save_if_requested(completed: int, save: Callable[[], PathLike]) -> None:
-    """Call `save` if a save was requested. All ranks must call this after each step, with the number of completed steps.
+    """Call `save` if a save was requested.
 
-    Either all ranks call `save` at this step or none does, so it may use collectives. It must return the file or directory
-    that holds the checkpoint, also on a rank that writes nothing. Before a stop, this function then blocks until the process
-    gets SIGTERM. Raises the errors of `save`.
+    Every rank calls this after each step. Usually it only checks one file and returns. Either all ranks call `save` at this
+    step or none does, so `save` may use collectives. If the job is about to stop, this function then blocks until the process
+    gets SIGTERM, so that no further step is lost.
+
+    Args:
+        completed: The number of completed optimizer steps. It must be equal on all ranks.
+        save: The script's usual save. It must return the file or directory that holds the checkpoint, also on a rank that
+            writes nothing.
+
+    Raises:
+        Exception: `save` has raised it.
+
+    Example:
+        from ciuic.saves import save_if_requested
+
+        def save() -> str:
+            path = f"output/step-{step}.pt"
+            if rank == 0:
+                torch.save({"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}, path)
+            return path
+
+        for step in range(first_step + 1, total_steps + 1):
+            train_step()
+            save_if_requested(step, save)
     """
     global _current
     is_first, _current = _current is None, (completed, save)

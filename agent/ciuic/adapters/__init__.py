@@ -1,8 +1,30 @@
-"""Everything that an adapter for a training framework needs. See docs/scripts/adapters.md.
+"""Everything that an adapter for a training framework needs. See docs/scripts/adapters.md for a complete example.
 
-An adapter is an `Adapter` that a package names in an entry point of the group `ciuic.adapters`. It `wrap`s the functions of its
-framework, and reports steps to `heartbeats`, and stages, saves and loads to `checkpoints`. With `save_requests`, it lets the job
-save before a drain and automatically.
+An adapter is an `Adapter` that a package names in an entry point of the group `ciuic.adapters`. It uses `wrap` on the functions
+of its framework. The wrappers report steps to `heartbeats`, and stages, saves and loads to `checkpoints`. With `save_requests`,
+they let the job save before a drain and automatically.
+
+Every rank makes the same calls. A step is always the framework's own number of completed optimizer steps. Unless a method says
+otherwise, it raises no error.
+
+Example:
+    # These are the calls of one training loop, in their order.
+    restored = checkpoints.begin_stage("minitrain", directory)
+    if restored:
+        with checkpoints.loading():
+            load(restored)
+        checkpoints.report_load(restored)
+    heartbeats.begin_training(trainer, trainer.step)
+    save_requests.offer(Saver("minitrain", save))
+    while trainer.step < total_steps:
+        train_step()
+        heartbeats.complete_batch(trainer.step)
+        if trainer.step % 100 == 0:
+            save()  # It writes within `checkpoints.saving`.
+        save_requests.reach_boundary(trainer.step)
+    save_requests.withdraw()
+    checkpoints.end_stage()
+    heartbeats.end_training()
 """
 
 from __future__ import annotations
@@ -25,17 +47,35 @@ __all__ = ["Adapter", "Phase", "Saver", "Scope", "checkpoints", "heartbeats", "s
 
 
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
-    """Replace a function of a module or class with `around(original, *args, **kwargs)`. Raises AttributeError without one.
+    """Replace a function of a module or class with a wrapper.
 
-    The program gets the errors of `original`, but never those of `around`. After such an error, `original` is called unless it
-    has been already, and none of the adapter's wrappers runs again.
+    The functions in `Adapter.modules` call this. The program gets the errors of the original function, but never those of
+    `around`. After such an error, the original is called unless it has been already, and none of the adapter's wrappers runs
+    again.
+
+    Args:
+        owner: The module or class that has the function. Class methods and static methods keep their kind.
+        name: The name of the function.
+        around: The wrapper, which is called as `around(original, *args, **kwargs)`. It must call `original` and return its
+            result. For a method, `args` begins with the object.
+
+    Raises:
+        AttributeError: `owner` has no such function.
+
+    Example:
+        def train_step(original, trainer):
+            result = original(trainer)
+            heartbeats.complete_batch(trainer.step)
+            return result
+
+        wrap(module.Trainer, "train_step", train_step)
     """
     adapter = installer.current
 
     def call(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if installer.has_failed(adapter):
             return original(*args, **kwargs)
-        outcome: dict[str, Any] = {}
+        outcome: dict[str, Any] = {}  # The result or the error of the last call of `original`.
 
         def observe(*args: Any, **kwargs: Any) -> Any:
             outcome.clear()
@@ -55,7 +95,9 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
             installer.report_failure(adapter, error)
         if "error" in outcome:
             raise outcome.pop("error")
-        return outcome["result"] if outcome else original(*args, **kwargs)
+        if "result" in outcome:
+            return outcome["result"]
+        return original(*args, **kwargs)
 
     attribute = inspect.getattr_static(owner, name)
     if inspect.isclass(owner) and isinstance(attribute, (classmethod, staticmethod)):

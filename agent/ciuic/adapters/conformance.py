@@ -1,6 +1,6 @@
 """The test that every adapter must pass. It needs no cluster.
 
-    python -m ciuic.adapters.conformance NAME COMMAND...
+Usage: `python -m ciuic.adapters.conformance NAME COMMAND...`
 
 COMMAND trains in one process with the framework. It must save at least twice below its working directory, and print a
 reproducible result in its last line.
@@ -23,6 +23,8 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, wr
 from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, RESUME_ENV, Briefing, Observations
 from ciuic.protocol.records import AdapterState
 
+__all__ = ["ConformanceError", "check_adapter"]
+
 TIMEOUT_SECONDS = 600
 
 
@@ -31,9 +33,22 @@ class ConformanceError(AssertionError):
 
 
 def check_adapter(name: str, command: Sequence[str], *, trains: bool = True) -> None:
-    """Raise ConformanceError unless the adapter attaches to a tested version, and `command` resumes after a kill.
+    """Check that an adapter attaches to a tested version, and that a command resumes correctly after it was killed.
 
-    With `trains=False`, the command only has to import the framework.
+    Call this from the adapter's own tests. The command runs three times in temporary directories, for up to 600 seconds each:
+    without the adapter, with it until the second save begins, and again from the first save.
+
+    Args:
+        name: The name of the adapter, which must be installed.
+        command: The program and its arguments. Use absolute paths.
+        trains: With False, the command runs once and only has to import the framework.
+
+    Raises:
+        ConformanceError: A check has failed. The message says which call is missing.
+
+    Example:
+        def test_adapter():
+            check_adapter("minitrain", [sys.executable, str(Path("train.py").resolve())])
     """
     with tempfile.TemporaryDirectory() as scratch:
         root = Path(scratch).resolve()

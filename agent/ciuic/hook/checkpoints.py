@@ -57,7 +57,10 @@ MAX_CLAIMS = 256
 
 
 class CheckpointEvents:
-    """The checkpoint activity of this process. It is thread-safe."""
+    """Receives the stages, saves and loads of this process, and tells an adapter where to resume. Any thread may call it.
+
+    A *stage* is one training loop of a script, such as one call of `Trainer.train`. Each stage resumes from its own checkpoint.
+    """
 
     def __init__(self) -> None:
         self.reset()
@@ -130,16 +133,33 @@ class CheckpointEvents:
         is_trial: bool = False,
         has_whole_state: Callable[[Path], bool] = lambda checkpoint: True,
     ) -> str | None:
-        """Begin a training loop, and return the path of the checkpoint that it must load, if there is one.
+        """Begin a training loop, and return the checkpoint that it must load.
 
-        `directory` receives the loop's checkpoints and outputs. `settings` are values with a stable `repr` that tell
-        this stage from others in the same script. Leave out the total number of steps and the world size, which a user
-        may change between attempts. `requested` is the checkpoint that the script itself has asked for. Pass
-        `reports_saves=False` if the framework's save function was not found, so that saves are inferred from the files.
-        Pass `has_generated_directory=True` if the directory has a new name after each start. A resumed stage then keeps its
-        earlier one, and the adapter must direct the saves to `stage_directory`.
+        Call this before the framework looks for a checkpoint. It waits up to 60 seconds for the agent to list the directory, and
+        also for the download of an automatic save.
 
-        No checkpoint is returned for a trial of a search, or if `has_whole_state` finds that it lacks the optimizer's state.
+        Args:
+            framework: The name of the adapter. It appears in the log.
+            directory: The directory that receives the loop's checkpoints and outputs, or None if it has none.
+            settings: Values with a stable `repr` that tell this stage from others in the same script. Leave out the total
+                number of steps and the world size, which a user may change between attempts.
+            requested: The checkpoint that the script itself has asked for, if any.
+            reports_saves: Pass False if the framework's save function was not found. Saves are then inferred from the files.
+            has_generated_directory: Pass True if the directory has a new name after each start. A resumed stage then keeps
+                its earlier one, and the adapter must direct the saves to `checkpoints.stage_directory`.
+            is_trial: Pass True for a trial of a hyperparameter search. Trials always start from the beginning.
+            has_whole_state: Returns whether a checkpoint contains the optimizer's state. If not, it is not resumed.
+
+        Returns:
+            The path that replaces the script's own choice of a checkpoint. It is None at the first start. It is also None
+            if resuming is not safe, and the job then gets a warning with the cause.
+
+        Example:
+            def fit(original, trainer, resume=None):
+                restored = checkpoints.begin_stage("minitrain", trainer.directory, requested=resume)
+                result = original(trainer, restored or resume)
+                checkpoints.end_stage()
+                return result
         """
         if ATTEMPT_DIR not in os.environ or self.is_follower:
             return None
@@ -215,9 +235,14 @@ class CheckpointEvents:
 
     @contextmanager
     def loading(self, *loaders: str) -> Iterator[None]:
-        """Report an error in the block if it comes from loading the checkpoint that `begin_stage` has returned.
+        """Run a block that loads the checkpoint from `begin_stage`.
 
-        If the block does more than load, `loaders` must name the framework's functions that do.
+        An error in the block is reported and then raised again, so that the job can fall back from a checkpoint that cannot
+        be loaded.
+
+        Args:
+            *loaders: The names of the framework's loading functions, if the block does more than load. An error then counts
+                only if it has passed through one of them.
         """
         try:
             yield
@@ -280,7 +305,10 @@ class CheckpointEvents:
 
     @guarded
     def end_stage(self) -> None:
-        """Record that the loop has finished. Call it before the script continues, and not after an error."""
+        """Report that the loop has finished. Call this before the script continues, and not after an error.
+
+        It waits up to 10 seconds for the agent to secure the last save.
+        """
         stage = self._stage
         if stage is None:
             return
@@ -315,6 +343,7 @@ class CheckpointEvents:
 
     @property
     def stage_directory(self) -> str | None:
+        """The resolved directory of the running stage, or None if there is no stage or it has no directory."""
         return self._stage.directory if self._stage else None
 
     @property
@@ -388,10 +417,16 @@ class CheckpointEvents:
 
     @guarded
     def begin_save(self, path: PathLike, *, names_directory: bool = True, content: object = None) -> None:
-        """Record that files at or below `path` are about to be written.
+        """Report that a save is about to write its first file. Use this with `finish_save` if `saving` does not fit.
 
-        This claims `path`. Unless the job already has a checkpoint directory, one is discovered around it. Pass
-        `names_directory=False` for a function that scripts also use for other files.
+        It claims `path`, and takes the digest of the training state with which a later resume is verified. It waits up to 10
+        seconds if the agent has yet to secure the previous save. Unless the job or the stage has a checkpoint directory, one is
+        discovered around `path`.
+
+        Args:
+            path: The file or directory of the checkpoint.
+            names_directory: Pass False for a function that scripts also use for other files. No directory is then discovered.
+            content: The object that is saved, if it is known. No digest is taken if it is much smaller than the model.
         """
         if self._briefing is None:
             return
@@ -430,10 +465,13 @@ class CheckpointEvents:
 
     @guarded
     def claim(self, *paths: PathLike) -> None:
-        """Declare that the job writes these files or directories, such as a pointer file or an exported model.
+        """Declare that the job also writes these paths, such as a pointer file or an exported model.
 
-        In a discovered directory, only claimed paths are uploaded and restored. Claim a file that belongs to a save before
-        `finish_save`. Paths outside the job's checkpoint directories are ignored.
+        Unless the job sets `checkpoint.directory`, only saves and claimed paths are uploaded and restored. Claim a file that
+        belongs to a save before that save finishes.
+
+        Args:
+            *paths: Files or directories. Those outside the job's checkpoint directories are ignored.
         """
         absolute = (
             str(Path(path).absolute().parent.resolve() / Path(path).name) for path in paths
@@ -448,7 +486,11 @@ class CheckpointEvents:
 
     @contextmanager
     def claiming(self, directory: object) -> Iterator[None]:
-        """Claim the files that change directly in `directory` during a block that exports a model there."""
+        """Claim the files that a block changes. Use this for an export whose file names are unknown.
+
+        Args:
+            directory: The directory of the export. Files in its subdirectories are not claimed.
+        """
         before = self._list_times(directory) or {}
         yield
         after = self._list_times(directory) or {}
@@ -493,10 +535,15 @@ class CheckpointEvents:
     def finish_save(
         self, path: PathLike, scope: Scope, *, step: int | None = None, companions: Sequence[PathLike] = ()
     ) -> None:
-        """Record that the save to `path` has finished, including its callbacks and asynchronous writes.
+        """Report that a save has finished, including its callbacks and asynchronous writes.
 
-        Any thread may call this. `step` is the framework's number of completed steps at the save. Do not call it for a save
-        that failed: its files are then never taken for a checkpoint.
+        The agent takes the files for a checkpoint only after this report. Do not call it for a save that has failed.
+
+        Args:
+            path: The path that was passed to `begin_save`.
+            scope: How much of the checkpoint is complete.
+            step: The number of completed steps at the save, if the framework knows it.
+            companions: Older checkpoints that a resume also needs, such as the best one.
         """
         path = str(Path(path).resolve())
         with self._lock:
@@ -534,7 +581,24 @@ class CheckpointEvents:
         names_directory: bool = True,
         content: object = None,
     ) -> Iterator[None]:
-        """Report a synchronous save. Nested saves are not reported."""
+        """Report a block as one synchronous save. This combines `begin_save` and `finish_save`.
+
+        After an error in the block, its files are not taken for a checkpoint. A save within the block, such as a call of
+        `torch.save`, counts as a part of this one.
+
+        Args:
+            path: The file or directory of the checkpoint.
+            scope: How much of the checkpoint is complete at the end of the block.
+            step: The number of completed steps, if the framework knows it.
+            names_directory: See `begin_save`.
+            content: See `begin_save`.
+
+        Example:
+            def save(original, trainer, path):
+                with checkpoints.saving(path, Scope.RANK, step=trainer.step):
+                    checkpoints.claim(trainer.directory / "latest")
+                    return original(trainer, path)
+        """
         if getattr(self._depth, "is_saving", False):
             yield
             return
@@ -568,7 +632,13 @@ class CheckpointEvents:
 
     @guarded
     def report_load(self, path: PathLike) -> None:
-        """Record that this rank has loaded a file or directory. Only paths of the restored checkpoint are kept."""
+        """Report that this rank has loaded a checkpoint. Call this after the load has succeeded.
+
+        The job uses the report to verify that the script has resumed from the restored checkpoint.
+
+        Args:
+            path: The file or directory that was loaded. One outside the job's checkpoints is ignored.
+        """
         loaded = self._observations.loaded
         if not (os.environ.get(records.RESUME_ENV) or self._automatic_directory) or len(loaded) >= MAX_ENTRIES:
             return
@@ -615,7 +685,13 @@ class CheckpointEvents:
 
     @guarded
     def warn(self, cause: str, remedy: str, *, affects_resume: bool = False) -> None:
-        """Show a warning in the job's status. Both texts are complete sentences that name the setting."""
+        """Show a setting that weakens the job's protection as a warning in its status.
+
+        Args:
+            cause: A complete sentence of up to 500 characters that names the setting and its effect.
+            remedy: A complete sentence of up to 500 characters that says what to change.
+            affects_resume: Pass True if the setting makes a resume inexact. Otherwise the warning is about saves.
+        """
         finding, findings = Finding(cause, remedy, affects_resume), self._observations.findings
         if self._briefing is not None and finding not in findings and len(findings) < MAX_ENTRIES:
             self._update(findings=(*findings, finding))

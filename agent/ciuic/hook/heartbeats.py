@@ -1,4 +1,9 @@
-"""Writes automatically detected steps and phases to the progress record, until the script reports steps itself."""
+"""Writes automatically detected steps and phases to the progress record, until the script reports steps itself.
+
+Trainers, engines and optimizers may all see the same step, so the outermost of them becomes the *owner* and numbers the steps.
+A framework's step is *real*, and the offset of its stage is added. Any other step is *counted* from the start of the attempt,
+across all processes that have held the rank, and the operator adds the restored step.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +32,9 @@ _BOOKKEEPING = re.compile(r"grad_norm|train_loss|total_flos|.*_(runtime|samples_
 
 
 class Heartbeats:
-    """Combines the events of trainers, engines and optimizers. The outermost of them numbers the steps.
+    """Receives the steps, metrics and phases of this process. The job's status and its hang detection depend on them.
 
-    A framework's step is real, and the offset of its stage is added. Any other step is counted from the start of the attempt,
-    across all processes that have held the rank, and the operator adds the restored step.
+    A report is a write to shared memory. It has no effect once the script has called `ciuic.progress.step` or `restored` itself.
     """
 
     def __init__(self) -> None:
@@ -70,9 +74,14 @@ class Heartbeats:
 
     @guarded
     def begin_training(self, owner: object, step: int, *, is_real: bool = True) -> None:
-        """Report the step numbers of `owner` from now on. It has already completed `step` steps.
+        """Report that a training loop begins. Call this after any load and before the first step.
 
-        Pass `is_real=False` if the number may not be the script's step. It is then no evidence about a resume.
+        The hook then stops counting optimizer steps. After a restart, `step` shows whether the loop has really resumed.
+
+        Args:
+            owner: The object that has the loop, such as the trainer. Only its identity is used.
+            step: The number of steps that the loop has already completed.
+            is_real: Pass False if `step` may not be the script's own step. It is then no evidence about a resume.
         """
         self._owner, is_real = id(owner), is_real and not checkpoints.is_follower
         self._connect()
@@ -88,13 +97,21 @@ class Heartbeats:
 
     @guarded
     def report_total_steps(self, steps: int) -> None:
-        """Report the step at which training ends. Frameworks use 0 or -1 if it is unknown."""
+        """Report the step at which the loop will end. Call this after `begin_training`.
+
+        Args:
+            steps: The total number of steps, or 0 or -1 if it is unknown.
+        """
         if writer := self._get_writer():
             writer.set_total_steps(self._to_job_step(steps) if steps > 0 else 0)
 
     @guarded
     def complete_batch(self, step: int) -> None:
-        """Report a step, or a micro-step if the number of completed steps has not changed."""
+        """Report that a batch has been trained. Call this after each optimizer step, or after each micro-batch.
+
+        Args:
+            step: The number of completed steps. If it has not changed, the call counts as progress within the current step.
+        """
         self._complete_job_step(self._to_job_step(step))
 
     def _to_job_step(self, step: int) -> int:
@@ -150,6 +167,12 @@ class Heartbeats:
 
     @guarded
     def report_losses(self, logs: dict[str, Any]) -> None:
+        """Report the metrics of the last completed step. Call this whenever the framework logs them.
+
+        Args:
+            logs: Python numbers by name. `loss` and `eval_loss` have charts of their own, and so do `learning_rate` and
+                `grad_norm` if they come with `loss`. Up to 32 other names are kept. Their values are skipped if they are tensors.
+        """
         if writer := self._get_writer():
             if "loss" in logs:
                 loss, norm = float(logs["loss"]), _as_number(logs.get("grad_norm"))
@@ -177,7 +200,10 @@ class Heartbeats:
 
     @guarded
     def end_training(self) -> None:
-        """Leave the step phase, so that its timeout does not apply to whatever the command does next."""
+        """Report that no more steps follow. Call this when the loop has ended.
+
+        The hang timeout of a step then does not apply to whatever the command does next.
+        """
         self._owner = self._counted_offset = None
         divergence.end_training(self.step)
         if writer := self._get_writer():
@@ -185,7 +211,18 @@ class Heartbeats:
 
     @contextmanager
     def within(self, phase: Phase, *, is_typical: bool = True) -> Iterator[None]:
-        """Report `phase` during a block, once training has begun. See `ProgressWriter.within`."""
+        """Run a block with the hang timeout of another phase. It has no effect before training has begun.
+
+        Args:
+            phase: Usually `Phase.EVAL` or `Phase.CHECKPOINT`.
+            is_typical: Pass False if the block is much faster than others of its phase, so that the timeout is not learned
+                from it.
+
+        Example:
+            def evaluate(original, trainer):
+                with heartbeats.within(Phase.EVAL):
+                    return original(trainer)
+        """
         stack = ExitStack()
         self._enter_phase(stack, phase, is_typical)
         try:

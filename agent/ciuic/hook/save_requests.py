@@ -86,6 +86,7 @@ class Saver:
     """The ways in which one training loop can save its current step. All ranks call the same function at the same step."""
 
     framework: str
+    """The name of the adapter."""
     save: Callable[[], None]
     """Makes an ordinary save in the script's directory, reports it to `checkpoints`, and returns when it is complete."""
     save_automatically: Callable[[Path], Path] | None = None
@@ -95,7 +96,7 @@ class Saver:
     script load the result.
     """
     estimate_bytes: Callable[[], int] = int
-    """Returns an upper bound of what this rank writes in an automatic save. It is called after the first step."""
+    """Returns an upper bound of the bytes that this rank writes in an automatic save. It is called after the first step."""
     wait_for_saves: Callable[[], None] = _do_nothing
     """Completes the script's own asynchronous saves. It is called before a requested save, or instead of it."""
     list_hooks: Callable[[], Iterable[object]] = tuple
@@ -195,7 +196,7 @@ class Schedule:
 
 
 class SaveRequests:
-    """The requested and automatic saves of this process. Only the thread that trains may call it."""
+    """Makes the training loop save before a stop, for a user, or automatically. Only the thread that trains may call it."""
 
     def __init__(self) -> None:
         self.reset()
@@ -213,9 +214,12 @@ class SaveRequests:
         limitation: CauseAndRemedy | None = None,
         automatic_obstacle: CauseAndRemedy | None = None,
     ) -> None:
-        """Accept requests for the loop that begins.
+        """Declare that the loop can save at any step. Call this after `heartbeats.begin_training`, and before the first step.
 
-        Pass `limitation` if only some steps can be saved, and `automatic_obstacle` if a setting rules out automatic saves.
+        Args:
+            saver: The functions that save the current step.
+            limitation: A cause and a remedy for the job's status, if only some steps can be saved.
+            automatic_obstacle: A cause and a remedy for the job's status, if a setting rules out automatic saves.
         """
         automatic_obstacle = automatic_obstacle or checkpoints.resume_obstacle  # Only the hook can load such a save.
         if automatic_obstacle is not None:
@@ -250,16 +254,23 @@ class SaveRequests:
 
     @guarded
     def withdraw(self) -> None:
-        """Stop accepting requests, because the loop has ended."""
+        """Stop accepting requests. Call this when the loop has ended, also after an error."""
         if self._loop is not None:
             self._loop = None
             self._publish(stop=StopSave.IMPOSSIBLE, estimated_bytes=None)
 
     def reach_boundary(self, step: int, *, is_resumable: bool = True) -> None:
-        """Save if the ranks agree to. All ranks call this after each step, and after the framework's own save of it.
+        """Save if the ranks agree to. Every rank calls this after each step, and after the framework's own save of that step.
 
-        `step` is the framework's number of completed steps. `is_resumable` tells whether the data position and the random
-        state could be restored from a save now, and must be equal on all ranks. Raises the errors of `Saver.save`.
+        Usually it only checks one file and returns. After the save for a stop, it blocks until the process gets SIGTERM.
+
+        Args:
+            step: The number of completed steps.
+            is_resumable: Whether the data position and the random state could be restored from a save at this step. It must
+                be equal on all ranks.
+
+        Raises:
+            Exception: `Saver.save` or `Saver.wait_for_saves` has raised it. An automatic save never raises an error.
         """
         loop = self._loop
         if loop is None:

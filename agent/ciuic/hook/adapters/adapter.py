@@ -9,7 +9,14 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Adapter:
-    """The support for one framework."""
+    """The support for one framework. A package names such an object in an entry point of the group `ciuic.adapters`.
+
+    Example:
+        def attach(module):
+            wrap(module.Trainer, "train_step", train_step)
+
+        ADAPTER = Adapter(name="minitrain", modules={"minitrain": attach}, tested_versions={"minitrain": ["1.0"]})
+    """
 
     name: str
     """The name of the framework's package or module. It identifies the adapter in `disabledAdapters` and in the status."""
