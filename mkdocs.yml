@@ -86,6 +86,7 @@ nav:
   - Reference:
       - API: api.md
       - Command line: cli.md
+      - Python API: python-api.md
       - Reasons: reasons.md
       - metrics.md
       - glossary.md

@@ -6,6 +6,7 @@ api/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can set
 docs/api.md, docs/reasons.md            the reference documentation
 docs/troubleshooting.md                 the table of known errors
 docs/cli.md                             the reference of the kubectl plugin
+docs/python-api.md                      the reference of the Python client, the API for scripts and adapters
 docs/learning-rate.svg                  a plot of the learning rate schedules
 cli/ciuic_cli/dashboard/static/reasons.json   the explanations of reasons in both languages
 deploy/install.yaml                     the chart rendered with its default values
@@ -43,6 +44,7 @@ from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard
 from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_directory
+from tools.python_reference import render_python_reference
 
 ROOT = Path(__file__).resolve().parent.parent
 CHART = ROOT / "charts/deepseekjob"
@@ -128,6 +130,7 @@ def outputs(helm: str | None) -> dict[Path, str]:
         ROOT / DASHBOARD_REASONS: reasons_json(),
         ROOT / "docs/api.md": api_markdown(),
         ROOT / "docs/cli.md": render_cli_reference(),
+        ROOT / "docs/python-api.md": render_python_reference(),
         ROOT / "docs/reasons.md": reasons_markdown(),
         TROUBLESHOOTING: TROUBLESHOOTING.read_text().partition(TABLE_MARK)[0] + TABLE_MARK + signatures_markdown(),
         ROOT / "docs/learning-rate.svg": learning_rate_svg(),
