@@ -15,7 +15,7 @@ SCRIPT = """
 import contextlib, json, pathlib, shutil, time
 import torch, torch.distributed.checkpoint as dcp
 from safetensors.torch import save_file
-from ciuic.hook.staging import stager
+from ciuic.hook.saves.staging import stager
 
 state = {str(number): torch.rand(10**7) for number in range(30)}
 formats = {

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ciuic.hook.checkpoints import PathLike, checkpoints
-from ciuic.hook.save_requests import Saver, save_requests
+from ciuic.hook.saves.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope
 
 __all__ = ["save_if_requested"]

@@ -19,7 +19,7 @@ from benchmarks.comparison.results import Fault, Recovery, Sample
 from benchmarks.comparison.schemes import NAME, PATIENCE, TIMEOUT_SECONDS, Resource, Scheme
 from benchmarks.comparison.workloads import SAVE_STEP, Workload
 from benchmarks.recovery import kubectl
-from ciuic.hook.save_requests import WARMUP_SAVES
+from ciuic.hook.saves.save_requests import WARMUP_SAVES
 from ciuic_api.names import LABEL_SLOT, SPARE, slot_label
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster

@@ -26,7 +26,7 @@ from typing import NoReturn
 
 import pydantic
 
-from ciuic.hook import forking
+from ciuic.hook.forks import forking
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, progress, rank_env
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
 from ciuic.ipc.rank_env import RankEnv

@@ -39,7 +39,7 @@ from ciuic.hook.adapters.adapter import Adapter
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.hook.installer import installer
-from ciuic.hook.save_requests import Saver, save_requests
+from ciuic.hook.saves.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.ipc.progress import Phase
 

@@ -40,7 +40,7 @@ from ciuic.ipc.checkpoint_directory import Briefing, Digest, Observations, Save,
 from ciuic.ipc.files import read_json, write_json
 from ciuic.protocol.records import Finding
 
-from . import injection
+from . import training_stages
 from .patching import after_fork, guarded, log
 from .pending_files import pending_files
 from .state_digest import StateTracker
@@ -167,8 +167,8 @@ class CheckpointEvents:
         if reports_saves:
             Fact.REPORTING_STAGE.record(self._attempt_dir)
         resolved = None if directory is None else str(Path(directory).resolve())
-        if is_trial or injection.is_called_by_search():
-            framework += injection.TRIAL_SUFFIX
+        if is_trial or training_stages.is_called_by_search():
+            framework += training_stages.TRIAL_SUFFIX
         begun = self._list_begun_stages()
         location = None if has_generated_directory else records.mask_timestamps(resolved or "")
         stem = str(zlib.crc32(repr((framework, location, settings)).encode()))
@@ -196,16 +196,16 @@ class CheckpointEvents:
         self.__dict__.pop("state", None)
         self.resume_obstacle = self._find_resume_obstacle((*begun, *stages), has_twin)
         if previous is None or (previous.checkpoint is None and previous.step <= previous.offset):
-            if restored and framework.endswith(injection.TRIAL_SUFFIX):
+            if restored and framework.endswith(training_stages.TRIAL_SUFFIX):
                 self._refusal = self.resume_obstacle
         elif self.resume_obstacle is not None:
             self._refusal = self.resume_obstacle
         elif any(other is not previous and other.offset == previous.offset for other in restored):
-            self._refusal = injection.RANKS_DIFFER  # The other stage ran at the same time, without a checkpoint.
+            self._refusal = training_stages.RANKS_DIFFER  # The other stage ran at the same time, without a checkpoint.
         elif previous.checkpoint is None or self._get_replaced_marker(previous).exists():
-            self._refusal = injection.IS_REPLACED
+            self._refusal = training_stages.IS_REPLACED
         elif not has_whole_state(Path(previous.checkpoint)):
-            self._refusal = injection.LACKS_STATE
+            self._refusal = training_stages.LACKS_STATE
         else:
             log(f"resuming {framework} from {previous.checkpoint}")
             self._is_loading = True
@@ -219,10 +219,10 @@ class CheckpointEvents:
 
     def _find_resume_obstacle(self, stages: Sequence[TrainingStage], has_twin: bool) -> tuple[str, str] | None:
         if self._briefing is not None and not self._briefing.injects_resume:
-            return injection.IS_OFF
-        if any(stage.framework.endswith(injection.TRIAL_SUFFIX) for stage in stages):
-            return injection.IN_SEARCH
-        return injection.HAS_TWIN if has_twin else None
+            return training_stages.IS_OFF
+        if any(stage.framework.endswith(training_stages.TRIAL_SUFFIX) for stage in stages):
+            return training_stages.IN_SEARCH
+        return training_stages.HAS_TWIN if has_twin else None
 
     def _get_replaced_marker(self, stage: TrainingStage) -> Path:
         """Return the file that exists once another stage of this attempt has saved at the path of a stage's checkpoint."""
@@ -252,7 +252,7 @@ class CheckpointEvents:
 
     @guarded
     def _report_load_error(self, error: BaseException, loaders: Collection[str]) -> None:
-        if self._is_loading and (text := injection.describe_load_error(error, loaders)):
+        if self._is_loading and (text := training_stages.describe_load_error(error, loaders)):
             self._update(load_error=text)
             self._wait_for_report()
 

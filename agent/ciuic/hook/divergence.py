@@ -26,7 +26,7 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact
 from ciuic.protocol.records import Divergence
 
-from . import exits, injection, shell_scripts
+from . import exits, shell_scripts, training_stages
 from .checkpoints import checkpoints
 from .patching import after_fork, guarded, log
 
@@ -239,7 +239,7 @@ def _has_other_work(watch: _Watch) -> bool:
     has_group = distributed.is_available() and distributed.is_initialized()
     has_siblings = record.trains_for or record.worker.world_size > 1 or checkpoints.is_follower
     return bool(
-        injection.is_called_by_search()
+        training_stages.is_called_by_search()
         or _is_created_in_running_loop(watch)
         or _is_called_again()
         or watch.follows_training

@@ -29,7 +29,7 @@ from .adapters.adapter import Adapter, BuiltInAdapter
 from .checkpoints import checkpoints
 from .heartbeats import heartbeats
 from .patching import after_import, guarded, log
-from .save_requests import save_requests
+from .saves.save_requests import save_requests
 
 _SECTION = b"[ciuic.adapters]"
 _ENTRY_POINT = re.compile(r"^ *([\w.]+) *= *([\w.]+:[\w.]+)", re.MULTILINE)

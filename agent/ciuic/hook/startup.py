@@ -32,8 +32,9 @@ from ciuic import progress
 from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 
-from . import activity, adapters, fork_point, launcher_support, numa_binding, ray_support, registration, trackers
+from . import activity, adapters, launcher_support, numa_binding, ray_support, registration, trackers
 from .divergence import divergence
+from .forks import fork_point
 from .heartbeats import heartbeats
 from .installer import installer
 from .patching import after_import, before_call, guarded, wrap

@@ -1,6 +1,6 @@
 """Passes requests for saves to the script's processes, and summarizes their answers for the operator.
 
-`ciuic/hook/save_requests.py` describes the protocol. This module touches only the attempt's directory, so the event loop may
+`ciuic.hook.saves` describes the protocol. This module touches only the attempt's directory, so the event loop may
 call it.
 """
 

@@ -40,7 +40,7 @@ exec(order.read_text())
 """
 TRAINER = f"""
 import os, pathlib
-from ciuic.hook import forking
+from ciuic.hook.forks import forking
 if "CIUIC_STANDBY_DIR" in os.environ:
     exec(pathlib.Path("imports.py").read_text())
     forking.stand_by(pathlib.Path(os.environ["CIUIC_STANDBY_DIR"]))

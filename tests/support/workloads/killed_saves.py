@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
-from ciuic.hook import save_requests, staging
-from ciuic.hook.meetings import Meetings
+from ciuic.hook.saves import save_requests, staging
+from ciuic.hook.saves.meetings import Meetings
 from ciuic.ipc.save_requests import Orders
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_api.wire.lineage import CheckpointId

@@ -16,9 +16,9 @@ from typing import Any
 from unittest import mock
 
 from ciuic.hook.checkpoints import checkpoints
-from ciuic.hook.save_hooks import find_user_code
-from ciuic.hook.save_requests import Saver, save_requests
-from ciuic.hook.staging import stager
+from ciuic.hook.saves.save_hooks import find_user_code
+from ciuic.hook.saves.save_requests import Saver, save_requests
+from ciuic.hook.saves.staging import stager
 
 
 def _save_to_full_disk(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:

@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch.distributed.checkpoint import state_dict_loader, state_dict_saver
 
-from ciuic.hook import staging
-from ciuic.hook.staging import stager
+from ciuic.hook.saves import staging
+from ciuic.hook.saves.staging import stager
 
 staging.CHUNK_BYTES = 4096
 device, root = sys.argv[1], Path(f"rank-{os.environ.get('RANK')}").absolute()

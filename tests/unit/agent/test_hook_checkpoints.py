@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ciuic.hook import injection
+from ciuic.hook import training_stages
 from ciuic.hook.checkpoints import CheckpointEvents
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
@@ -73,7 +73,7 @@ def test_no_rank_resumes_if_the_ranks_have_different_directories(script: Script)
     script.start_process()
     script.train("rank-1", finishes=False)
     script.restart()
-    assert script.train("rank-0")[0] is None and list_causes(script) == [injection.RANKS_DIFFER[0]]
+    assert script.train("rank-0")[0] is None and list_causes(script) == [training_stages.RANKS_DIFFER[0]]
 
 
 def test_each_stage_resumes_when_a_finished_one_runs_again(script: Script) -> None:
@@ -150,7 +150,7 @@ def test_stage_is_not_resumed_from_a_path_at_which_another_has_since_saved(scrip
         pass
     script.events.end_stage()
     script.start_process()
-    assert script.train("out", 2)[0] is None and list_causes(script) == [injection.IS_REPLACED[0]]
+    assert script.train("out", 2)[0] is None and list_causes(script) == [training_stages.IS_REPLACED[0]]
 
 
 @pytest.mark.parametrize("has_saved", [False, True])
@@ -162,7 +162,7 @@ def test_stages_that_look_the_same_are_not_resumed(script: Script, has_saved: bo
     else:
         script.events.begin_stage("Trainer", script.base / "out", [0])
     script.restart()
-    assert script.train("out")[0] is None and list_causes(script) == [injection.HAS_TWIN[0]]
+    assert script.train("out")[0] is None and list_causes(script) == [training_stages.HAS_TWIN[0]]
     assert script.train("out")[0] is None
 
 
@@ -182,7 +182,7 @@ def test_neither_a_trial_nor_the_training_after_it_is_resumed(script: Script, is
         assert script.train("best", finishes=False)[0] is None
         causes = list_causes(script)
         script.restart()
-    assert causes == [injection.IN_SEARCH[0]]
+    assert causes == [training_stages.IN_SEARCH[0]]
 
 
 def test_checkpoint_of_a_trial_is_not_given_to_another_stage(script: Script) -> None:
@@ -197,7 +197,7 @@ def test_setting_or_missing_optimizer_prevents_the_resume(script: Script, is_off
     script.injects_resume = not is_off
     script.restart()
     assert script.train("out", has_whole_state=lambda _: is_off)[0] is None
-    assert list_causes(script) == [(injection.IS_OFF if is_off else injection.LACKS_STATE)[0]]
+    assert list_causes(script) == [(training_stages.IS_OFF if is_off else training_stages.LACKS_STATE)[0]]
 
 
 def chain(error: Exception, cause: Exception) -> Exception:

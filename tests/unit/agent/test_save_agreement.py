@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from ciuic.hook import save_requests as protocol
-from ciuic.hook.meetings import Meetings
+from ciuic.hook.saves import save_requests as protocol
+from ciuic.hook.saves.meetings import Meetings
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Answer, Orders, SaverState, StopSave
 from tests.support.waiting import GUARD_SECONDS
 

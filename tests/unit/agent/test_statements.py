@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.hook.statements import find_computing_lines
+from ciuic.hook.forks.statements import find_computing_lines
 
 
 @pytest.mark.parametrize(

@@ -32,12 +32,12 @@ from ciuic.ipc.progress import Phase
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, log, wrap
-from ..pipeline_metrics import pipeline_metrics
-from ..save_hooks import list_state_hooks
-from ..save_requests import Saver, save_requests
-from ..staging import stager
+from ..saves.save_hooks import list_state_hooks
+from ..saves.save_requests import Saver, save_requests
+from ..saves.staging import stager
 from . import pytorch, remote_files, saving
 from .adapter import BuiltInAdapter
+from .pipeline_metrics import pipeline_metrics
 
 NAME = "torch.distributed.checkpoint"
 TORCHTITAN = "torchtitan"

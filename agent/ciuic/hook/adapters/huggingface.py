@@ -28,8 +28,8 @@ from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, replace_argument, wrap
 from ..pending_files import pending_files
-from ..save_hooks import find_user_code, list_methods, list_state_hooks
-from ..save_requests import Saver, save_requests
+from ..saves.save_hooks import find_user_code, list_methods, list_state_hooks
+from ..saves.save_requests import Saver, save_requests
 from . import deepspeed, remote_files, saving
 from .adapter import BuiltInAdapter
 

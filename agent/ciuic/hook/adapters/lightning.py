@@ -25,8 +25,8 @@ from ciuic.ipc.progress import Phase
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, replace_argument, wrap
-from ..save_hooks import list_methods, list_state_hooks
-from ..save_requests import Saver, save_requests
+from ..saves.save_hooks import list_methods, list_state_hooks
+from ..saves.save_requests import Saver, save_requests
 from . import deepspeed, pytorch, saving
 from .adapter import BuiltInAdapter
 

@@ -47,11 +47,11 @@ from ciuic.ipc.progress import Phase
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, wrap
-from ..pipeline_metrics import pipeline_metrics
-from ..save_hooks import list_methods, list_state_hooks
-from ..save_requests import Saver, save_requests
+from ..saves.save_hooks import list_methods, list_state_hooks
+from ..saves.save_requests import Saver, save_requests
 from . import saving
 from .adapter import BuiltInAdapter
+from .pipeline_metrics import pipeline_metrics
 
 NAME = "Megatron"
 SWIFT = "megatron sft"

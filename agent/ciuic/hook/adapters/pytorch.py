@@ -23,7 +23,7 @@ from ..divergence import divergence
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from ..pending_files import pending_files
-from ..staging import stager
+from ..saves.staging import stager
 from ..step_timing import step_timer
 from . import remote_files
 from .adapter import BuiltInAdapter

@@ -35,7 +35,7 @@ from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, wrap
 from ..ray_support import run_in_all_pods
-from ..save_requests import Saver, save_requests
+from ..saves.save_requests import Saver, save_requests
 from . import saving
 from .adapter import BuiltInAdapter
 

@@ -10,7 +10,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from ciuic.hook import forking
+from ciuic.hook.forks import forking
 from ciuic.ipc import fault_injection, fork_points
 from ciuic.system import ptrace
 

@@ -22,11 +22,11 @@ from typing import Any
 
 from ciuic.ipc.files import read_file
 
-from .patching import guarded, log
+from ..patching import guarded, log
 
 MAX_LATE_IMPORTS = 64
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep  # noqa: PTH120
-_HOOK_PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
+_HOOK_PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 _bootstrap: Any = sys.modules["_frozen_importlib"]
 
 

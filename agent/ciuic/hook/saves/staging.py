@@ -32,7 +32,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from .patching import after_fork, log
+from ..patching import after_fork, log
 
 CHUNK_BYTES = 16 * 2**20
 """Two pinned buffers of this size carry the data from a GPU. One is filled while the other is written."""

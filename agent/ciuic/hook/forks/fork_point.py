@@ -49,10 +49,11 @@ from ciuic.ipc.fork_points import ForkPlan, Request
 from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
-from . import exits, forking, imports, registration, shell_scripts, statements
+from .. import exits, registration, shell_scripts
+from ..launcher_support import hold_worker, is_warming_up
+from ..patching import after_import, before_call, log, run_fork_callbacks
+from . import forking, imports, statements
 from .device_queries import DeviceQueries
-from .launcher_support import hold_worker, is_warming_up
-from .patching import after_import, before_call, log, run_fork_callbacks
 
 SCRIPT_SUFFIXES = (".sh", ".bash", ".py", ".yaml", ".yml", ".toml")
 STORE_WAIT_SECONDS = 300.0

@@ -10,8 +10,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from .heartbeats import heartbeats
-from .patching import guarded
+from ..heartbeats import heartbeats
+from ..patching import guarded
 
 
 class PipelineMetrics:

@@ -42,11 +42,11 @@ from ciuic.ipc.rank_env import ATTEMPT
 from ciuic.ipc.save_requests import Answer, AutomaticSave, Orders, SaverState, StopSave
 from ciuic.protocol.records import CheckpointId, Finding
 
-from .checkpoints import checkpoints
-from .heartbeats import heartbeats
-from .launcher_support import read_topology
+from ..checkpoints import checkpoints
+from ..heartbeats import heartbeats
+from ..launcher_support import read_topology
+from ..patching import after_fork, guarded, log
 from .meetings import Meetings, Tally
-from .patching import after_fork, guarded, log
 from .save_hooks import find_user_code
 from .staging import stager
 
