@@ -80,7 +80,8 @@ class Archiver:
         self._is_exiting = True
         request = self._request_flush()
         with self._changed:
-            timeout_seconds /= 5 if self._is_failing else 1
+            if self._is_failing:
+                timeout_seconds /= 5
             self._changed.wait_for(lambda: self._finished_flushes >= request, timeout_seconds)
 
     def _request_flush(self) -> int:
@@ -108,47 +109,44 @@ class Archiver:
     def _record_metrics(self, directive: Directive, report: Report, now: float) -> None:
         samples = self._sampler.sample(now, report, directive.step_origin)
         committed = report.upload.committed
-        commits = () if committed is None or committed == self._last_commit else (committed,)
+        is_new_commit = committed != self._last_commit
         self._last_commit = committed
         with self._changed:
-            pending = self._pending
-            attempts = pending.attempts
+            attempts, commits = self._pending.attempts, self._pending.checkpoints
             if samples and report.attempt not in [start.attempt for start in attempts]:
                 restored_step = directive.restore.checkpoint.step if directive.restore else None
-                attempts = (*attempts, AttemptStart(report.attempt, round(now, 2), restored_step))
+                attempts += (AttemptStart(report.attempt, round(now, 2), restored_step),)
+            if committed is not None and is_new_commit:
+                commits += (Commit(now, committed.attempt, committed.step),)
             self._pending = History(
-                samples=tuple(history.downsample([*pending.samples, *samples], MAX_PENDING_SAMPLES)),
+                samples=tuple(history.downsample([*self._pending.samples, *samples], MAX_PENDING_SAMPLES)),
                 attempts=attempts[-history.MAX_ATTEMPTS :],
-                checkpoints=(*pending.checkpoints, *(Commit(now, each.attempt, each.step) for each in commits))[
-                    -history.MAX_CHECKPOINTS :
-                ],
+                checkpoints=commits[-history.MAX_CHECKPOINTS :],
             )
 
     def _summarize(self, directive: Directive, now: float) -> RunSummary:
-        outcome = directive.outcome
-        return replace(
-            self._constant_summary,
-            updated=round(now, 2),
-            attempt=directive.attempt,
-            step=self._sampler.metrics.step if self._sampler.metrics is not None else None,
-            state=outcome.state if outcome else None,
-            reason=outcome.reason if outcome else None,
-            message=redact(outcome.message) if outcome else None,
-        )
+        summary = replace(self._constant_summary, updated=round(now, 2), attempt=directive.attempt)
+        if self._sampler.metrics is not None:
+            summary = replace(summary, step=self._sampler.metrics.step)
+        if outcome := directive.outcome:
+            summary = replace(summary, state=outcome.state, reason=outcome.reason, message=redact(outcome.message))
+        return summary
 
     @cached_property
     def _constant_summary(self) -> RunSummary:
         config, job = self._config, self._config.archived_job
         assert job is not None
         spec = redact_document(job.spec)
-        words = (spec.get("command", []), spec.get("args", []))  # A field that is too large is only a hash.
+        words = []
+        for part in (spec.get("command", []), spec.get("args", [])):
+            words += part if isinstance(part, list) else [part]  # A field that is too large is only a hash.
         return RunSummary(
             namespace=config.namespace,
             name=config.job,
             uid=config.job_uid,
             created=job.created,
             updated=job.created,
-            command=tuple(word for part in words for word in (part if isinstance(part, list) else [part])),
+            command=tuple(words),
             image=spec.get("image"),
             owner=job.owner,
             nodes=config.nodes,
@@ -239,10 +237,12 @@ class Archiver:
         self._archive.extend_history(self._config.job_uid, written)
         end = written.samples[-1].time if written.samples else 0.0
         with self._changed:  # More data may have arrived during the write.
-            pending = self._pending
+            pending, attempts = self._pending, self._pending.attempts
+            if attempts == written.attempts:
+                attempts = attempts[-1:]
             self._pending = History(
                 samples=tuple(sample for sample in pending.samples if sample.time > end),
-                attempts=pending.attempts[-1:] if pending.attempts == written.attempts else pending.attempts,
+                attempts=attempts,
                 checkpoints=tuple(commit for commit in pending.checkpoints if commit not in written.checkpoints),
             )
 

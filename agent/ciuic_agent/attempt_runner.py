@@ -1,10 +1,16 @@
-"""The I/O side of the supervisor: it observes the current attempt and executes the supervisor's effects."""
+"""The I/O side of the supervisor: it observes the current attempt and executes the supervisor's effects.
+
+In each pass, the main loop calls `observe`, gives the facts to `supervisor.step`, and calls `execute` for each effect.
+The sections of `AttemptRunner` follow a restart: the failure is explained, the old ranks are killed, the new attempt is
+adopted, and its ranks are started. Work that can block continues in a task, which wakes the main loop when it is done.
+"""
 
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -53,10 +59,10 @@ class AttemptRunner:
         checkpoints: CheckpointCoordinator,
         *,
         marker: AttemptMarker,
-        threads: Executor,
         wakeup: Wakeup,
     ) -> None:
         config, launcher = pod.config, pod.launcher
+        threads = ThreadPoolExecutor(max_workers=4, thread_name_prefix="agent")
         self._pod = pod
         self._checkpoints = checkpoints
         self._marker = marker
@@ -72,13 +78,11 @@ class AttemptRunner:
         self.verified_checkpoints: tuple[CheckpointId, ...] | None = None
         """The local checkpoints that the attempt can restore, or None until they have been verified."""
         self.project: Project | None = None
-        if (
-            (config.code_digest or config.datasets)
-            and checkpoints.store is not None
-            and checkpoints.outputs is not None
-        ):
+        has_inputs = config.code_digest or config.datasets
+        if has_inputs and checkpoints.store is not None and checkpoints.outputs is not None:
             self.project = Project(config, launcher.filter_environ(), checkpoints.store, wakeup.set_threadsafe)
-            checkpoints.outputs.workspace = self.project if config.code_digest else None
+            if config.code_digest:
+                checkpoints.outputs.workspace = self.project
         self._missing_files = MissingFiles(Path(config.working_directory or Path.cwd()), self._ask_first_pod)
         self.entry_script: EntryScript | None = None
         self.preflight = PreflightRunner(
@@ -98,68 +102,38 @@ class AttemptRunner:
             self._log_uploader.start()
 
     def observe(self) -> Facts:
-        """Collect the facts that the supervisor needs for its next step."""
+        """Bring the parents and the checkpoint workers up to date, and return the facts for the supervisor's next step."""
+        pod, checkpoints, processes = self._pod, self._checkpoints, self.ranks.processes
         is_released = self._select_survivors()
         self._begin_warm_up()
         is_adopting = self._adoption is not None and self.verified_checkpoints is None
         is_launching = self._warm_up is not None and not self._warm_up.done()
-        processes, restorer = self.ranks.processes, self._checkpoints.restorer
-        exit_codes = set(self.ranks.get_exit_codes())  # A code is unknown until the rank's last output has been read.
-        if any(rank.reaped_code for rank in processes.members.values()):
-            self._checkpoints.handle_rank_failed()
-        if not processes.count_alive() and (None not in exit_codes or self._is_stopping()):
-            self._checkpoints.handle_ranks_exited(self._classify_ending(exit_codes))
-        self._checkpoints.requests.poll()
-        is_last = self._pod.is_terminating or (self._pod.directive is not None and self._pod.directive.finish)
-        has_uploaded = self._checkpoints.poll_last_uploads(is_pod_ending=is_last and not processes.count_alive())
-        return Facts(
-            stop_save=self._checkpoints.requests.get_stop_save(),
+        self._announce_exits()
+        checkpoints.requests.poll()
+        is_last = pod.is_terminating or (pod.directive is not None and pod.directive.finish)
+        has_uploaded = checkpoints.poll_last_uploads(is_pod_ending=is_last and not processes.count_alive())
+        facts = Facts(
+            stop_save=checkpoints.requests.get_stop_save(),
             ranks_alive=processes.count_alive(),
-            leftovers=len(processes.list_leftovers()) if self._is_stopping() else 0,  # expensive: it reads all of /proc
+            leftovers=len(processes.list_leftovers()) if pod.is_stopping else 0,  # This reads all of /proc.
             adopting=is_adopting or is_launching or not is_released,
-            restored=restorer.restored,
-            prepared=self._checkpoints.is_prepared(),
-            restore_failed=restorer.checkpoint_failure is not None or self.setup_failure is not None,
+            restored=checkpoints.restorer.restored,
+            prepared=checkpoints.source.is_prepared(pod.local.attempt),
+            restore_failed=checkpoints.restorer.checkpoint_failure is not None or self.setup_failure is not None,
             uploads_done=self.flush_artifacts() and has_uploaded,
-            idle_seconds=self._checkpoints.poll_idle_seconds(time.monotonic()) if self._pod.is_terminating else 0.0,
-            upload_seconds=self._checkpoints.get_upload_state().duration_seconds if self._pod.is_terminating else 0.0,
-            unsaved=self._pod.is_terminating and self._checkpoints.has_unsaved_checkpoint(),
-            must_restart=self._pod.directive is not None and self._pod.directive.restart_boot == self._pod.boot_id,
+            must_restart=pod.directive is not None and pod.directive.restart_boot == pod.boot_id,
             is_fenced=self.fence.is_closed,
             checking=not self.preflight.has_checked,
             importing=self.ranks.is_importing(time.monotonic()),
         )
-
-    def _select_survivors(self) -> bool:
-        """Keep or give up the parents of a custom command. Returns False until those that were given up have exited."""
-        parents, directive, local = self.ranks.parents, self._pod.directive, self._pod.local
-        if parents is None or directive is None:
-            return True
-        is_waiting = local.started_attempt < local.attempt == directive.attempt
-        if self._pod.is_terminating or directive.finish:
-            parents.release("The pod is stopping.")
-        elif is_waiting and directive.run and not directive.is_warm:
-            parents.release("The job restarts cold.")
-        elif directive.stop and not directive.keeps_warm and not is_waiting:
-            parents.release("The command was stopped.")
-        elif is_waiting or directive.stop or directive.attempt > local.attempt:
-            self.ranks.keep_parents()
-        return parents.poll_released(time.monotonic())
-
-    def _begin_warm_up(self) -> None:
-        """Start the command in advance if it is due. That needs the job's code and packages, which the adoption prepares."""
-        parents, directive = self.ranks.parents, self._pod.directive
-        if parents is None or directive is None or self.verified_checkpoints is None or self._pod.is_terminating:
-            return
-        if directive.attempt == self._pod.local.attempt and parents.should_warm_up(directive):
-            parents.begin_warm_up(directive, time.monotonic())
-            self._warm_up = spawn(self.ranks.warm_up(parents, directive), name="warm-up")
-
-    def _classify_ending(self, exit_codes: set[int | None]) -> Ending:
-        if not self._is_stopping():
-            return Ending.SUCCEEDED if exit_codes == {0} else Ending.KILLED
-        codes = {rank.reaped_code for rank in self.ranks.processes.members.values()}
-        return Ending.STOPPED if codes == {0} else Ending.KILLED
+        if not pod.is_terminating:
+            return facts
+        return replace(
+            facts,
+            idle_seconds=checkpoints.poll_idle_seconds(time.monotonic()),
+            upload_seconds=checkpoints.get_upload_state().duration_seconds,
+            unsaved=checkpoints.has_unsaved_checkpoint(),
+        )
 
     def execute(self, effect: Effect) -> None:
         """Execute one effect of the supervisor. The caller must handle `Exit`."""
@@ -196,15 +170,29 @@ class AttemptRunner:
                 self.ranks.handle_message(message)
                 self._wakeup.set()
 
+    # --- Explaining a failure ---
+
+    def _announce_exits(self) -> None:
+        """Tell the checkpoint source when a rank has failed, and how the attempt has ended once no rank is left."""
+        processes, is_stopping = self.ranks.processes, self._pod.is_stopping
+        reaped_codes = {rank.reaped_code for rank in processes.members.values()}
+        exit_codes = set(self.ranks.get_exit_codes())  # A code is unknown until the rank's last output has been read.
+        if any(reaped_codes):
+            self._checkpoints.handle_rank_failed()
+        if processes.count_alive() or (None in exit_codes and not is_stopping):
+            return
+        ending = Ending.KILLED
+        if is_stopping and reaped_codes == {0}:
+            ending = Ending.STOPPED
+        elif not is_stopping and exit_codes == {0}:
+            ending = Ending.SUCCEEDED
+        self._checkpoints.handle_ranks_exited(ending)
+
     def collect_diagnostics(self) -> None:
         """Start collecting diagnostics if the operator has requested them or a rank has failed."""
         directive, attempt = self._pod.directive, self._pod.local.attempt
-        if (
-            directive is None
-            or directive.attempt != attempt
-            or not self.ranks.processes.members
-            or self.ranks.is_starting
-        ):
+        has_ranks = self.ranks.processes.members and not self.ranks.is_starting
+        if directive is None or directive.attempt != attempt or not has_ranks:
             return
         if directive.diagnostics_request_id:
             self.diagnostics.record_stall(
@@ -234,17 +222,25 @@ class AttemptRunner:
     def gpu_faults(self) -> tuple[GpuFault, ...]:
         """The errors from the driver and, until the ranks have started, from the GPU probe."""
         has_started = self._pod.local.started_attempt >= self._pod.local.attempt
-        return self.gpus.faults if has_started else (*self.gpus.faults, *self.preflight.gpu_faults)
+        if has_started:
+            return self.gpus.faults
+        return (*self.gpus.faults, *self.preflight.gpu_faults)
 
     def find_failure(self, now: float) -> AgentFailure | None:
-        """Return why the current attempt has failed in this pod, or None. `now` is in monotonic seconds."""
+        """Return why the current attempt has failed in this pod, or None. `now` is in monotonic seconds.
+
+        Every report carries the result. The agent restarts nothing by itself: it waits for the operator's next directive.
+        """
         pod = self._pod
         if pod.interrupted_attempt and pod.interrupted_attempt == pod.local.attempt:
             return AgentFailure(reason=AGENT_RESTARTED, message="the agent restarted; it may have run out of memory")
         if pod.local.ranks_remain:
             pids = self.ranks.processes.list_pids()
             return AgentFailure(reason=RANKS_REMAIN, message=f"processes {pids[:20]} did not exit after SIGKILL")
-        return self.setup_failure or self._missing_files.explain(self.ranks.find_failure(now, self.gpus.idle_usage))
+        if self.setup_failure is not None:
+            return self.setup_failure
+        rank_failure = self.ranks.find_failure(now, self.gpus.idle_usage)
+        return self._missing_files.explain(rank_failure)
 
     async def investigate_failure(self) -> None:
         """Collect the evidence from other pods that the report of a failure should have."""
@@ -256,46 +252,68 @@ class AttemptRunner:
             return False
         return await self._checkpoints.peers.ask_first_pod(directive.slot, path)
 
-    def _is_stopping(self) -> bool:
-        if self._pod.is_terminating:
+    # --- Ending the old attempt ---
+
+    def _select_survivors(self) -> bool:
+        """Keep or give up the parents of a custom command, which decides what a `Kill` spares.
+
+        Returns False until those that were given up have exited.
+        """
+        parents, directive, local = self.ranks.parents, self._pod.directive, self._pod.local
+        if parents is None or directive is None:
             return True
-        directive = self._pod.directive
-        if directive is None:
-            return False
-        return directive.attempt > self._pod.local.attempt or directive.finish or directive.stop
+        is_waiting = local.started_attempt < local.attempt == directive.attempt
+        if self._pod.is_terminating or directive.finish:
+            parents.release("The pod is stopping.")
+        elif is_waiting and directive.run and not directive.is_warm:
+            parents.release("The job restarts cold.")
+        elif directive.stop and not directive.keeps_warm and not is_waiting:
+            parents.release("The command was stopped.")
+        elif is_waiting or directive.stop or directive.attempt > local.attempt:
+            self.ranks.keep_parents()
+        return parents.poll_released(time.monotonic())
+
+    # --- Adopting the new attempt ---
 
     def _begin_attempt(self) -> None:
-        pod, attempt = self._pod, self._pod.local.attempt
-
-        def is_waiting_to_start() -> bool:
-            return pod.local.attempt == attempt and pod.local.state is AgentState.QUIESCED
-
+        """Execute `Adopt`, once all old ranks have exited: reset the pod, and start the adoption and the preflight checks."""
+        pod, attempt, directive = self._pod, self._pod.local.attempt, self._pod.directive
+        assert directive is not None
         failure = self.find_failure(time.monotonic())
         after_device_error = is_device_error(failure.signature if failure is not None else "", self.gpus.faults)
+        self._forget_previous_attempt()
+        self.rendezvous = pod.launcher.open_rendezvous()
+
+        def is_waiting() -> bool:
+            return pod.local.attempt == attempt and pod.local.state is AgentState.QUIESCED
+
+        def begin_checks() -> None:
+            self.preflight.begin_attempt(directive.preflight_mode, is_waiting, after_device_error=after_device_error)
+
+        if self.project is not None and self.project.has_pending_installation:
+            # The checks must see the packages that the ranks will use.
+            self._adoption = spawn(self._adopt(directive, begin_checks), name="adoption")
+        else:
+            self._adoption = spawn(self._adopt(directive), name="adoption")
+            begin_checks()
+
+    def _forget_previous_attempt(self) -> None:
         self.ranks.begin_attempt()
         self.gpus.begin_attempt()
         self._missing_files.begin_attempt()
         if self.project is not None:
             self.project.begin_attempt()
         self._checkpoints.begin_attempt()
-        self._start_failure = None
-        self.entry_script = None
-        pod.interrupted_attempt = 0
-        self.rendezvous = pod.launcher.open_rendezvous()
-        assert pod.directive is not None
-        self.verified_checkpoints = None
+        self._start_failure = self.entry_script = self.verified_checkpoints = None
+        self._pod.interrupted_attempt = 0
         if self._adoption is not None:
             self._adoption.cancel()
-        mode = pod.directive.preflight_mode
-        check = partial(self.preflight.begin_attempt, mode, is_waiting_to_start, after_device_error=after_device_error)
-        # The checks must see the packages that the ranks will use.
-        defers_checks = self.project is not None and self.project.has_pending_installation
-        self._adoption = spawn(self._adopt(pod.directive, check if defers_checks else None), name="adoption")
-        if not defers_checks:
-            check()
 
-    async def _adopt(self, directive: Directive, begin_checks: Callable[[], None] | None) -> None:
-        """Do the part of the preparation for an attempt that can block."""
+    async def _adopt(self, directive: Directive, begin_checks: Callable[[], None] | None = None) -> None:
+        """Check the kept parents, verify the local checkpoints and prepare the job's code. All of these can block.
+
+        The next report lists the verified checkpoints. The operator selects one when it has that report from every pod.
+        """
         await self.ranks.check_parents()
         verified = await run_in_thread(self._adoption_thread, partial(self._clean_and_verify, directive))
         if isinstance(verified, Exception):
@@ -317,13 +335,26 @@ class AttemptRunner:
         cleanup.remove_unused_segments()
         return self._checkpoints.verify_local(directive)
 
+    def _begin_warm_up(self) -> None:
+        """Start the command in advance if it is due. That needs the job's code and packages, which the adoption prepares."""
+        parents, directive = self.ranks.parents, self._pod.directive
+        if parents is None or directive is None or self.verified_checkpoints is None or self._pod.is_terminating:
+            return
+        if directive.attempt == self._pod.local.attempt and parents.should_warm_up(directive):
+            parents.begin_warm_up(directive, time.monotonic())
+            self._warm_up = spawn(self.ranks.warm_up(parents, directive), name="warm-up")
+
+    # --- Starting the ranks ---
+
     def _start_ranks(self, directive: Directive) -> None:
+        """Execute `Start`, once the checkpoint is restored. An error becomes this pod's failure in the next report."""
         try:
             # The marker comes first, so that a restarted agent never starts the same attempt twice.
             self._marker.write(directive.attempt)
             self._checkpoints.handle_ranks_starting()
             self.gpus.handle_ranks_starting()
-            spawn(self._finish_start(directive, self.ranks.start(directive)), name="start of the ranks")
+            start = self.ranks.start(directive)
+            spawn(self._finish_start(directive, start), name="start of the ranks")
         except OSError as error:
             self._record_start_failure(error)
             self._adoption_thread.submit(self._remove_old_attempts)  # They may be what has filled the disk.

@@ -42,14 +42,7 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     if config.archived_job is not None:
         log.keep_backlog()
     log.configure_logging()
-    processes.become_subreaper()
-    if config.disable_transparent_huge_pages:
-        processes.disable_transparent_huge_pages()
-    if config.rdma:
-        _, hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-        resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))
-    if config.working_directory is not None:
-        os.chdir(config.working_directory)
+    _configure_process(config)
     memory_dir = Path(environ.get("CIUIC_MEMORY_PATH") or agent_config.MEMORY_TIER_PATH)
     memory_dir.mkdir(parents=True, exist_ok=True)
     scratch_dir = Path(environ.get("CIUIC_SCRATCH_PATH") or agent_config.SCRATCH_PATH)
@@ -59,10 +52,23 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
         install_pth_files(environ.get("PATH", os.defpath), mount_points)
     launcher = Launcher(config, environ, memory_dir, scratch_dir)
     survivors = processes.Survivors()
-    standby = Standby(launcher, survivors) if config.prefork and not config.command else None
-    if standby is not None:
+    standby = None
+    if config.prefork and not config.command:
+        standby = Standby(launcher, survivors)
         standby.start()
     return AgentSetup(config, environ, launcher, survivors, standby)
+
+
+def _configure_process(config: agent_config.AgentConfig) -> None:
+    """Adopt orphaned processes, and apply the settings that the ranks inherit from the agent."""
+    processes.become_subreaper()
+    if config.disable_transparent_huge_pages:
+        processes.disable_transparent_huge_pages()
+    if config.rdma:
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))
+    if config.working_directory is not None:
+        os.chdir(config.working_directory)
 
 
 # --- Keeps the startup hook active when a shell script overwrites PYTHONPATH, through a `.pth` file in each installation ---

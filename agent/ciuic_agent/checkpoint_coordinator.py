@@ -29,7 +29,6 @@ from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.threads import Wakeup, run_in_thread
-from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     DELETION_CONFIRMATION_SECONDS,
@@ -65,9 +64,9 @@ class CheckpointCoordinator:
         self.requests = SaveRequester(
             Orders(overhead_fraction=pod.config.save_overhead_fraction, runs_user_hooks=pod.config.runs_user_hooks)
         )
-        self._source, layout = self._create_source()
+        self.source, layout = self._create_source()
         self.replicator = Replicator(
-            pod.config, layout, is_paused=self._source.is_loading, may_offer=self._needs_replica
+            pod.config, layout, is_paused=self.source.is_loading, may_offer=self._needs_replica
         )
         self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(layout, on_change)
@@ -78,9 +77,9 @@ class CheckpointCoordinator:
         self._ranks_started_at: float | None = None
         self.outputs: OutputUploader | None = None
         if self.store is not None:
-            self.outputs = OutputUploader(self._source, self.store)
+            self.outputs = OutputUploader(self.source, self.store)
             self._uploader = Uploader(
-                source=self._source,
+                source=self.source,
                 repository=self.store,
                 claim=self.scanner.claim,
                 owns=self.scanner.owns,
@@ -90,7 +89,7 @@ class CheckpointCoordinator:
             )
             self._uploader.start()
         else:
-            self._source.start(lambda: None)
+            self.source.start(lambda: None)
 
     def _create_source(self) -> tuple[CheckpointSource, TierLayout]:
         pod = self._pod
@@ -114,7 +113,7 @@ class CheckpointCoordinator:
             self.store,
             storage,
             self.requests,
-            get_slot=lambda: pod.directive.slot if pod.directive else SPARE,
+            get_slot=lambda: pod.slot,
             on_saved=handle_saved,
         )
         return files, storage
@@ -131,21 +130,23 @@ class CheckpointCoordinator:
         if is_current:
             self.scanner.directive = directive
             self.requests.apply_directive(directive)
-        if self._uploader is None:
-            return
+        if self._uploader is not None:
+            self._direct_uploads(self._uploader, directive, is_current=is_current)
+
+    def _direct_uploads(self, uploader: Uploader, directive: Directive, *, is_current: bool) -> None:
         if is_current:
-            self._uploader.confirm_attempt(directive.attempt, directive.keep, time.monotonic())
+            uploader.confirm_attempt(directive.attempt, directive.keep, time.monotonic())
         tip = directive.attempt if is_current else directive.parent
         if self.has_uploads_to_resume() and tip is not None:
             self._assign_uploads(directive, tip, confirmed_at=-math.inf)
         if directive.save is None:
             return
-        if not self._uploader.attempt and not directive.run and directive.parent is not None:
+        if not uploader.attempt and not directive.run and directive.parent is not None:
             # This pod has copied the snapshot from another pod, but has not started any ranks.
             self._assign_uploads(directive, directive.parent, confirmed_at=-math.inf)
         if directive.save_replicas:
-            self._uploader.add_replicas(directive.save)
-        self._uploader.request_upload(directive.save)
+            uploader.add_replicas(directive.save)
+        uploader.request_upload(directive.save)
 
     def _needs_replica(self) -> bool:
         """Return False while the job stops and this pod stays. The next attempt would cancel the copy, and then repeat it."""
@@ -180,73 +181,67 @@ class CheckpointCoordinator:
         self._lineage_attempt = directive.attempt
         # The uploader switches first, because it may have pinned a buffer that is about to be discarded.
         self._assign_uploads(directive, directive.attempt, confirmed_at=time.monotonic())
-        self._source.discard_off_lineage(directive)
+        self.source.discard_off_lineage(directive)
 
     def start_restore(self, directive: Directive) -> None:
-        """Start loading the directive's checkpoint into the memory tier or the checkpoint directory in the background."""
-        checkpoint = directive.restore.checkpoint if directive.restore else None
+        """Execute `Restore`: load the directive's checkpoint into the memory tier or the checkpoint directory.
+
+        The work runs in the restorer's thread, and repeated calls are harmless. The supervisor sees the result in its facts.
+        """
 
         def is_needed() -> bool:
             return self._pod.local.attempt == directive.attempt and not self._pod.is_terminating
 
-        prepare = functools.partial(self._source.prepare, directive, is_needed)
-        complete = functools.partial(self._source.complete_restore, attempt=directive.attempt)
+        prepare = functools.partial(self.source.prepare, directive, is_needed)
+        complete = functools.partial(self.source.complete_restore, attempt=directive.attempt)
+        checkpoint = directive.restore.checkpoint if directive.restore else None
         self.restorer.start(checkpoint, prepare, is_needed, complete)
-
-    def list_local(self) -> tuple[CheckpointId, ...]:
-        """Return the checkpoints of which this pod has its own part, without verifying them."""
-        return self._source.list_local()
 
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
         """Return the automatic saves of which this pod holds any part. A script with a directory hands off nothing else."""
-        received = self.handoff.received if self._pod.config.capabilities.has_checkpoint_directory else ()
-        return tuple(dict.fromkeys((*self._source.list_automatic_saves(), *received)))
-
-    def is_settled(self) -> bool:
-        """Return whether `list_local` covers everything that the ranks have written."""
-        return self._source.is_settled()
+        saves = self.source.list_automatic_saves()
+        if self._pod.config.capabilities.has_checkpoint_directory:
+            saves += self.handoff.received
+        return tuple(dict.fromkeys(saves))
 
     def verify_local(self, directive: Directive) -> tuple[CheckpointId, ...]:
         """Return the local checkpoints that the next attempt can restore. This blocks, so run it in a worker thread."""
         current = self._pod.directive
         if current is None or current.handoff is None:  # A spare prepares the command while it is still copying.
             self.handoff.wait_until_idle()
-        return self._source.verify(directive)
-
-    def is_prepared(self) -> bool:
-        """Return False if the current attempt needs `start_restore` even if it has no checkpoint to restore."""
-        return self._source.is_prepared(self._pod.local.attempt)
+        return self.source.verify(directive)
 
     def handle_ranks_starting(self) -> None:
         """Tell the source to expect checkpoints, and pass its variables to the ranks."""
-        launcher, self._ranks_started_at = self._pod.launcher, time.monotonic()
+        pod, directive = self._pod, self._pod.directive
+        assert directive is not None
+        self._ranks_started_at = time.monotonic()
         self.scanner.has_started_ranks = True
-        if self.outputs is not None and self._pod.directive is not None:
-            self.outputs.handle_ranks_starting(self._pod.local.attempt, self._pod.directive.slot)
-        attempt_dir = launcher.get_attempt_dir(self._pod.local.attempt)
-        launcher.checkpoint_environ = dict(self._source.handle_ranks_starting(attempt_dir))
-        if self._pod.config.capabilities.has_checkpoint_directory:
+        if self.outputs is not None:
+            self.outputs.handle_ranks_starting(pod.local.attempt, directive.slot)
+        attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
+        pod.launcher.checkpoint_environ = dict(self.source.handle_ranks_starting(attempt_dir))
+        if pod.config.capabilities.has_checkpoint_directory:
             self.requests.begin_attempt(attempt_dir)
-            if self._pod.directive is not None:
-                self.requests.apply_directive(self._pod.directive)
-        if self._pod.directive is not None:  # An earlier start would take the connections that the restore needs.
-            self.replicator.begin_attempt(self._pod.directive)
+            self.requests.apply_directive(directive)
+        # An earlier start would take the connections that the restore needs.
+        self.replicator.begin_attempt(directive)
 
     def handle_rank_failed(self) -> None:
         if self._ranks_started_at is not None:
-            self._source.handle_rank_failed()
+            self.source.handle_rank_failed()
 
     def handle_ranks_exited(self, ending: Ending) -> None:
         """Tell the source that the ranks of the current attempt, if there were any, write nothing more."""
         if self._ranks_started_at is not None:
-            self._source.handle_ranks_exited(ending)
+            self.source.handle_ranks_exited(ending)
             if self.outputs is not None:
                 self.outputs.handle_ranks_exited(ending)
 
     def poll_last_uploads(self, *, is_pod_ending: bool) -> bool:
         """Start the upload of the outputs if it is due, and return whether the agent may exit without losing anything."""
         if self.outputs is None or self._uploader is None:
-            return self._source.is_settled()
+            return self.source.is_settled()
         has_saved_checkpoints = self._uploader.is_done()
         if is_pod_ending and has_saved_checkpoints:
             self.outputs.handle_pod_ending()
@@ -260,7 +255,7 @@ class CheckpointCoordinator:
         if self._ranks_started_at is None or not self._pod.config.capabilities.has_checkpoint_directory:
             return None
         return replace(
-            self._source.describe_use(),
+            self.source.describe_use(),
             running_seconds=now - self._ranks_started_at,
             unsaved_outputs=self.outputs.list_unsaved() if self.outputs is not None else (),
             has_no_outputs=self.outputs is not None and self.outputs.has_found_nothing,
@@ -274,13 +269,17 @@ class CheckpointCoordinator:
 
     def get_upload_state(self, blocked_volume: str | None = None) -> UploadState:
         """Return the progress of checkpoint uploads."""
-        return self._uploader.get_state(blocked_volume) if self._uploader is not None else UploadState()
+        if self._uploader is None:
+            return UploadState()
+        return self._uploader.get_state(blocked_volume)
 
     def poll_upload_idle_seconds(self, now: float) -> float | None:
         """Return the time since a local snapshot was last seen waiting for upload, or None if none has been."""
         if self._uploader is not None and self._uploader.has_pending_shards():
             self._upload_pending_at = now
-        return None if self._upload_pending_at is None else now - self._upload_pending_at
+        if self._upload_pending_at is None:
+            return None
+        return now - self._upload_pending_at
 
     def poll_idle_seconds(self, now: float) -> float:
         """Return the time since the last directive or the last pending upload, whichever is more recent."""
@@ -290,7 +289,7 @@ class CheckpointCoordinator:
     def are_uploads_done(self) -> bool:
         """Return whether the uploader has finished all work assigned to it."""
         if self.outputs is None or self._uploader is None:
-            return self._source.is_settled()
+            return self.source.is_settled()
         return self._uploader.is_done() and not self.outputs.delays_completion
 
     def has_unsaved_checkpoint(self) -> bool:
@@ -307,13 +306,12 @@ class CheckpointCoordinator:
             if self._should_scan():
                 await run_in_thread(self._scan_thread, functools.partial(self.scanner.scan, self._pod.local.attempt))
                 self._on_change()
-            elif self.scanner.must_record_fingerprint and self._pod.directive and self._pod.directive.slot == 0:
+            elif self.scanner.must_record_fingerprint and self._pod.slot == 0:
                 await run_in_thread(self._scan_thread, self.scanner.record_fingerprint)
             await self._scan_requested.wait_and_clear(SCAN_INTERVAL_SECONDS)
 
     def _should_scan(self) -> bool:
-        directive = self._pod.directive
-        if directive is None or directive.slot != 0 or self._pod.config.store is None:
+        if self._pod.slot != 0 or self._pod.config.store is None:
             return False
         return self._pod.local.state in (AgentState.QUIESCED, AgentState.RESTORING)
 
@@ -329,7 +327,7 @@ class CheckpointCoordinator:
             attempt=tip,
             slot=directive.slot,
             lineage=directive.lineage,
-            shard_count=self._source.count_shards(self._pod.launcher.nodes, self._pod.config.ranks_per_node),
+            shard_count=self.source.count_shards(self._pod.launcher.nodes, self._pod.config.ranks_per_node),
             keep=directive.keep,
             confirmed_at=confirmed_at,
         )
@@ -345,9 +343,5 @@ def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
         store = open_store(config)
     except StoreRejectedError as error:
         return None, str(error)
-    return CheckpointRepository(
-        store,
-        config.prefix,
-        compatibility_key=pod.config.compatibility_key,
-        job_uid=pod.config.job_uid,
-    ), ""
+    key, job_uid = pod.config.compatibility_key, pod.config.job_uid
+    return CheckpointRepository(store, config.prefix, compatibility_key=key, job_uid=job_uid), ""

@@ -64,6 +64,7 @@ def build_python_path(environ: Mapping[str, str]) -> str:
 
     The agent's copies take precedence over any in the image, because ranks and the agent share binary file formats.
     """
-    ours = str(Path(ciuic.__file__).parent.parent)
-    theirs = environ["PYTHONPATH"].split(os.pathsep) if environ.get("PYTHONPATH") else []
-    return os.pathsep.join(dict.fromkeys([ours, *theirs]))
+    entries = [str(Path(ciuic.__file__).parent.parent)]
+    if environ.get("PYTHONPATH"):
+        entries += environ["PYTHONPATH"].split(os.pathsep)
+    return os.pathsep.join(dict.fromkeys(entries))

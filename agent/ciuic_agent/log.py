@@ -86,8 +86,9 @@ class _LogWriter:
 
     def put(self, text: bytes, *, block: bool) -> None:
         first, *others = redact_bytes(text).split(b"\n")
-        for line in (first, *(AGENT_PREFIX.encode() + other for other in others)):
-            self._put_line(line, block=block)
+        self._put_line(first, block=block)
+        for line in others:
+            self._put_line(AGENT_PREFIX.encode() + line, block=block)
 
     def _put_line(self, line: bytes, *, block: bool) -> None:
         if not has_position(line[:32].decode(errors="replace")):
@@ -96,10 +97,8 @@ class _LogWriter:
             if self._writer is None:
                 self._writer = Worker("log", self._write_forever)
                 self._writer.start()
-            if block and not self._has_space():
-                self._is_blocked = self._is_blocked or not self._changed.wait_for(
-                    self._has_space, BLOCK_TIMEOUT_SECONDS
-                )
+            if block and not self._has_space() and not self._is_blocked:
+                self._is_blocked = not self._changed.wait_for(self._has_space, BLOCK_TIMEOUT_SECONDS)
             entry = Entry(self._next, time.time(), self.attempt, self.slot, line)
             self._next = Position(entry.position.boot, entry.position.number + 1)
             if self.backlog is not None:
@@ -125,7 +124,8 @@ class _LogWriter:
     def _drop_line(self) -> None:
         last = self._queue[-1]
         if not isinstance(last, _Gap):
-            self._queue.append(last := _Gap())
+            last = _Gap()
+            self._queue.append(last)
         last.lines += 1
         self._marked = None
 

@@ -60,14 +60,8 @@ class LogUploader:
             requested = self._requested_flushes
             try:
                 for file in self._list_due_files(flush=failing or requested != self._finished_flushes):
-                    status = file.stat()
-                    try:
-                        self._upload(file)
-                    except (OSError, sqlite3.Error) as error:  # affects only this file; store errors have other types
-                        self._read_errors.log(f"cannot upload {file.name} to the store: {error}", key=file)
-                        self._uploaded[file] = 0, 0, time.monotonic()
-                        continue
-                    self._uploaded[file] = status.st_size, status.st_mtime_ns, time.monotonic()
+                    size_bytes, modified_ns = self._try_upload(file)
+                    self._uploaded[file] = size_bytes, modified_ns, time.monotonic()
                 failing = False
             except Exception as error:  # noqa: BLE001 - the thread must survive, because shutdown waits for it
                 if not failing:
@@ -75,6 +69,16 @@ class LogUploader:
                 failing = True
             self._finished_flushes = requested
             self._worker.sleep(POLL_SECONDS)
+
+    def _try_upload(self, file: Path) -> tuple[int, int]:
+        """Upload a file and return its size and modification time, or zeros if it cannot be read."""
+        status = file.stat()
+        try:
+            self._upload(file)
+        except (OSError, sqlite3.Error) as error:  # This affects only this file. Store errors have other types.
+            self._read_errors.log(f"cannot upload {file.name} to the store: {error}", key=file)
+            return 0, 0
+        return status.st_size, status.st_mtime_ns
 
     def _upload(self, file: Path) -> None:
         """Upload a file, or a consistent backup if it is a SQLite database."""

@@ -17,6 +17,7 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
+from ciuic_agent.threads import wait_for_event
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import race
@@ -101,11 +102,9 @@ class OperatorClient:
         """Send one last report to the operator, waiting at most `timeout_seconds`."""
         target_count = self._started_count + 1
         self.request_report()
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(timeout_seconds), self._report_sent:
                 await self._report_sent.wait_for(lambda: self._sent_count >= target_count)
-        except TimeoutError:
-            return
 
     async def announce_exit(self, timeout_seconds: float) -> bool:
         """Tell the operator that this agent exits for good. Return whether it will remove the pod while sidecars still run.
@@ -131,7 +130,10 @@ class OperatorClient:
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 self._warnings.log(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
             duration_seconds = asyncio.get_running_loop().time() - started_at
-            failures = failures + 1 if duration_seconds < MIN_STABLE_CONNECTION_SECONDS else 0
+            if duration_seconds < MIN_STABLE_CONNECTION_SECONDS:
+                failures += 1
+            else:
+                failures = 0
             low, high = RECONNECT_SECONDS
             await asyncio.sleep(random.uniform(low, backoff_seconds(failures + 2, low, high)))
 
@@ -158,8 +160,9 @@ class OperatorClient:
             self._log_refusal(f"the operator closed the connection (code {connection.close_code})")
 
     def _log_refusal(self, message: str) -> None:
-        """The operator refuses a terminating pod once that has been replaced, while it may still be uploading."""
-        self._warnings.log(message, level=logging.DEBUG if self._is_terminating() else logging.WARNING)
+        # The operator refuses a terminating pod once that has been replaced, while it may still be uploading.
+        level = logging.DEBUG if self._is_terminating() else logging.WARNING
+        self._warnings.log(message, level=level)
 
     def _build_headers(self) -> dict[str, str]:
         token = self._token_path.read_text().strip() if self._token_path.exists() else ""
@@ -181,6 +184,7 @@ class OperatorClient:
             raise OSError(f"{path} contains no CA certificate") from error
 
     async def _send_reports(self, connection: aiohttp.ClientWebSocketResponse) -> None:
+        """Send a report at each interval, and immediately after `request_report`, until the connection closes."""
         while True:
             is_urgent = self._report_requested.is_set()
             self._report_requested.clear()
@@ -189,7 +193,7 @@ class OperatorClient:
                 await self._before_report()
             report = self._filter.select(self._build_report(), time.monotonic(), is_urgent=is_urgent)
             if report is None:
-                await _wait_for_event(self._report_requested, REPORT_INTERVAL_SECONDS)
+                await wait_for_event(self._report_requested, REPORT_INTERVAL_SECONDS)
                 continue
             self._may_send.clear()
             self._sent_at = time.monotonic()
@@ -199,8 +203,8 @@ class OperatorClient:
                 self._report_sent.notify_all()
             interval_seconds = compute_report_interval(report, self._routine_interval_seconds, self._response_seconds)
             # Waiting for an answer keeps failure reports from queuing behind heartbeats at an overloaded operator.
-            await _wait_for_event(self._report_requested, interval_seconds)
-            await _wait_for_event(self._may_send, MAX_REPORT_INTERVAL_SECONDS - interval_seconds)
+            await wait_for_event(self._report_requested, interval_seconds)
+            await wait_for_event(self._may_send, MAX_REPORT_INTERVAL_SECONDS - interval_seconds)
 
     async def _receive_directives(self, connection: aiohttp.ClientWebSocketResponse) -> None:
         """Handle the operator's directives until the connection closes."""
@@ -214,23 +218,20 @@ class OperatorClient:
                 continue
             if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
                 return
-            try:
-                if not self._may_send.is_set():
-                    self._response_seconds = time.monotonic() - self._sent_at
-                self._may_send.set()
-                directive = decode_directive(message.data)
-                self._routine_interval_seconds = directive.routine_interval_seconds
-                self._on_directive(directive)
-                if self._filter.follow(directive):
-                    self.request_report()
-            except msgspec.DecodeError as error:
-                self._warnings.log(f"cannot decode a message from the operator: {error}")
+            self._handle_answer(message.data)
 
-
-async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
+    def _handle_answer(self, data: bytes) -> None:
+        if not self._may_send.is_set():
+            self._response_seconds = time.monotonic() - self._sent_at
+        self._may_send.set()
+        try:
+            directive = decode_directive(data)
+            self._routine_interval_seconds = directive.routine_interval_seconds
+            self._on_directive(directive)
+            if self._filter.follow(directive):
+                self.request_report()
+        except msgspec.DecodeError as error:
+            self._warnings.log(f"cannot decode a message from the operator: {error}")
 
 
 def _enable_tcp_keepalive(connection: aiohttp.ClientWebSocketResponse) -> None:

@@ -33,14 +33,29 @@ class PodState:
         """True once the agent has received SIGTERM."""
         return self.local.terminated_at is not None
 
+    @property
+    def slot(self) -> int:
+        """The pod's slot in the job. A pod counts as a spare until its first directive."""
+        return SPARE if self.directive is None else self.directive.slot
+
+    @property
+    def is_stopping(self) -> bool:
+        """True while the ranks are being ended on purpose: for a new attempt, a planned stop or the end of the pod or job."""
+        if self.is_terminating:
+            return True
+        directive = self.directive
+        if directive is None:
+            return False
+        return directive.attempt > self.local.attempt or directive.finish or directive.stop
+
     def get_tiers(self) -> dict[int, BufferTier]:
         """Return the memory tier of each local rank. A pod without a slot or without checkpoints has none."""
         if self.config.capabilities.has_checkpoint_directory:
             return {}
         has_checkpoints = self.config.training is not None or self.config.store is not None
-        if self.directive is None or self.directive.slot == SPARE or not has_checkpoints:
+        if self.slot == SPARE or not has_checkpoints:
             return {}
-        return self.launcher.get_tiers(self.directive.slot)
+        return self.launcher.get_tiers(self.slot)
 
 
 WIDTH_BYTES = 20

@@ -1,4 +1,8 @@
-"""Assembly of the reports that the agent sends to the operator."""
+"""Assembly of the reports that the agent sends to the operator.
+
+A report describes the whole pod and no event, so any report may be lost. The operator client builds one periodically, and at
+once when the main loop has found an urgent change, such as the exit of a rank.
+"""
 
 import logging
 import os
@@ -50,7 +54,7 @@ class Reporter:
         uploads_done = self._are_uploads_done()
         blocked_volume = self._check_volumes(now)
         upload = checkpoints.get_upload_state(blocked_volume)
-        is_collecting = not checkpoints.is_settled()
+        is_collecting = not checkpoints.source.is_settled()
         states = () if ranks.is_starting else ranks.read_states(now)
         checkpoints.requests.poll()  # A loop answers before its first step, so no report may hold only the step.
         attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
@@ -129,7 +133,7 @@ class Reporter:
             self._checkpoints.handoff.slot,
             self._checkpoints.handoff.received,
             self._are_uploads_done(),
-            self._checkpoints.is_settled(),
+            self._checkpoints.source.is_settled(),
             runner.diagnostics.newest,
             ranks.log.list_matched(),
             self._resource_pressure.warnings,
@@ -177,7 +181,7 @@ class Reporter:
         if self._poll_state() is AgentState.QUIESCED and verified is not None:
             return verified
         # An empty list while verification is still running would make the checkpoints look lost.
-        return self._checkpoints.list_local()
+        return self._checkpoints.source.list_local()
 
     def _detect_transport(self, states: tuple[RankState, ...]) -> TransportUse | None:
         config, runner = self._pod.config, self._runner

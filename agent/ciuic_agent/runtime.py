@@ -32,8 +32,6 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 
 from ciuic.ipc import messages
@@ -43,7 +41,7 @@ from ciuic_agent.attempt_runner import AttemptRunner
 from ciuic_agent.automatic_saves.storage import record_ordered_restart
 from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
-from ciuic_agent.container import TERMINATION_LOG, report_fatal_error
+from ciuic_agent.container import TERMINATION_LOG, redact_termination_message, report_fatal_error
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.operator_client import OperatorClient
 from ciuic_agent.pod_state import AttemptMarker, PodState
@@ -55,7 +53,6 @@ from ciuic_api.runtime.loop_guard import guard_loop_if_requested
 from ciuic_api.runtime.tasks import describe_failure
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive, Report
-from ciuic_store.redaction import redact_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -70,27 +67,21 @@ FAST_POLL_SECONDS = 0.05
 class Runtime:
     """Drives the supervisor with directives, signals and rank messages. Create it inside the running event loop."""
 
-    def __init__(self, setup: AgentSetup, archiver: Archiver | None = None) -> None:
+    def __init__(self, setup: AgentSetup, archiver: Archiver | None) -> None:
         marker = AttemptMarker(setup.launcher.memory_dir / "started")
         state = supervisor.boot(marker.read(), time.monotonic())
-        threads = ThreadPoolExecutor(max_workers=4, thread_name_prefix="agent")
         self._wakeup = Wakeup()
         self._rank_socket = messages.bind(setup.launcher.socket_path)
-        self._pod = PodState(
+        self.pod = PodState(
             config=setup.config, launcher=setup.launcher, local=state, interrupted_attempt=state.started_attempt
         )
-        self._checkpoints = CheckpointCoordinator(self._pod, self._wakeup.set)
-        self._runner = AttemptRunner(
-            setup, self._pod, self._checkpoints, marker=marker, threads=threads, wakeup=self._wakeup
-        )
+        self._checkpoints = CheckpointCoordinator(self.pod, self._wakeup.set)
+        self.runner = AttemptRunner(setup, self.pod, self._checkpoints, marker=marker, wakeup=self._wakeup)
         self._resource_pressure = ResourceMonitor(setup.launcher.memory_dir, self._wakeup.set_threadsafe)
-        self.reporter = Reporter(self._pod, self._runner, self._checkpoints, self._resource_pressure)
+        self._reporter = Reporter(self.pod, self.runner, self._checkpoints, self._resource_pressure)
         self._archiver = archiver
 
-    def is_terminating(self) -> bool:
-        return self._pod.is_terminating
-
-    async def run(self, request_report: Callable[[], None], early_signals: Sequence[int] = ()) -> int:
+    async def run(self, request_report: Callable[[], None], early_signals: Sequence[int]) -> int:
         """Run until the supervisor decides to exit, and return the exit code.
 
         `request_report` is called when a report should be sent immediately. `early_signals` holds any SIGTERM that
@@ -104,19 +95,22 @@ class Runtime:
         loop.add_reader(self._rank_socket, self._receive_rank_messages)
         self._resource_pressure.start()
         await self._checkpoints.peers.start()
-        if self._pod.config.accelerator == "nvidia":
-            self._runner.gpus.start()
+        if self.pod.config.accelerator == "nvidia":
+            self.runner.gpus.start()
         scan_task = keep_running("store scan", self._checkpoints.scan_forever)
         try:
             while True:
-                if (failure := describe_failure()) is not None:
-                    raise RuntimeError(failure)
-                exit_code = self._reconcile(time.monotonic())
+                task_failure = describe_failure()
+                if task_failure is not None:
+                    raise RuntimeError(task_failure)
+                now = time.monotonic()
+                self._reap_ranks(now)
+                exit_code = self._reconcile(now)
                 if exit_code is not None:
                     return exit_code
                 self._update_fence()
-                self._runner.collect_diagnostics()
-                if self.reporter.poll_urgent_change():
+                self.runner.collect_diagnostics()
+                if self._reporter.poll_urgent_change():
                     request_report()
                 await self._wakeup.wait_and_clear(self._choose_poll_seconds())
         finally:
@@ -124,43 +118,76 @@ class Runtime:
             loop.remove_reader(self._rank_socket)
             await self._checkpoints.peers.stop()
 
-    async def prepare_report(self) -> None:
-        await self._runner.investigate_failure()
+    def _reap_ranks(self, now: float) -> None:
+        """Collect the ranks that have exited. A failed one makes the next report urgent."""
+        for rank in self.runner.ranks.reap(now, self.pod.directive):
+            level = logging.INFO if rank.exit_code in (0, STOPPED_EXIT_CODE) else logging.WARNING
+            logger.log(level, "rank %s exited with code %s", rank.rank, rank.exit_code)
+        self._receive_rank_messages()  # A rank's last messages must be in the same report as its exit.
+
+    def _reconcile(self, now: float) -> int | None:
+        """Step the supervisor and execute its effects until its state is stable.
+
+        One directive can cause several steps, such as adopting an attempt and then restoring its checkpoint.
+        Returns an exit code if the agent must exit.
+        """
+        pod = self.pod
+        while True:
+            before = pod.local
+            if pod.directive is not None and pod.directive.attempt == before.attempt:
+                self.runner.preflight.apply_directive(pod.directive)
+            pod.local, effects = supervisor.step(before, pod.directive, self.runner.observe(), now)
+            log.label_lines(pod.local.attempt, pod.slot)
+            if pod.local.state is not before.state or pod.local.attempt != before.attempt:
+                logger.info("attempt %s: %s", pod.local.attempt, pod.local.state)
+            for effect in effects:
+                if isinstance(effect, supervisor.Exit):
+                    if effect.code == supervisor.RESTART_EXIT_CODE:
+                        record_ordered_restart(pod.launcher.memory_dir)
+                    return effect.code
+                self.runner.execute(effect)
+            if pod.local == before:
+                return None
 
     def build_report(self) -> Report:
         """Return the next report for the operator. The run's archive takes its curves from the same reports."""
-        report = self.reporter.build_report()
+        report = self._reporter.build_report()
         if report.failure is not None:
             # An abort becomes a failure after a delay, so the operator could end the attempt before the main loop sees it.
-            self._runner.collect_diagnostics()
-        if self._archiver is not None and self._pod.directive is not None:
-            self._archiver.observe(self._pod.directive, report)
+            self.runner.collect_diagnostics()
+        if self._archiver is not None and self.pod.directive is not None:
+            self._archiver.observe(self.pod.directive, report)
         return report
 
     def handle_directive(self, directive: Directive) -> None:
-        """Apply a directive from the operator, unless it is older than the current one."""
-        previous = self._pod.directive
+        """Record a directive from the operator, unless it is older than the current one, and wake the main loop.
+
+        The operator answers every report with a directive, so most are repetitions. After a failure, the directive has a higher
+        attempt number. Nothing is killed or started here: the supervisor decides that in the next pass of the loop.
+        """
+        previous = self.pod.directive
         if previous is not None and _is_stale(directive, previous):
             return
-        log.label_lines(self._pod.local.attempt, directive.slot)
-        if previous is None or (previous.slot, previous.nodes) != (directive.slot, directive.nodes):
-            if directive.slot == SPARE:
-                logger.info("this pod is a spare and is waiting for a slot")
-            else:
-                logger.info(
-                    "this pod is assigned slot %s of %s", directive.slot, directive.nodes or self._pod.config.nodes
-                )
-        if directive.restart_boot == self._pod.boot_id and (previous is None or not previous.restart_boot):
-            logger.warning("restarting this container, because restarting the ranks is not enough")
-        self._pod.directive = directive
-        self._runner.fence.directive_at = time.monotonic()
-        self._runner.ranks.log.set_rules(directive.log_patterns)
+        log.label_lines(self.pod.local.attempt, directive.slot)
+        self._log_news(directive, previous)
+        self.pod.directive = directive
+        self.runner.fence.directive_at = time.monotonic()
+        self.runner.ranks.log.set_rules(directive.log_patterns)
         self._checkpoints.apply_directive(directive, changed=directive != previous)
         self._wakeup.set()
 
+    def _log_news(self, directive: Directive, previous: Directive | None) -> None:
+        has_new_slot = previous is None or (previous.slot, previous.nodes) != (directive.slot, directive.nodes)
+        if has_new_slot and directive.slot == SPARE:
+            logger.info("this pod is a spare and is waiting for a slot")
+        elif has_new_slot:
+            logger.info("this pod is assigned slot %s of %s", directive.slot, directive.nodes or self.pod.config.nodes)
+        if directive.restart_boot == self.pod.boot_id and (previous is None or not previous.restart_boot):
+            logger.warning("restarting this container, because restarting the ranks is not enough")
+
     def _handle_sigterm(self) -> None:
         logger.info("received SIGTERM; asking the ranks to write a final checkpoint")
-        self._pod.local = supervisor.terminate(self._pod.local, time.monotonic())
+        self.pod.local = supervisor.terminate(self.pod.local, time.monotonic())
         self._wakeup.set()
 
     def _receive_rank_messages(self) -> None:
@@ -170,42 +197,19 @@ class Runtime:
             except BlockingIOError:
                 return
             if message is not None:
-                self._runner.handle_rank_message(message)
-
-    def _reconcile(self, now: float) -> int | None:
-        """Step the supervisor until its state is stable. Returns an exit code if the agent must exit."""
-        pod = self._pod
-        for rank in self._runner.ranks.reap(now, pod.directive):
-            level = logging.INFO if rank.exit_code in (0, STOPPED_EXIT_CODE) else logging.WARNING
-            logger.log(level, "rank %s exited with code %s", rank.rank, rank.exit_code)
-        self._receive_rank_messages()  # a rank's last messages must be in the same report as its exit
-        while True:
-            before = pod.local
-            if pod.directive is not None and pod.directive.attempt == before.attempt:
-                self._runner.preflight.apply_directive(pod.directive)
-            pod.local, effects = supervisor.step(before, pod.directive, self._runner.observe(), now)
-            log.label_lines(pod.local.attempt, pod.directive.slot if pod.directive is not None else SPARE)
-            if pod.local.state is not before.state or pod.local.attempt != before.attempt:
-                logger.info("attempt %s: %s", pod.local.attempt, pod.local.state)
-            for effect in effects:
-                if isinstance(effect, supervisor.Exit):
-                    if effect.code == supervisor.RESTART_EXIT_CODE:
-                        record_ordered_restart(pod.launcher.memory_dir)
-                    return effect.code
-                self._runner.execute(effect)
-            if pod.local == before:
-                return None
+                self.runner.handle_rank_message(message)
 
     def _update_fence(self) -> None:
-        fence, peers = self._runner.fence, self._checkpoints.peers
-        if self._pod.config.writes_shared_volume and (fence.is_closed or self._runner.ranks.processes.count_alive()):
+        fence, peers = self.runner.fence, self._checkpoints.peers
+        if self.pod.config.writes_shared_volume and (fence.is_closed or self.runner.ranks.processes.count_alive()):
             fence.update(time.monotonic(), peers.get_silent_seconds(), peers.are_in_same_attempt())
 
     def _choose_poll_seconds(self) -> float:
-        ranks = self._runner.ranks
+        ranks = self.runner.ranks
         is_starting = ranks.processes.count_alive() > 0 and ranks.read_startup_stage() is not StartupStage.TRAINING
-        is_starting = is_starting or ranks.is_importing(time.monotonic())
-        return FAST_POLL_SECONDS if is_starting or ranks.processes.is_reading_final_output() else POLL_SECONDS
+        if is_starting or ranks.is_importing(time.monotonic()) or ranks.processes.is_reading_final_output():
+            return FAST_POLL_SECONDS
+        return POLL_SECONDS
 
 
 def _is_stale(directive: Directive, current: Directive) -> bool:
@@ -213,9 +217,7 @@ def _is_stale(directive: Directive, current: Directive) -> bool:
     return directive.attempt < current.attempt or (directive.slot == SPARE and current.slot != SPARE)
 
 
-async def serve(
-    setup: AgentSetup, token_path: Path, early_signals: Sequence[int], archiver: Archiver | None = None
-) -> int:
+async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int], archiver: Archiver | None) -> int:
     """Run the agent until it must exit, send a final report and return the exit code."""
     runtime = Runtime(setup, archiver)
     guard_loop_if_requested()
@@ -224,8 +226,8 @@ async def serve(
         token_path,
         runtime.build_report,
         runtime.handle_directive,
-        runtime.is_terminating,
-        runtime.prepare_report,
+        is_terminating=lambda: runtime.pod.is_terminating,
+        before_report=runtime.runner.investigate_failure,
     )
     connection = keep_running("operator connection", client.run)
     try:
@@ -245,17 +247,13 @@ def _free_snapshots(memory_dir: Path) -> None:
         shutil.rmtree(path, ignore_errors=True)  # This keeps plain files, such as the number of the last attempt.
 
 
-def redact_termination_message(path: Path) -> None:
-    """Redact what ranks have written to the file that the kubelet copies into the pod's status."""
-    with suppress(OSError):
-        path.write_bytes(redact_bytes(path.read_bytes()))
-
-
 def main(setup: AgentSetup, early_signals: Sequence[int] = ()) -> None:
     """Run the agent and exit the process. `early_signals` collects any SIGTERM that arrives before the main loop starts."""
     token_path = Path(os.environ.get("CIUIC_TOKEN_PATH") or agent_config.TOKEN_PATH)
     code = 1
-    archiver = Archiver(setup.config, log.keep_backlog()) if setup.config.archived_job is not None else None
+    archiver = None
+    if setup.config.archived_job is not None:
+        archiver = Archiver(setup.config, log.keep_backlog())
     try:
         if archiver is not None:
             archiver.start()

@@ -2,6 +2,13 @@
 
 It is level-triggered: the same inputs produce the same effects, and every effect is idempotent. A pod starts the ranks of
 an attempt at most once, even across agent restarts, because `SupervisorState.started_attempt` is persisted.
+
+A restart after a failure goes through these states and effects:
+
+    RUNNING or EXITED  -- a directive with a higher attempt number -->  KILLING    Kill
+    KILLING            -- no old process is left -------------------->  QUIESCED   Adopt
+    QUIESCED           -- a directive with `run` -------------------->  RESTORING  Restore
+    RESTORING          -- the checkpoint is in the pod -------------->  RUNNING    Start
 """
 
 from dataclasses import dataclass, replace
@@ -121,6 +128,8 @@ class Exit:
 
 
 Effect = Kill | RequestSave | Terminate | Adopt | Restore | Start | Exit
+Transition = tuple[SupervisorState, tuple[Effect, ...]]
+"""The supervisor's next state, and the effects to execute."""
 
 
 def boot(started_attempt: int, now: float) -> SupervisorState:
@@ -129,9 +138,7 @@ def boot(started_attempt: int, now: float) -> SupervisorState:
     return SupervisorState(attempt=started_attempt, state=state, started_attempt=started_attempt, since=now)
 
 
-def step(
-    local: SupervisorState, directive: Directive | None, facts: Facts, now: float
-) -> tuple[SupervisorState, tuple[Effect, ...]]:
+def step(local: SupervisorState, directive: Directive | None, facts: Facts, now: float) -> Transition:
     """Return the supervisor's next state and the effects to execute. A directive for an earlier attempt is ignored."""
     if local.terminated_at is not None:
         return _drain_pod(local, directive, facts, now)
@@ -142,8 +149,7 @@ def step(
     if directive.finish:
         return _finish_job(local, directive, facts, now)
     if facts.must_restart:
-        is_ready = facts.uploads_done or now - local.since > RESTART_UPLOAD_SECONDS
-        return local, ((Exit(code=RESTART_EXIT_CODE),) if is_ready else ())
+        return _restart_container(local, facts, now)
     if directive.stop:
         return _stop_ranks(local, directive, facts, now)
     if directive.run:
@@ -154,7 +160,9 @@ def step(
 
 def terminate(local: SupervisorState, now: float) -> SupervisorState:
     """Record the time of the first SIGTERM, which means that the pod is being deleted or drained."""
-    return local if local.terminated_at is not None else replace(local, terminated_at=now)
+    if local.terminated_at is None:
+        return replace(local, terminated_at=now)
+    return local
 
 
 def _enter_state(local: SupervisorState, state: AgentState, now: float) -> SupervisorState:
@@ -168,9 +176,7 @@ def _detect_exit(local: SupervisorState, facts: Facts, now: float) -> Supervisor
     return local
 
 
-def _change_attempt(
-    local: SupervisorState, directive: Directive, facts: Facts, now: float
-) -> tuple[SupervisorState, tuple[Effect, ...]]:
+def _change_attempt(local: SupervisorState, directive: Directive, facts: Facts, now: float) -> Transition:
     """Kill the old ranks and adopt the new attempt once they are gone. Under ZeRO-3 they cannot do useful work alone."""
     if facts.ranks_alive or facts.leftovers:
         local = _enter_state(local, AgentState.KILLING, now)
@@ -181,9 +187,7 @@ def _change_attempt(
     return local, (Adopt(directive.attempt),)
 
 
-def _finish_job(
-    local: SupervisorState, directive: Directive, facts: Facts, now: float
-) -> tuple[SupervisorState, tuple[Effect, ...]]:
+def _finish_job(local: SupervisorState, directive: Directive, facts: Facts, now: float) -> Transition:
     """Shut down after the job has finished, waiting up to the grace period for the last checkpoint to reach the store."""
     if facts.ranks_alive or facts.leftovers:
         return _enter_state(local, AgentState.KILLING, now), (Kill(),)
@@ -194,63 +198,76 @@ def _finish_job(
     return local, ()
 
 
-def _stop_ranks(
-    local: SupervisorState, directive: Directive, facts: Facts, now: float
-) -> tuple[SupervisorState, tuple[Effect, ...]]:
-    if not facts.ranks_alive:
-        return _detect_exit(local, facts, now), ((Kill(),) if facts.leftovers else ())
-    return _end_ranks(local, directive, facts, now)
+def _restart_container(local: SupervisorState, facts: Facts, now: float) -> Transition:
+    """Exit so that the kubelet restarts the container, after a short wait for the uploads."""
+    if facts.uploads_done or now - local.since > RESTART_UPLOAD_SECONDS:
+        return local, (Exit(code=RESTART_EXIT_CODE),)
+    return local, ()
 
 
-def _end_ranks(
-    local: SupervisorState, directive: Directive | None, facts: Facts, now: float
-) -> tuple[SupervisorState, tuple[Effect, ...]]:
+def _stop_ranks(local: SupervisorState, directive: Directive, facts: Facts, now: float) -> Transition:
+    """Carry out a planned stop: end the ranks gracefully, and then kill whatever they have left behind."""
+    if facts.ranks_alive:
+        return _end_ranks(local, directive, facts, now)
+    local = _detect_exit(local, facts, now)
+    if facts.leftovers:
+        return local, (Kill(),)
+    return local, ()
+
+
+def _end_ranks(local: SupervisorState, directive: Directive | None, facts: Facts, now: float) -> Transition:
     """Let running ranks save if they can, then send SIGTERM, and kill them once the grace period has passed."""
     local = _enter_state(local, AgentState.STOPPING, now)
     if local.signaled_at is None and directive is not None and now - local.since < _limit_save(directive, facts):
         return local, (RequestSave(),)
     signaled_at = now if local.signaled_at is None else local.signaled_at
-    grace_seconds = directive.grace_seconds if directive is not None else DEFAULT_GRACE_SECONDS
-    return replace(local, signaled_at=signaled_at), ((Kill(),) if now - signaled_at > grace_seconds else (Terminate(),))
+    local = replace(local, signaled_at=signaled_at)
+    if now - signaled_at > _get_grace_seconds(directive):
+        return local, (Kill(),)
+    return local, (Terminate(),)
+
+
+def _get_grace_seconds(directive: Directive | None) -> float:
+    return DEFAULT_GRACE_SECONDS if directive is None else directive.grace_seconds
 
 
 def _limit_save(directive: Directive, facts: Facts) -> int:
     """Return the seconds for which a stop waits for a requested save. In a Ray job, another pod may be making it."""
     if facts.stop_save is StopSave.POSSIBLE:
         return min(directive.grace_seconds, directive.save_seconds)
-    return directive.save_seconds if facts.stop_save in (StopSave.SAVING, None) else 0
+    if facts.stop_save in (StopSave.SAVING, None):
+        return directive.save_seconds
+    return 0
 
 
-def _run_attempt(
-    local: SupervisorState, directive: Directive, facts: Facts, now: float
-) -> tuple[SupervisorState, tuple[Effect, ...]]:
+def _run_attempt(local: SupervisorState, directive: Directive, facts: Facts, now: float) -> Transition:
+    """Restore the checkpoint that the operator has selected, and start the ranks once the pod is ready."""
     if local.started_attempt >= local.attempt:
         return _detect_exit(local, facts, now), ()
     if facts.adopting:
         return local, ()
     if facts.restore_failed:
         return _enter_state(local, AgentState.QUIESCED, now), ()
-    if not facts.prepared or (directive.restore is not None and facts.restored != directive.restore.checkpoint):
+    lacks_checkpoint = directive.restore is not None and facts.restored != directive.restore.checkpoint
+    if lacks_checkpoint or not facts.prepared:
         return _enter_state(local, AgentState.RESTORING, now), (Restore(directive),)
     if not directive.rendezvous:
         return local, ()  # a restarted operator has no report from slot 0 yet
     if facts.importing or facts.checking:
         return local, ()
-    return replace(_enter_state(local, AgentState.RUNNING, now), started_attempt=local.attempt), (Start(directive),)
+    local = _enter_state(local, AgentState.RUNNING, now)
+    return replace(local, started_attempt=local.attempt), (Start(directive),)
 
 
-def _drain_pod(
-    local: SupervisorState, directive: Directive | None, facts: Facts, now: float
-) -> tuple[SupervisorState, tuple[Effect, ...]]:
+def _drain_pod(local: SupervisorState, directive: Directive | None, facts: Facts, now: float) -> Transition:
     """Drain a terminating pod: let the ranks write a final checkpoint, then upload it until the kubelet sends SIGKILL."""
-    grace_seconds = directive.grace_seconds if directive is not None else DEFAULT_GRACE_SECONDS
     if facts.ranks_alive and not facts.is_fenced:
         return _end_ranks(local, directive, facts, now)
     if facts.ranks_alive or facts.leftovers:
         return local, (Kill(),)
     local = _detect_exit(local, facts, now)
     waited_seconds = now - max(local.since, local.terminated_at or 0.0)
-    if min(waited_seconds, facts.idle_seconds) > 2 * (grace_seconds + facts.upload_seconds):
+    if min(waited_seconds, facts.idle_seconds) > 2 * (_get_grace_seconds(directive) + facts.upload_seconds):
         # The missing shards of other pods are not coming, and the rest of the grace period can be an hour.
         return local, (Exit(code=TERMINATED_EXIT_CODE),)
     if directive is not None and directive.wait_for_peers:

@@ -115,6 +115,13 @@ class BackgroundCall(Generic[Result]):
         return future.result()
 
 
+async def wait_for_event(event: asyncio.Event, timeout_seconds: float) -> None:
+    """Wait until the event is set or the timeout expires."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_seconds):
+            await event.wait()
+
+
 class Wakeup(asyncio.Event):
     """An event that ends the sleep of a polling task early. Create it inside the running event loop."""
 
@@ -129,7 +136,5 @@ class Wakeup(asyncio.Event):
 
     async def wait_and_clear(self, timeout_seconds: float) -> None:
         """Wait until the event is set or the timeout expires, then clear the event."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_seconds):
-                await self.wait()
+        await wait_for_event(self, timeout_seconds)
         self.clear()

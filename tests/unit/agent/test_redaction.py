@@ -8,7 +8,7 @@ import msgspec.inspect
 import pytest
 from botocore.stub import Stubber
 
-from ciuic_agent import runtime
+from ciuic_agent.container import redact_termination_message
 from ciuic_agent.ranks.output import LINE_BYTES, LOOKAHEAD_BYTES, RankOutput
 from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.messages import AgentState, Owner, Report, RunState, StoreState
@@ -64,10 +64,10 @@ def test_long_lines_are_not_split_inside_a_secret(secret: bytes, boundary: int) 
 
 def test_the_termination_message_is_redacted(tmp_path: Path) -> None:
     path = tmp_path / "termination-log"
-    runtime.redact_termination_message(path)
+    redact_termination_message(path)
     assert not path.exists()
     path.write_text("cannot get https://bob:password@host")
-    runtime.redact_termination_message(path)
+    redact_termination_message(path)
     assert path.read_text() == "cannot get https://bob:***@host"
 
 
