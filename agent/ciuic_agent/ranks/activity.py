@@ -41,8 +41,10 @@ class Traffic(NamedTuple):
 def read_traffic(pids: Iterable[int]) -> dict[int, Traffic]:
     """Return the traffic of the processes' open connections by inode. It is empty if the kernel does not provide it."""
     inodes = {inode for pid in pids for inode in _list_socket_inodes(pid)}
+    if not inodes:
+        return {}
     traffic = {}
-    for family in (socket.AF_INET, socket.AF_INET6) if inodes else ():
+    for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError, struct.error, KeyError):
             for message in _dump_connections(family):
                 (inode,) = _INODE.unpack_from(message)

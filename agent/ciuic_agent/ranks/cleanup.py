@@ -41,7 +41,9 @@ def _list_attempts(directory: Path) -> list[Path]:
 def remove_unused_segments() -> None:
     """Delete the ranks' shared memory segments that no process has open or mapped. SIGKILL leaves them behind."""
     segments = [path for name in SEGMENT_PATTERNS for path in SHM_DIR.glob(name)]
-    used = set(_list_paths_in_use()) if segments else set()
+    if not segments:
+        return
+    used = set(_list_paths_in_use())
     for path in segments:
         if str(path) not in used:
             with suppress(OSError):

@@ -4,7 +4,7 @@ import re
 import signal
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import pairwise, takewhile
+from itertools import pairwise
 
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX
 from ciuic.system.cgroup_memory import OomKill
@@ -57,23 +57,24 @@ def describe_failure(
     since the ranks started. `idle_gpus` is the usage of the pod's GPUs before the ranks started.
     """
     shortened = [_RANK_PREFIX.sub("", _sanitize_line(line[:RAW_CHARACTERS]))[:LINE_CHARACTERS] for line in lines]
-    relevant = [
-        line
-        for line in shortened
-        if line.strip() and not line.startswith(WANDB_PREFIX) and not _NATIVE_FRAME.match(line)
-    ]
+    relevant = list(filter(_is_relevant, shortened))
     was_killed = exit_code in (-signal.SIGKILL, UNKNOWN_SIGNAL_EXIT_CODE)
+
+    # 1. Find the line that says what happened.
     if exit_code is None:
         cause = find_last_error([line for line in relevant if _NATIVE_ERROR.match(line)])
+    elif oom_kill is not None and was_killed:
+        cause = oom_kill.message
     else:
-        cause = oom_kill.message if oom_kill is not None and was_killed else _find_fatal_error(relevant)
+        cause = _find_fatal_error(relevant)
     # The exit code is left out, because the same error makes some ranks exit and others abort.
     fingerprint = mask_numbers(cause)
     if not cause and (exit_code or 0) > 0 and relevant:
         # The last line is the best guess for a rank that exited by itself. For a killed rank it is unrelated.
         cause = relevant[-1].strip()
-
     explanation, source_line = _find_explanation(relevant, cause), _find_source_line(relevant, cause)
+
+    # 2. Recognize the kind of error, from which the operator chooses the recovery.
     if oom_kill is not None:
         explanation = ""
         known = KnownError(signatures.OUT_OF_MEMORY if oom_kill.at_limit else signatures.NODE_OUT_OF_MEMORY)
@@ -82,11 +83,13 @@ def describe_failure(
     elif exit_code == PEER_FAILED_EXIT_CODE:
         known = KnownError(signatures.PEER_FAILED)
     else:
-        start = max((index for index, line in enumerate(shortened) if cause and cause in line), default=len(lines))
-        whole = [_RANK_PREFIX.sub("", _ANSI_ESCAPE.sub("", line)) for line in lines]
-        known = recognize_error(whole[start:], whole[:start])
-        if known.signature is signatures.GPU_OUT_OF_MEMORY:
-            known = replace(known, signature=attribute_gpu_memory("\n".join(whole[start:]), idle_gpus, local_rank))
+        start = len(lines)
+        for index, line in enumerate(shortened):
+            if cause and cause in line:
+                start = index
+        known = _recognize_error_at(lines, start, idle_gpus, local_rank)
+
+    # 3. Add what other lines say about the error.
     detail = _sanitize_line(known.detail[:LINE_CHARACTERS])
     if detail and detail not in cause:
         cause, fingerprint = f"{cause.removesuffix('.')}. Last error: {detail}", mask_numbers(detail)
@@ -94,9 +97,13 @@ def describe_failure(
         cause = f"{cause} {explanation}"
     if exit_code and known.signature is None and (origin := _find_environmental_origin(relevant, cause)):
         cause, known = f"{cause.removesuffix('.')}. Caused by: {origin}", KnownError(signatures.match_signature(origin))
+
+    message = f"rank {rank} {_describe_exit_code(exit_code)}"
+    if cause:
+        message += f": {cause}"
     return AgentFailure(
         reason="RankExited",
-        message=f"rank {rank} {_describe_exit_code(exit_code)}" + (f": {cause}" if cause else ""),
+        message=message,
         rank=rank,
         exit_code=exit_code,
         cause=cause,
@@ -109,26 +116,47 @@ def describe_failure(
     )
 
 
+def _is_relevant(line: str) -> bool:
+    return bool(line.strip()) and not line.startswith(WANDB_PREFIX) and not _NATIVE_FRAME.match(line)
+
+
+def _recognize_error_at(lines: Sequence[str], start: int, idle_gpus: Sequence[GpuUsage], local_rank: int) -> KnownError:
+    """Recognize the error that begins in line `start`. The lines are not shortened, because details can be at their ends."""
+    whole = [_RANK_PREFIX.sub("", _ANSI_ESCAPE.sub("", line)) for line in lines]
+    known = recognize_error(whole[start:], whole[:start])
+    if known.signature is signatures.GPU_OUT_OF_MEMORY:
+        return replace(known, signature=attribute_gpu_memory("\n".join(whole[start:]), idle_gpus, local_rank))
+    return known
+
+
 def _find_environmental_origin(lines: Sequence[str], error: str) -> str:
     """Return the error of the environment that a program has wrapped in another exception, or an empty string."""
     origin = ""
     for line, after in pairwise(_drop_background_errors(lines)):
         if not _ERROR.match(line) or line.startswith(" "):
             continue
-        if not _CHAINED.match(after):
-            origin = origin if line in error else ""  # An earlier chain has ended, and was handled.
-        elif signatures.is_environmental(line):
-            origin = line
+        if _CHAINED.match(after):
+            if signatures.is_environmental(line):
+                origin = line
+        elif line not in error:
+            origin = ""  # An earlier chain has ended, and was handled.
     return origin
+
+
+def _find_last_index(lines: Sequence[str], error: str) -> int | None:
+    return max((index for index, line in enumerate(lines) if line.strip() == error), default=None)
 
 
 def _find_source_line(lines: Sequence[str], error: str) -> str:
     """Return `path:line` of the innermost frame outside libraries in the traceback of an error, or an empty string."""
-    end = max((index for index, line in enumerate(lines) if line.strip() == error), default=0)
-    frames = map(_FRAME.match, takewhile(lambda line: line.startswith(" "), reversed(lines[:end])))
-    return next(
-        (f"{item['path']}:{item['line']}" for item in frames if item and not _LIBRARY_PATH.search(item["path"])), ""
-    )
+    end = _find_last_index(lines, error) or 0
+    for line in reversed(lines[:end]):
+        if not line.startswith(" "):
+            break
+        frame = _FRAME.match(line)
+        if frame and not _LIBRARY_PATH.search(frame["path"]):
+            return f"{frame['path']}:{frame['line']}"
+    return ""
 
 
 def _find_explanation(lines: Sequence[str], error: str) -> str:
@@ -136,7 +164,7 @@ def _find_explanation(lines: Sequence[str], error: str) -> str:
 
     Output that follows an exception may be unrelated, so a line counts only if it is indented or follows a colon.
     """
-    index = max((index for index, line in enumerate(lines) if line.strip() == error), default=None)
+    index = _find_last_index(lines, error)
     if index is None or not _ERROR.match(error):
         return ""
     parts = []
@@ -182,8 +210,10 @@ def find_last_error(lines: Sequence[str]) -> str:
 def _find_fatal_error(lines: Sequence[str]) -> str:
     """Return the error that ended a rank: one on its final log line, else its last traceback, else any recent error."""
     main_lines = _drop_background_errors(lines)[-SEARCHED_LINES:]
-    last = find_last_error(main_lines[-1:]) if main_lines[-1:] == lines[-1:] else ""
-    return last or _find_raised_error(main_lines) or find_last_error(lines[-SEARCHED_LINES:])
+    ends_in_main_thread = main_lines[-1:] == lines[-1:]
+    if ends_in_main_thread and (error := find_last_error(main_lines[-1:])):
+        return error
+    return _find_raised_error(main_lines) or find_last_error(lines[-SEARCHED_LINES:])
 
 
 def _find_raised_error(lines: Sequence[str]) -> str:

@@ -43,7 +43,9 @@ def find_exit(attempt_dir: Path, pid: int, now: float) -> ProcessExit | None:
     if stat is not None and procfs.read_executable_name(stat.parent) not in SHELLS:
         return ProcessExit(os.waitstatus_to_exitcode(stat.wait_status), now, Witness.KERNEL)
     own_code = exits.read_own_code(attempt_dir, pid)
-    return ProcessExit(UNKNOWN_SIGNAL_EXIT_CODE if own_code is None else own_code, now, Witness.SELF)
+    if own_code is None:
+        own_code = UNKNOWN_SIGNAL_EXIT_CODE
+    return ProcessExit(own_code, now, Witness.SELF)
 
 
 class ExitNotifier:

@@ -1,4 +1,9 @@
-"""The group of ranks that this pod runs in the current attempt."""
+"""The group of ranks that this pod runs in the current attempt.
+
+`RankGroup` is the one interface to the ranks for the rest of the agent. It starts them, warm or cold, reaps them, and reads
+their progress and failures for the reports. How processes are started and watched depends on the job, so each start selects
+a subclass of `RankProcesses`. `parents.py` decides what stays alive between attempts.
+"""
 
 import asyncio
 import logging
@@ -6,7 +11,6 @@ import os
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
@@ -15,7 +19,7 @@ from msgspec.structs import replace
 from ciuic.ipc import fault_injection, messages
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import ProcessRecord, read_workers
-from ciuic.ipc.progress import Activity, ProgressReader
+from ciuic.ipc.progress import Activity, Progress, ProgressReader
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.ranks import ray_cluster
 from ciuic_agent.ranks.activity import ActivityTracker
@@ -33,6 +37,7 @@ from ciuic_agent.ranks.reporting import (
     RankInfo,
     StartupStage,
     add_step_origin,
+    describe_progress,
     find_first_failure,
     find_startup_stage,
     has_stepped,
@@ -100,7 +105,7 @@ class RankGroup:
         self._memory_at_start = cgroup_memory.MemoryStats()
         """The cgroup memory counters from when the ranks started, used to detect later OOM kills."""
         self.log = LogWatcher(time.monotonic, wake)
-        self._guesses_losses = not config.capabilities.has_managed_loop
+        self._has_managed_loop = config.capabilities.has_managed_loop
         self._losses = LossTracker(time.monotonic, self._read_step)
         self.transport = TransportDetector(_uses_rdma_device)
         self.warnings: dict[str, RankWarning] = {}
@@ -111,6 +116,16 @@ class RankGroup:
         """Processes are started in a thread, because their programs may be on a volume and a fork waits for a reply."""
         self.is_starting = False
         """Whether that thread is starting ranks. They count as alive meanwhile, so the attempt cannot end without them."""
+
+    @property
+    def _ranks(self) -> list[RankProcess]:
+        return list(self.processes.members.values())
+
+    @property
+    def _attempt_dir(self) -> Path:
+        return self._launcher.get_attempt_dir(self._attempt)
+
+    # --- Between attempts ---
 
     def begin_attempt(self) -> None:
         """Reset the rank state for a new attempt. All processes of the previous attempt must have exited."""
@@ -129,7 +144,7 @@ class RankGroup:
     def keep_parents(self) -> None:
         """Spare the parents of a custom command when its ranks are killed, if they allow a warm restart."""
         if self.parents is not None and not self.is_starting:
-            self.parents.keep(list(self.processes.members.values()), has_stepped=self._has_stepped())
+            self.parents.keep(self._ranks, has_stepped=self._has_stepped())
 
     def _has_stepped(self) -> bool:
         records = filter(None, (reader.read() for reader in self._own_readers.values()))
@@ -138,7 +153,7 @@ class RankGroup:
     def terminate(self) -> None:
         """Ask the ranks to stop. A command whose parents are kept does not notice it."""
         if self.parents is not None and self._survivors.parents:
-            self.parents.terminate_workers(list(self.processes.members.values()))
+            self.parents.terminate_workers(self._ranks)
         else:
             self.processes.terminate()
 
@@ -149,7 +164,9 @@ class RankGroup:
             with watch_volume(COMMAND_LOCATION):
                 if self._standby is not None:
                     self._standby.start()
-                return self.parents.verify() if self.parents is not None else None
+                if self.parents is not None:
+                    return self.parents.verify()
+                return None
 
         change = await asyncio.get_running_loop().run_in_executor(self._thread, check)
         if change is not None and self.parents is not None:
@@ -162,8 +179,12 @@ class RankGroup:
     def describe_fork_point(self) -> ForkPoint | None:
         """Return whether the next start can be warm, or None if that is unknown or the job does not fork its ranks."""
         if self.parents is not None:
-            return self.parents.describe(list(self.processes.members.values()), has_stepped=self._has_stepped())
-        return None if self._standby is None else ForkPoint(obstacle=self._standby.obstacle)
+            return self.parents.describe(self._ranks, has_stepped=self._has_stepped())
+        if self._standby is not None:
+            return ForkPoint(obstacle=self._standby.obstacle)
+        return None
+
+    # --- Starting ---
 
     async def warm_up(self, parents: CommandParents, directive: Directive) -> None:
         """Start the command in advance, after `parents.begin_warm_up`. A failure only becomes an obstacle."""
@@ -181,32 +202,45 @@ class RankGroup:
     def start(self, directive: Directive) -> Coroutine[None, None, None]:
         """Create the local ranks, and return the work that starts their processes, which the caller must run.
 
+        A warm start forks new workers from the parents that a custom command has kept, and a cold start runs the command again.
+        The operator chooses for all pods. The built-in trainer takes the second path, but forks from its standby parent.
+
         Raises OSError if their files are unwritable. The work raises OSError, or RuntimeError if it cannot create a thread.
         """
         specs = self._launcher.prepare_ranks(directive)
+        self._begin_observing(directive, specs)
+        if self.parents is not None and directive.is_warm:
+            start = self._prepare_warm_start(self.parents, directive, specs)
+            placeholders = {}
+        else:
+            start = self._prepare_cold_start(directive, specs)
+            placeholders = dict(self.processes.members)
+        self.is_starting = True
+        return self._start_in_thread(start, placeholders)
+
+    def _begin_observing(self, directive: Directive, specs: Sequence[RankSpec]) -> None:
         self._attempt = directive.attempt
-        if not self._launcher.capabilities.has_managed_loop:
+        if not self._has_managed_loop:
             self._activity = {rank.number: ActivityTracker() for rank in specs}
         self._memory_at_start = cgroup_memory.read_memory_stats()
         self._metrics_tracker = MetricsTracker(directive.restore.checkpoint.step if directive.restore else 0)
         self._startup_stage = StartupStage.LOADING
         self.log.begin_attempt()
         self._readers = self._own_readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
-        directory = self._launcher.get_attempt_dir(directive.attempt)
         if directive.keeps_mode:
-            Fact.KEEPS_MODE.record(directory)
+            Fact.KEEPS_MODE.record(self._attempt_dir)
         if self._launcher.command:
-            self._discovery = WorkerDiscovery(directory, directive.per_node, self._launcher.nodes, time.monotonic())
-        if self.parents is not None and directive.is_warm:
-            start, placeholders = self._prepare_warm_start(self.parents, directive, specs), {}
-        else:
-            if self.parents is not None:
-                self.parents.prepare_cold_start(directive, specs)
-            self.processes, start = self._create_processes(directive, specs, directory)
-            self.processes.members = {rank.number: RankProcess(rank=rank.number, pid=None) for rank in specs}
-            placeholders = dict(self.processes.members)
-        self.is_starting = True
-        return self._start_in_thread(start, placeholders)
+            self._discovery = WorkerDiscovery(
+                self._attempt_dir, directive.per_node, self._launcher.nodes, time.monotonic()
+            )
+
+    def _prepare_cold_start(self, directive: Directive, specs: Sequence[RankSpec]) -> Start:
+        """Prepare new processes. Each rank has a placeholder without a PID until its process exists."""
+        if self.parents is not None:
+            self.parents.prepare_cold_start(directive, specs)
+        self.processes, start = self._create_processes(directive, specs, self._attempt_dir)
+        self.processes.members = {rank.number: RankProcess(rank=rank.number, pid=None) for rank in specs}
+        return start
 
     def _prepare_warm_start(self, parents: CommandParents, directive: Directive, specs: Sequence[RankSpec]) -> Start:
         """Take over the command that was kept or has warmed up."""
@@ -228,18 +262,13 @@ class RankGroup:
     def _create_processes(
         self, directive: Directive, specs: Sequence[RankSpec], directory: Path
     ) -> tuple[RankProcesses, Start]:
-        """Return the supervisor for a new set of processes, and the function that starts them."""
+        """Return the kind of `RankProcesses` that fits the job, and the function that starts them."""
         if self._kept is not None:
             self._kept.close_pipes()
         exits = ProgramExits(directory, len(specs))
-        processes: RankProcesses
         if self._launcher.command and directive.per_node:
-            discovery = self._discovery or WorkerDiscovery(directory, True, self._launcher.nodes, time.monotonic())
-            processes = LauncherProcesses(discovery, exits, self._survivors, self._wake)
-            spec = self._launcher.build_node_spec(specs[0])
-            if directive.starts_ray:
-                spec = ray_cluster.build_node_spec(spec, directive, self._launcher.address, directory)
-            return processes, partial(processes.start_launcher, spec, [rank.number for rank in specs], self._match_line)
+            return self._create_launcher(directive, specs, directory, exits)
+        processes: RankProcesses
         if self._launcher.command:
             processes = PerRankProcesses(exits, self._survivors)
         elif self._standby is not None:
@@ -249,14 +278,32 @@ class RankGroup:
         listener_fd = self._launcher.get_listener_fd(directive.rendezvous)
         return processes, partial(self._start_each, processes, specs, directory, listener_fd)
 
+    def _create_launcher(
+        self, directive: Directive, specs: Sequence[RankSpec], directory: Path, exits: ProgramExits
+    ) -> tuple[RankProcesses, Start]:
+        """Return the processes and the start of a command that runs once per pod, such as `torchrun`."""
+        discovery = self._discovery or WorkerDiscovery(directory, True, self._launcher.nodes, time.monotonic())
+        processes = LauncherProcesses(discovery, exits, self._survivors, self._wake)
+        spec = self._launcher.build_node_spec(specs[0])
+        if directive.starts_ray:
+            spec = ray_cluster.build_node_spec(spec, directive, self._launcher.address, directory)
+        return processes, partial(processes.start_launcher, spec, [rank.number for rank in specs], self._match_line)
+
     def _start_each(
         self, processes: RankProcesses, specs: Sequence[RankSpec], directory: Path, listener_fd: int | None
     ) -> None:
+        """Start one process for each rank. It is forked from the trainer's standby parent if that is ready."""
         for rank in specs:
             fork = partial(self._standby.fork, rank, directory) if self._standby is not None else None
             inherited_fd = listener_fd if rank.number == 0 else None
             process = start_rank(
-                rank.number, rank.command, rank.environ, fork, inherited_fd, self._match_line, self._wake
+                rank.number,
+                rank.command,
+                rank.environ,
+                self._match_line,
+                self._wake,
+                fork=fork,
+                listener_fd=inherited_fd,
             )
             processes.members[rank.number] = process
             fault_injection.write_pid_file(rank.environ, process.pid)
@@ -272,29 +319,42 @@ class RankGroup:
             self.is_starting = False
             self._launcher.close_listener()
 
+    # --- Observing ---
+
     def _match_line(self, rank: int, line: str, is_complete: bool) -> None:
         self.log.match_line(rank, line, is_complete)
         self.transport.match_line(line)
-        if is_complete and self._guesses_losses and 0 in self._own_readers:
+        if is_complete and not self._has_managed_loop and 0 in self._own_readers:
             self._losses.match_line(rank, line)
 
+    def _read_progress(self, rank: int) -> Progress | None:
+        reader = self._readers.get(rank)
+        return None if reader is None else reader.read()
+
     def _read_step(self) -> int | None:
-        progress = reader.read() if (reader := self._readers.get(0)) else None
-        return progress.step if progress and has_stepped(progress, self._metrics_tracker.restored_step) else None
+        progress = self._read_progress(0)
+        if progress is None or not has_stepped(progress, self._metrics_tracker.restored_step):
+            return None
+        return progress.step
 
     def list_logged_losses(self, metrics: Metrics | None) -> tuple[LoggedLoss, ...]:
         """Return the losses that were recognized in the log, unless the script or a log rule provides the loss."""
-        return self._losses.list_losses() if metrics is None or metrics.loss is None else ()
+        if metrics is not None and metrics.loss is not None:
+            return ()
+        return self._losses.list_losses()
 
     def reap(self, now: float, directive: Directive | None) -> list[RankProcess]:
-        """Return the ranks that have just exited. `launch` is updated afterward, so that no exit is reported without it."""
+        """Return the ranks that have just exited. The main loop calls this in each pass, and an exit wakes that loop.
+
+        `launch` is updated afterward, so that no exit is reported without it.
+        """
         if self.is_starting:
             return []  # The exit status of a child whose PID is not known yet would be lost.
         self._detect_ray()
         if self.ray is not None and directive is not None and directive.attempt == self._attempt:
             self.ray.has_driver_succeeded |= directive.has_driver_succeeded
         if self.parents is not None and self.ray is None:
-            self.parents.detect_failures(list(self.processes.members.values()), now)
+            self.parents.detect_failures(self._ranks, now)
         exited = self.processes.reap(now)
         if self._discovery is not None and self.ray is None:
             self.launch = self._discovery.describe_launch(now, has_succeeded=self._has_succeeded())
@@ -302,7 +362,7 @@ class RankGroup:
 
     def _detect_ray(self) -> None:
         """Let Ray take the ranks over once it has a node in this pod, and take them back if real ranks start."""
-        processes, directory = self.processes, self._launcher.get_attempt_dir(self._attempt)
+        processes, directory = self.processes, self._attempt_dir
         if not processes.count_alive():
             return
         if isinstance(processes, LauncherProcesses) and ray_cluster.has_ray_node(directory):
@@ -329,11 +389,9 @@ class RankGroup:
             self.rollback = message.rollback
             return
         logger.warning("rank %s: %s: %s", message.rank, message.reason, message.message)
-        progress = self._readers[message.rank].read() if message.rank in self._readers else None
-        warning = RankWarning(
-            reason=message.reason, message=message.message, step=progress.step if progress is not None else 0
-        )
-        self.warnings[message.reason] = warning
+        progress = self._read_progress(message.rank)
+        step = 0 if progress is None else progress.step
+        self.warnings[message.reason] = RankWarning(reason=message.reason, message=message.message, step=step)
 
     def read_states(self, now: float) -> tuple[RankState, ...]:
         states = read_rank_states(self.processes.members, self._readers, now)
@@ -346,7 +404,7 @@ class RankGroup:
 
     def _read_running_workers(self) -> dict[int, ProcessRecord]:
         """Return the running processes that the startup hook has registered, keyed by global rank."""
-        registered = read_workers(self._launcher.get_attempt_dir(self._attempt))
+        registered = read_workers(self._attempt_dir)
         first_rank = min(self._readers, default=0)
         return {first_rank + index: worker for index, worker in registered.items() if procfs.is_running(worker.pid)}
 
@@ -364,9 +422,10 @@ class RankGroup:
         """Return how long the command has been inactive, or None unless it has outlived its successful workers."""
         if set(self.get_exit_codes()) != {0}:
             return None
-        last = max(self.processes.members.values(), key=lambda rank: rank.exited_at or now)
-        if last.launcher is None or (pid := last.launcher.running_pid) is None:
+        last = max(self._ranks, key=lambda rank: rank.exited_at or now)
+        if last.launcher is None or last.launcher.running_pid is None:
             return None
+        pid = last.launcher.running_pid
         active_at = max(last.last_output_at, last.exited_at or now)
         state = RankState(rank=last.rank, no_output_seconds=max(0.0, now - active_at))
         return self._command_activity.update(state, pid, Activity(), active_at, now).no_output_seconds
@@ -380,7 +439,7 @@ class RankGroup:
         return self._startup_stage
 
     def get_exit_codes(self) -> tuple[int | None, ...]:
-        return tuple(rank.exit_code for rank in self.processes.members.values())
+        return tuple(rank.exit_code for rank in self._ranks)
 
     def read_phase_times(self) -> tuple[PhaseTime, ...]:
         return summarize_phase_times(reader.read_phase_durations() for reader in self._readers.values())
@@ -393,16 +452,16 @@ class RankGroup:
         return self._metrics_tracker.update(reader.read(), reader.read_values(), self.log.get_captures(), now)
 
     def is_aborting(self, now: float) -> bool:
-        return any(rank.is_aborting(now) for rank in self.processes.members.values())
+        return any(rank.is_aborting(now) for rank in self._ranks)
 
     def find_failure(self, now: float, idle_gpus: Sequence[GpuUsage]) -> AgentFailure | None:
         """Describe the first failed rank, if any. `idle_gpus` is the usage of the GPUs before the ranks started."""
         if all(code in (None, 0) for code in self.get_exit_codes()) and not self.is_aborting(now):
             return None
         oom_kill = cgroup_memory.detect_oom_kill(self._memory_at_start, cgroup_memory.read_memory_stats())
-        ranks = list(self.processes.members.values())
+        ranks = self._ranks
         failure = find_first_failure(ranks, now, oom_kill, idle_gpus)
-        if failure is None or not Fact.MEGATRON.read(self._launcher.get_attempt_dir(self._attempt)):
+        if failure is None or not Fact.MEGATRON.read(self._attempt_dir):
             return failure
         signature = recognize_megatron_exit(failure.exit_code, [line for rank in ranks for line in list(rank.lines)])
         if signature is None:
@@ -424,10 +483,10 @@ class RankGroup:
                 worker_pid=running[rank.rank].pid if rank.rank in running else 0,
                 exit_code=rank.exit_code,
                 collectives_file=self._launcher.get_collectives_file(self._attempt, rank.rank),
-                progress=asdict(progress) if (progress := self._readers[rank.rank].read()) else {},
+                progress=describe_progress(self._readers[rank.rank]),
                 lines=tuple(rank.lines),
             )
-            for rank in self.processes.members.values()
+            for rank in self._ranks
         ]
 
 

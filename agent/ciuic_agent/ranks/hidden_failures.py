@@ -66,13 +66,15 @@ class ProgramExits:
         holders = {record.pid for record in processes.select_claims(records).values()}
         newly_ended, seen, self._ended = [], self._ended, set()
         for record in records:
-            if (ended := found.get(record.pid)) is None:
+            ended = found.get(record.pid)
+            if ended is None:
                 continue
             if record.pid not in seen:
                 newly_ended.append(record)
                 self._add(record, 0 if record.pid in children else ended.code, now)
             has_diverged = record.divergence is not None and bool(record.divergence.cause)
-            if record.pid in holders or record.checkpoints.updated_at or record.saver.updated_at or has_diverged:
+            has_results = record.checkpoints.updated_at or record.saver.updated_at or has_diverged
+            if record.pid in holders or has_results:
                 self._ended.add(record.pid)
             else:
                 processes.remove_record(self._directory, record.pid)
@@ -155,16 +157,20 @@ class PerRankProcesses(RankProcesses):
         self._exits.poll(now, {rank.pid for rank in self.members.values()})
         for local_rank, rank in enumerate(self.members.values()):
             if any(rank is other for other in exited):
-                if rank.exit_code == 0 or rank.rank in self._killed:
-                    self._correct_exit(rank, local_rank)
-                elif rank.has_parent and (failure := self._exits.find_failure(local_rank, has_command_ended=False)):
-                    add_traceback(rank, failure.traceback)
+                self._complete_exit(rank, local_rank)
             elif rank.running_pid is not None and not rank.terminated:
                 failure = self._exits.find_failure(local_rank, has_command_ended=False)
-                if failure is not None and failure.is_overdue(now):
+                if failure is not None and failure.is_overdue(now):  # The command has continued without its worker.
                     self._killed.add(rank.rank)
                     signal_group(rank.running_pid, signal.SIGKILL)
         return exited
+
+    def _complete_exit(self, rank: RankProcess, local_rank: int) -> None:
+        """Add what the records of its programs say to the exit of a command."""
+        if rank.exit_code == 0 or rank.rank in self._killed:
+            self._correct_exit(rank, local_rank)
+        elif rank.has_parent and (failure := self._exits.find_failure(local_rank, has_command_ended=False)):
+            add_traceback(rank, failure.traceback)
 
     def _correct_exit(self, rank: RankProcess, local_rank: int) -> None:
         if failure := self._exits.find_failure(local_rank, has_command_ended=True):

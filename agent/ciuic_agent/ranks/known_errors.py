@@ -3,7 +3,7 @@
 import re
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ciuic_api import signatures
 from ciuic_api.signatures import Signature, match_signature
@@ -63,12 +63,17 @@ def recognize_error(error: Sequence[str], earlier: Sequence[str] = ()) -> KnownE
         details = _list_warnings(recent, _CUDA_WARNING)
     # The catalog lists the most specific errors first.
     signature = match_signature("\n".join((text, *details)))
-    matching = (line for line in details if signature is not None and match_signature(line) is signature)
-    detail = next(matching, "") or next(iter(_find_last_error(error)), "")
+    matching = [line for line in details if signature is not None and match_signature(line) is signature]
+    candidates = matching or _find_last_error(error)
+    detail = candidates[0] if candidates else ""
+    known = KnownError(signature, detail)
     if signature is None or not signature.is_remote:
-        return KnownError(signature, detail)
-    peer, adapter = _PEER.search(detail or text), _ADAPTER.search(detail or text)
-    return KnownError(signature, detail, (peer[1] or peer[2]) if peer else "", adapter[1] if adapter else "")
+        return known
+    if peer := _PEER.search(detail or text):
+        known = replace(known, peer=peer[1] or peer[2])
+    if adapter := _ADAPTER.search(detail or text):
+        known = replace(known, adapter=adapter[1])
+    return known
 
 
 def _find_last_error(error: Sequence[str]) -> list[str]:
@@ -92,12 +97,15 @@ def attribute_gpu_memory(text: str, idle_gpus: Sequence[GpuUsage], local_rank: i
     others = total - own - _read_bytes(f"{_SIZE} is free", text)
     if total and others < OCCUPIED_FRACTION * total:
         return signatures.GPU_OUT_OF_MEMORY  # Whatever NVML has seen earlier is gone.
-    index = int(named[1]) if (named := _GPU_INDEX.search(text)) else local_rank
+    named = _GPU_INDEX.search(text)
+    index = int(named[1]) if named else local_rank
     idle = idle_gpus[index] if index < len(idle_gpus) else GpuUsage()
     if idle.used_bytes is not None and idle.total_bytes:
-        is_occupied = idle.used_bytes >= OCCUPIED_FRACTION * idle.total_bytes
-        return signatures.GPU_MEMORY_OCCUPIED if is_occupied else signatures.GPU_OUT_OF_MEMORY
-    return signatures.GPU_MEMORY_CONTENDED if others > total / 2 else signatures.GPU_OUT_OF_MEMORY
+        if idle.used_bytes >= OCCUPIED_FRACTION * idle.total_bytes:
+            return signatures.GPU_MEMORY_OCCUPIED
+    elif others > total / 2:
+        return signatures.GPU_MEMORY_CONTENDED
+    return signatures.GPU_OUT_OF_MEMORY
 
 
 def _read_bytes(pattern: str, text: str) -> float:
@@ -123,6 +131,9 @@ def recognize_megatron_exit(exit_code: int | None, lines: Sequence[str]) -> Sign
     Every rank exits with the same code. Only the one that had the unexpected result asks for another GPU in its log.
     """
     if exit_code == MEGATRON_RERUN_CODE:
-        is_suspect = any(map(_MEGATRON_SUSPECT.search, lines))
-        return signatures.MEGATRON_SUSPECTS_GPU if is_suspect else signatures.MEGATRON_RERUN_REQUESTED
-    return signatures.MEGATRON_RESULT_INVALID if exit_code == MEGATRON_INVALID_RESULT_CODE else None
+        if any(map(_MEGATRON_SUSPECT.search, lines)):
+            return signatures.MEGATRON_SUSPECTS_GPU
+        return signatures.MEGATRON_RERUN_REQUESTED
+    if exit_code == MEGATRON_INVALID_RESULT_CODE:
+        return signatures.MEGATRON_RESULT_INVALID
+    return None

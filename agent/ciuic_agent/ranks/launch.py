@@ -64,12 +64,21 @@ def _select_own_variables(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environ.items() if name.startswith("CIUIC_")}
 
 
+def _find_link(directive: Directive) -> Attempt:
+    """Return the entry of the directive's own attempt in its lineage."""
+    for link in directive.lineage:
+        if link.attempt == directive.attempt:
+            return link
+    return Attempt(attempt=directive.attempt)
+
+
 def find_interface_name(address: str) -> str | None:
     """Return the network interface that has an IP address."""
     interfaces: Mapping[str, list[Any]] = psutil.net_if_addrs()
-    return next(
-        (name for name, entries in interfaces.items() if any(entry.address == address for entry in entries)), None
-    )
+    for name, entries in interfaces.items():
+        if any(entry.address == address for entry in entries):
+            return name
+    return None
 
 
 class TrainerTier(BufferTier):
@@ -97,7 +106,6 @@ class Launcher:
 
     def __init__(self, config: AgentConfig, environ: Mapping[str, str], memory_dir: Path, scratch_dir: Path) -> None:
         self._config = config
-        self.capabilities = config.capabilities
         self.command = config.command
         """The user's command, which may start workers of its own. It is empty for the built-in trainer."""
         self._environ = environ
@@ -115,13 +123,16 @@ class Launcher:
         """The variables that the preflight checks have chosen. The last one of each name applies."""
         self._listener: socket.socket | None = None
         self._nodes_file = memory_dir / "nodes"
-        self.nodes = int(self._nodes_file.readlink().name) if self._nodes_file.is_symlink() else config.nodes
+        self.nodes = config.nodes
         """The number of pods for which the snapshots in this pod are written. It changes only in an elastic job."""
+        if self._nodes_file.is_symlink():
+            self.nodes = int(self._nodes_file.readlink().name)
         scratch_dir.mkdir(parents=True, exist_ok=True)
-        has_snapshot_disk = config.training is not None and self.disk_dir.is_dir()
-        self._snapshot_disk_dir = self.disk_dir / "snapshots" if has_snapshot_disk else None
-        if self._snapshot_disk_dir is not None and not any(memory_dir.rglob("buffer-*")):
-            shutil.rmtree(self._snapshot_disk_dir, ignore_errors=True)  # A reboot empties only the memory volume.
+        self._snapshot_disk_dir: Path | None = None
+        if config.training is not None and self.disk_dir.is_dir():
+            self._snapshot_disk_dir = self.disk_dir / "snapshots"
+            if not any(memory_dir.rglob("buffer-*")):  # A reboot empties only the memory volume.
+                shutil.rmtree(self._snapshot_disk_dir, ignore_errors=True)
 
     @property
     def address(self) -> str:
@@ -186,7 +197,9 @@ class Launcher:
             cgroup_memory.measure_capacity_bytes(config.memory_limit_bytes),
             SnapshotSpace(has_peer=config.memory_peers > 0, volume_bytes=config.memory_tier_bytes or None),
         )
-        return self._snapshot_disk_dir if layout is not None and layout.is_on_disk else None
+        if layout is None or not layout.is_on_disk:
+            return None
+        return self._snapshot_disk_dir
 
     def _list_ranks(self, slot: int) -> range:
         first = slot * self._config.ranks_per_node
@@ -249,86 +262,94 @@ class Launcher:
         return self.prepare_ranks(placeholder, variables)
 
     def prepare_ranks(self, directive: Directive, variables: Mapping[str, str] | None = None) -> list[RankSpec]:
-        """Write the files that the ranks read, and return the command and environment of each local rank."""
+        """Write the files that the ranks read, and return the command and environment of each local rank.
+
+        This runs before every start, warm or cold. `variables` are added to the environment of all ranks.
+        """
         directory = self.get_attempt_dir(directive.attempt)
         directory.mkdir(parents=True, exist_ok=True)
-        training = None
-        if self._config.training is not None:
-            training = directory / "training.json"
-            training.write_text(json.dumps(self._config.training))
-        links = (link for link in directive.lineage if link.attempt == directive.attempt)
-        link = next(links, Attempt(attempt=directive.attempt))
-        address, _, port = directive.rendezvous.rpartition(":")
-        base = self.build_environ() | self.checkpoint_environ | dict(variables or {})
-        base.setdefault(rank_env.RUN_ID, link.run_id or derive_run_id(self._config.job_uid))
-        store = None
-        if training is not None and self._config.store is not None:
-            store = msgspec.json.encode(self._config.store).decode()
-            if STORE_KEYS_ENV in self._environ:  # The trainer reads the mounted Secret, which follows a rotation.
-                base[STORE_KEYS_ENV] = self._environ[STORE_KEYS_ENV]
-        if self._uses_startup_hook:
-            base[ATTEMPT_DIR] = str(directory)
-            base[rank_env.DISABLED_ADAPTERS] = " ".join(self._config.disabled_adapters)
-        if self._config.numa_binding:
-            base[numa.ENV] = str(self._config.ranks_per_node)
-        if self.command:
-            base = build_accelerator_variables(parse_vendor(self._config.accelerator)) | base
-            topology = Topology(self._config.nodes, self._config.ranks_per_node, directive.slot, address, int(port))
-            base = prepare_launcher_variables(topology, self.address, directory) | base
+        shared = self._build_attempt_environ(directive, variables or {})
         specs = []
-        for local_rank in range(self._config.ranks_per_node):
-            number = directive.slot * self._config.ranks_per_node + local_rank
-            progress_file = directory / f"progress-{number:05d}"
-            progress.create(progress_file)
-            if training is not None:
-                progress.ProgressWriter(
-                    progress_file, directive.attempt
-                )  # makes a hang during imports count as a stall
-            rank = RankEnv(
-                rank=number,
-                world_size=self.world_size,
-                elastic_world_sizes=self._get_elastic_world_sizes(),
-                local_rank=local_rank,
-                local_world_size=self._config.ranks_per_node,
-                node_rank=directive.slot,
-                master_addr=address,
-                master_port=int(port),
-                attempt=directive.attempt,
-                progress_file=progress_file,
-                messages_socket=self.socket_path,
-                memory_tier_dir=self.memory_dir / f"rank-{number:05d}",
-                memory_tier_bytes=self._config.memory_tier_bytes,
-                memory_peers=self._config.memory_peers,
-                memory_limit_bytes=self._config.memory_limit_bytes,
-                disk_limit_bytes=self._config.disk_limit_bytes,
-                snapshot_disk_dir=self._snapshot_disk_dir,
-                training_file=training,
-                restore=directive.restore.checkpoint if directive.restore else None,
-                skips=link.skipped_samples,
-                rolls_back=directive.rolls_back,
-                checkpoint_every_steps=self._config.checkpoint_every_steps,
-                memory_every_steps=self._config.memory_every_steps,
-                accelerator=self._config.accelerator,
-                compatibility_key=self._config.compatibility_key,
-                job=f"{self._config.namespace}/{self._config.job}",
-                grace_seconds=self._config.grace_seconds,
-                dataset_dir=self.scratch_dir / "datasets",
-                store=store,
-                cache_bytes=self._config.cache_bytes,
-                log_dir=self.log_dir / f"attempt-{directive.attempt}",
-            )
-            environ = (
-                base
-                | rank.to_environ()
-                | {flight_recorder.ENV: str(self.get_collectives_file(directive.attempt, number))}
-            )
+        for rank in self._describe_ranks(directive):
+            progress.create(rank.progress_file)
+            if self._config.training is not None:
+                progress.ProgressWriter(rank.progress_file, directive.attempt)  # A hang during imports is then a stall.
+            environ = shared | rank.to_environ()
+            environ[flight_recorder.ENV] = str(self.get_collectives_file(directive.attempt, rank.rank))
             if self._config.chaos:
-                environ[fault_injection.ENV] = str(fault_injection.get_pid_file(directory, number))
-            specs.append(RankSpec(number, self._build_command(environ), environ, progress_file))
+                environ[fault_injection.ENV] = str(fault_injection.get_pid_file(directory, rank.rank))
+            specs.append(RankSpec(rank.rank, self._build_command(environ), environ, rank.progress_file))
         if self._uses_startup_hook:
             write_instruction(directory, RankVariables(tuple(_select_own_variables(spec.environ) for spec in specs)))
         shell.record_environs(directory, self._environ, {spec.number: spec.environ for spec in specs})
         return specs
+
+    def _build_attempt_environ(self, directive: Directive, variables: Mapping[str, str]) -> dict[str, str]:
+        """Return the environment that all ranks of an attempt share."""
+        config, directory = self._config, self.get_attempt_dir(directive.attempt)
+        environ = self.build_environ() | self.checkpoint_environ | dict(variables)
+        environ.setdefault(rank_env.RUN_ID, _find_link(directive).run_id or derive_run_id(config.job_uid))
+        if config.training is not None and config.store is not None and STORE_KEYS_ENV in self._environ:
+            # The trainer reads the mounted Secret, which follows a rotation.
+            environ[STORE_KEYS_ENV] = self._environ[STORE_KEYS_ENV]
+        if self._uses_startup_hook:
+            environ[ATTEMPT_DIR] = str(directory)
+            environ[rank_env.DISABLED_ADAPTERS] = " ".join(config.disabled_adapters)
+        if config.numa_binding:
+            environ[numa.ENV] = str(config.ranks_per_node)
+        if self.command:
+            address, _, port = directive.rendezvous.rpartition(":")
+            topology = Topology(config.nodes, config.ranks_per_node, directive.slot, address, int(port))
+            environ = build_accelerator_variables(parse_vendor(config.accelerator)) | environ
+            environ = prepare_launcher_variables(topology, self.address, directory) | environ
+        return environ
+
+    def _describe_ranks(self, directive: Directive) -> list[RankEnv]:
+        """Return the settings of each local rank, and write the configuration of the built-in trainer."""
+        config, directory = self._config, self.get_attempt_dir(directive.attempt)
+        address, _, port = directive.rendezvous.rpartition(":")
+        training_file = store = None
+        if config.training is not None:
+            training_file = directory / "training.json"
+            training_file.write_text(json.dumps(config.training))
+            if config.store is not None:
+                store = msgspec.json.encode(config.store).decode()
+        return [
+            RankEnv(
+                rank=number,
+                world_size=self.world_size,
+                elastic_world_sizes=self._get_elastic_world_sizes(),
+                local_rank=local_rank,
+                local_world_size=config.ranks_per_node,
+                node_rank=directive.slot,
+                master_addr=address,
+                master_port=int(port),
+                attempt=directive.attempt,
+                progress_file=directory / f"progress-{number:05d}",
+                messages_socket=self.socket_path,
+                memory_tier_dir=self.memory_dir / f"rank-{number:05d}",
+                memory_tier_bytes=config.memory_tier_bytes,
+                memory_peers=config.memory_peers,
+                memory_limit_bytes=config.memory_limit_bytes,
+                disk_limit_bytes=config.disk_limit_bytes,
+                snapshot_disk_dir=self._snapshot_disk_dir,
+                training_file=training_file,
+                restore=directive.restore.checkpoint if directive.restore else None,
+                skips=_find_link(directive).skipped_samples,
+                rolls_back=directive.rolls_back,
+                checkpoint_every_steps=config.checkpoint_every_steps,
+                memory_every_steps=config.memory_every_steps,
+                accelerator=config.accelerator,
+                compatibility_key=config.compatibility_key,
+                job=f"{config.namespace}/{config.job}",
+                grace_seconds=config.grace_seconds,
+                dataset_dir=self.scratch_dir / "datasets",
+                store=store,
+                cache_bytes=config.cache_bytes,
+                log_dir=self.log_dir / f"attempt-{directive.attempt}",
+            )
+            for local_rank, number in enumerate(self._list_ranks(directive.slot))
+        ]
 
     def _get_elastic_world_sizes(self) -> tuple[int, int] | None:
         config = self._config
@@ -360,7 +381,9 @@ class Launcher:
         return (find_trainer_python(self._environ), "-u", "-m", "ciuic_trainer")
 
     def expand_resume_args(self, environ: Mapping[str, str]) -> tuple[str, ...]:
-        return expand_command(self._config.resume_args, environ) if environ.get(RESUME_ENV) else ()
+        if not environ.get(RESUME_ENV):
+            return ()
+        return expand_command(self._config.resume_args, environ)
 
     def describe_standby(self, variables: Mapping[str, str], directory: Path) -> tuple[list[str], dict[str, str]]:
         """Return the command and the environment of the parent of the built-in trainer's ranks."""
@@ -387,12 +410,13 @@ class Launcher:
             reason = "avoids a cache flush in every step when GPU memory is nearly full"
             defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
         defaults |= {variable.name: (variable.value, variable.reason) for variable in self.preflight_variables}
-        return tuple(
-            Variable(name=name, value=self._environ[name], reason="set by the pod or the image", overridden=True)
-            if name in self._environ
-            else Variable(name=name, value=value, reason=reason)
-            for name, (value, reason) in defaults.items()
-        )
+        variables = []
+        for name, (value, reason) in defaults.items():
+            is_overridden = name in self._environ
+            if is_overridden:
+                value, reason = self._environ[name], "set by the pod or the image"
+            variables.append(Variable(name=name, value=value, reason=reason, overridden=is_overridden))
+        return tuple(variables)
 
     def filter_environ(self) -> dict[str, str]:
         """Return the container's environment without the variables that only the agent may see."""
@@ -409,7 +433,7 @@ class Launcher:
         base["PYTHONPATH"] = build_python_path(base)
         base |= {variable.name: variable.value for variable in self.list_variables()}
         if self._uses_startup_hook:
-            base["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SITE_DIR), base.get("PYTHONPATH"))))
+            base["PYTHONPATH"] = os.pathsep.join((str(SITE_DIR), base["PYTHONPATH"]))
         return base
 
 
@@ -452,7 +476,9 @@ def build_accelerator_variables(vendor: Vendor) -> dict[str, str]:
 def prepare_launcher_variables(topology: Topology, pod_address: str, attempt_dir: Path) -> dict[str, str]:
     """Write DeepSpeed's hostfile and return the variables that describe the job to a launcher."""
     # Without SSH, DeepSpeed only counts the hosts and never resolves their names.
-    hosts = [f"node-{slot}" for slot in range(topology.nodes)] if topology.nodes > 1 else ["localhost"]
+    hosts = ["localhost"]
+    if topology.nodes > 1:
+        hosts = [f"node-{slot}" for slot in range(topology.nodes)]
     hostfile = launchers.get_hostfile(attempt_dir)
     hostfile.write_text("".join(f"{host} slots={topology.ranks_per_node}\n" for host in hosts))
     standard = {

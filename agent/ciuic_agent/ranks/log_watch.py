@@ -72,14 +72,13 @@ class LogWatcher:
         """Replace the log patterns. Only unchanged patterns keep their match history."""
         if rules == self._rules:
             return
-        compiled_rules = tuple(compiled for entry in rules if (compiled := self._compile_rule(entry)) is not None)
+        compiled_rules = tuple(filter(None, map(self._compile_rule, rules)))
         now = self._clock()
         with self._lock:
-            before, previous_states = {compiled.rule for compiled in self._compiled_rules}, self._states
+            previous = {compiled.rule: self._states[compiled.rule.name] for compiled in self._compiled_rules}
             self._rules, self._compiled_rules = rules, compiled_rules
             self._states = {
-                entry.rule.name: previous_states[entry.rule.name] if entry.rule in before else _MatchState(since=now)
-                for entry in compiled_rules
+                entry.rule.name: previous.get(entry.rule, _MatchState(since=now)) for entry in compiled_rules
             }
 
     def begin_attempt(self) -> None:
@@ -99,31 +98,32 @@ class LogWatcher:
         for compiled in self._compiled_rules:
             if not is_complete and not compiled.rule.report_absence:
                 continue
-            name = compiled.rule.name
             matched = compiled.matches(line)
             stopped = is_complete and compiled.matches_stop is not None and compiled.matches_stop(line)
             if not matched and not stopped:
                 continue
             if matched and is_complete and compiled.extract is not None:
                 self._capture_numbers(rank, compiled.extract(redact(full_line)[:LINE_CHARACTERS]))
-            now = self._clock()
-            with self._lock:
-                before = self._states.get(name)
-                if before is None:
-                    continue
-                after = before
-                if matched and before.last is None:
-                    after = replace(
-                        after,
-                        first=now,
-                        rank=rank,
-                        line=redact(full_line)[:QUOTED_CHARACTERS],
-                        error=recognize_error([redact(full_line)]),
-                    )
-                after = replace(after, last=now if matched else before.last, stopped=before.stopped or stopped)
-                self._states[name] = after
-            if (before.last is None) is not (after.last is None) or before.stopped is not after.stopped:
+            if self._record_match(compiled.rule.name, rank, full_line, matched=matched, stopped=stopped):
                 self._on_change()
+
+    def _record_match(self, name: str, rank: int, line: str, *, matched: bool, stopped: bool) -> bool:
+        """Update the history of a rule, and return whether its pattern or its stop pattern has matched for the first time."""
+        now = self._clock()
+        with self._lock:
+            state = self._states.get(name)
+            if state is None:
+                return False
+            is_first_match, is_first_stop = matched and state.last is None, stopped and not state.stopped
+            if is_first_match:
+                line = redact(line)
+                state = replace(
+                    state, first=now, rank=rank, line=line[:QUOTED_CHARACTERS], error=recognize_error([line])
+                )
+            if matched:
+                state = replace(state, last=now)
+            self._states[name] = replace(state, stopped=state.stopped or stopped)
+        return is_first_match or is_first_stop
 
     def _capture_numbers(self, rank: int, groups: dict[str, str]) -> None:
         """Keep the numbers of the lowest rank that prints them, so that a curve does not mix the values of several."""

@@ -66,7 +66,10 @@ class LossTracker:
 
     def match_line(self, rank: int, line: str) -> None:
         """Keep the losses of the lowest rank that prints any, so that a curve does not mix several."""
-        if (self._rank is not None and rank > self._rank) or (parsed := parse_loss_line(line)) is None:
+        if self._rank is not None and rank > self._rank:
+            return
+        parsed = parse_loss_line(line)
+        if parsed is None:
             return
         with self._lock:
             number = self._losses[-1][1].number + 1 if self._losses else 1
@@ -74,23 +77,29 @@ class LossTracker:
                 self._rank, self._losses, self._logged_step, self._offset = rank, self._losses[-1:], None, 0
             if rank > self._rank or parsed == self._last:  # A progress bar is drawn again.
                 return
-            self._last = value, step = parsed
-            epochs = _EPOCH.findall(line[:LINE_CHARACTERS])
-            if step is not None:
-                self._advance(step, epochs)
-            counted = self._read_step() if step is None or epochs or self._offset else None
-            step = number if self._logged_step is None else self._offset + self._logged_step
-            if counted is not None:
-                step = counted
-            loss = LoggedLoss(number=number, step=step, is_step_from_log=counted is None, loss=encode_number(value))
+            self._last = value, logged_step = parsed
+            step, is_from_log = self._choose_step(logged_step, _EPOCH.findall(line[:LINE_CHARACTERS]), number)
+            loss = LoggedLoss(number=number, step=step, is_step_from_log=is_from_log, loss=encode_number(value))
             self._losses.append((self._clock(), loss))
             if len(self._losses) > MAX_LOGGED_LOSSES:
                 self._losses = [*self._losses[:-RECENT_LOSSES:2], *self._losses[-RECENT_LOSSES:]]
 
+    def _choose_step(self, logged_step: int | None, epochs: list[str], number: int) -> tuple[int, bool]:
+        """Return the step of the `number`th loss, and whether that step was derived from the log."""
+        if logged_step is not None:
+            self._advance(logged_step, epochs)
+        is_log_ambiguous = logged_step is None or epochs or self._offset
+        if is_log_ambiguous and (counted := self._read_step()) is not None:
+            return counted, False
+        if self._logged_step is None:
+            return number, True
+        return self._offset + self._logged_step, True
+
     def _advance(self, step: int, epochs: list[str]) -> None:
         previous = self._logged_step
         if previous is not None and (step < previous or (step == previous and epochs != self._epochs)):
-            self._offset = min(self._offset + previous + (1 if step == 0 else 0), MAX_OFFSET)
+            completed = previous + 1 if step == 0 else previous
+            self._offset = min(self._offset + completed, MAX_OFFSET)
         self._logged_step, self._epochs = step, epochs
 
     def list_losses(self) -> tuple[LoggedLoss, ...]:

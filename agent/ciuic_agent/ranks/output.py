@@ -82,10 +82,12 @@ class RankOutput:
     def _read_chunk(self, deadline: float | None) -> bytes | None:
         """Return the next output, which is empty at EOF, or None once the monotonic `deadline` has passed."""
         while True:
-            remaining_seconds = None if deadline is None else deadline - time.monotonic()
-            if remaining_seconds is not None and remaining_seconds <= 0:
-                return None
-            _wait_readable(self._descriptor, None if remaining_seconds is None else math.ceil(1000 * remaining_seconds))
+            timeout_milliseconds = None
+            if deadline is not None:
+                timeout_milliseconds = math.ceil(1000 * (deadline - time.monotonic()))
+                if timeout_milliseconds <= 0:
+                    return None
+            _wait_readable(self._descriptor, timeout_milliseconds)
             with suppress(BlockingIOError), self._lock:
                 chunk = os.read(self._descriptor, LINE_BYTES)
                 self._read_bytes += len(chunk)

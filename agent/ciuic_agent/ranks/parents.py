@@ -324,11 +324,14 @@ class CommandParents:
     def _find_obstacle(
         self, workers: Sequence[ProcessRecord], ranks: Sequence[RankProcess], has_stepped: bool
     ) -> str | None:
+        """Return why the command cannot restart warm, as a sentence for the job's status, or None if it can."""
         assert self._origin is not None
+        resume_args = self._origin.resume_args
         if not has_stepped:
             return "No step was seen in the previous attempt."
         for rank, record in zip(ranks, workers, strict=False):
-            if (fork_point := record.fork_point) is None:
+            fork_point = record.fork_point
+            if fork_point is None:
                 return f"Rank {rank.rank} has no fork point, because it trains outside the Python program that got LOCAL_RANK."
             if fork_point.obstacle:
                 return f"Rank {rank.rank} has no fork point, because {redact(fork_point.obstacle)}."
@@ -336,14 +339,14 @@ class CommandParents:
                 return f"The program of rank {rank.rank} has ended."
             if record.worker.stage is not Stage.TRAINING:
                 return f"Rank {rank.rank} did not train in the process that has its fork point."
-            if (tail := self._origin.resume_args) and fork_point.arguments[-len(tail) :] != tail:
+            if resume_args and fork_point.arguments[-len(resume_args) :] != resume_args:
                 return "The command does not pass checkpoint.resumeArgs on to the script unchanged."
         for name in sorted(fork_points.ATTEMPT_VARIABLES - {*fork_points.RENDEZVOUS_VARIABLES}):
             if any(f"$({name})" in word for word in self._config.command):
                 return f"The command contains $({name}), which changes between attempts."
         if runs_script_directly(self._config.command):
             return None
-        if self._config.resume_args and not self._origin.resume_args:
+        if self._config.resume_args and not resume_args:
             return "The command is a shell script or a wrapper, which has not seen checkpoint.resumeArgs yet."
         if not all(self._can_verify_resume(record.checkpoints) for record in workers):
             return "The command is a shell script or a wrapper that may choose the checkpoint, and the resume cannot be verified."
@@ -368,7 +371,9 @@ class CommandParents:
             except (msgspec.DecodeError, UnicodeDecodeError):
                 return "The list of the script's files cannot be read."
         changed = [path for path, seen in inputs if fork_points.describe_file(path) != seen]
-        return redact(f"The code has changed: {min(changed, key=len)}.") if changed else None
+        if not changed:
+            return None
+        return redact(f"The code has changed: {min(changed, key=len)}.")
 
     def release(self, cause: str) -> None:
         """Give up the kept command. `poll_released` then kills it."""
@@ -384,16 +389,18 @@ class CommandParents:
         if self.obstacle is None or not self._kept_pids:
             return True
         remaining = self._kept_pids.intersection(procfs.list_descendants(os.getpid()))
-        remaining.update(procfs.list_descendants(*remaining) if remaining else ())
+        if remaining:
+            remaining.update(procfs.list_descendants(*remaining))
         for pid in sorted(remaining):  # A shell is older than its children, and must not see them end.
             send_signal(pid, signal.SIGSTOP)
         for pid in remaining:
             send_signal(pid, signal.SIGKILL)
         self._release_deadline = self._release_deadline or now + RELEASE_TIMEOUT_SECONDS
-        self._kept_pids = remaining if now < self._release_deadline else set()
-        if not self._kept_pids:
-            self._release_deadline = None
-        return not self._kept_pids
+        if remaining and now < self._release_deadline:
+            self._kept_pids = remaining
+            return False
+        self._kept_pids, self._release_deadline = set(), None
+        return True
 
     # --- A warm start ---
 
@@ -418,7 +425,11 @@ class CommandParents:
             Fact.STARTS_ALONE.record(target)
 
     def fork_workers(self, specs: Sequence[RankSpec]) -> None:
-        """Ask each parent for a worker. Raises OSError if one does not respond, or if the restore has changed the code."""
+        """Start warm: ask each parent to fork a worker, with the variables and resume arguments of the new attempt.
+
+        This runs in the thread that starts ranks. Raises OSError if a parent does not respond, or if the restore has changed
+        the code.
+        """
         origin, pids = self._origin, self._survivors.parents
         assert origin is not None
         try:

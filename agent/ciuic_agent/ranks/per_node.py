@@ -86,7 +86,9 @@ class WorkerDiscovery:
 
     def describe_launch(self, now: float, has_succeeded: bool) -> Launch | None:
         """Describe the first launch of the attempt. A later one, such as an evaluation, may have any size."""
-        found = [] if self._world_size else list(self.find_workers(now).values())
+        found: list[ProcessRecord] = []
+        if not self._world_size:
+            found += self.find_workers(now).values()
         # The facts are read in the opposite order of that in which the hook changes them.
         other_world_size = Fact.OTHER_WORLD_SIZE.read_number(self.attempt_dir)
         self._world_size = self._world_size or Fact.WORLD_SIZE.read_number(self.attempt_dir)
@@ -125,18 +127,20 @@ class WorkerDiscovery:
                     scan.launcher = name
                 if not scan.has_loaded_torch and launchers.TOPOLOGY in environ and not self._has_hook(pid):
                     scan.has_loaded_torch = b"libtorch_python" in procfs.read_file(pid, "maps")
-                parent = process.parent()
-                if (
-                    self._per_node
-                    and parent is not None
-                    and parent.pid != os.getpid()
-                    and "LOCAL_RANK" not in _read_rank_environ(parent)
-                ):
-                    local_rank, rank, size = (int(environ[name]) for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"))
-                    worker = Worker(Stage.STARTED, local_rank, rank, size)
-                    is_tolerated = processes.read_record(self.attempt_dir, parent.pid).is_tolerated
-                    scan.workers[local_rank] = ProcessRecord(pid, worker=worker, is_tolerated=is_tolerated)
+                if self._per_node and (record := self._describe_worker(process, environ)):
+                    scan.workers[record.worker.local_rank] = record
         return scan
+
+    def _describe_worker(self, process: psutil.Process, environ: dict[str, str]) -> ProcessRecord | None:
+        """Return a record for the first process below the command that has a rank. Raises KeyError if it has none."""
+        parent = process.parent()
+        if parent is None or parent.pid == os.getpid() or "LOCAL_RANK" in _read_rank_environ(parent):
+            return None
+        local_rank, rank, size = (int(environ[name]) for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"))
+        is_tolerated = processes.read_record(self.attempt_dir, parent.pid).is_tolerated
+        return ProcessRecord(
+            process.pid, worker=Worker(Stage.STARTED, local_rank, rank, size), is_tolerated=is_tolerated
+        )
 
     def _has_hook(self, pid: int) -> bool:
         lineage = (pid, *procfs.list_ancestors(pid))
@@ -145,7 +149,9 @@ class WorkerDiscovery:
 
 def _read_rank_environ(process: psutil.Process) -> dict[str, str]:
     environ: dict[str, str] = process.environ()
-    return environ if "LOCAL_RANK" in environ else environ | launchers.translate_mpi_variables(environ)
+    if "LOCAL_RANK" in environ:
+        return environ
+    return environ | launchers.translate_mpi_variables(environ)
 
 
 def _has_python_ancestor(pid: int) -> bool:
@@ -183,7 +189,7 @@ class LauncherProcesses(RankProcesses):
             start_forwarding(rank, reader, on_line, self._wake)
         pipe = os.pipe()
         environ = {**spec.environ, launchers.OUTPUT_INODE: str(os.fstat(pipe[0]).st_ino)}
-        self._launcher = start_rank(spec.number, spec.command, environ, None, None, on_line, self._wake, pipe=pipe)
+        self._launcher = start_rank(spec.number, spec.command, environ, on_line, self._wake, pipe=pipe)
         for rank in members.values():
             rank.launcher = self._launcher
         self.members = members
@@ -204,11 +210,12 @@ class LauncherProcesses(RankProcesses):
         return any(rank.has_parent for rank in ranks) and all(rank.reaped_code is not None for rank in ranks)
 
     def list_tracked(self) -> list[RankProcess]:
-        if self._is_paused:
+        if self._is_paused or self._launcher is None:
             return list(self.members.values())
-        return [*self.members.values(), *filter(None, [self._launcher])]
+        return [*self.members.values(), self._launcher]
 
     def reap(self, now: float) -> list[RankProcess]:
+        """Find the exits of the workers from their records, and fail the ranks if the command fails or hides a failure."""
         self._update_ranks(now)
         exited = super().reap(now)
         launcher = self._launcher
@@ -233,18 +240,19 @@ class LauncherProcesses(RankProcesses):
     def terminate(self) -> None:
         """Send SIGTERM to the workers. The launcher gets it after they have exited, because it would kill them too early."""
         self._is_stopping = self.exits.is_stopping = True
-        running = {pid: rank for rank in self.members.values() if (pid := rank.running_pid) is not None}
-        if running:
-            Fact.STOPPING.record(self._discovery.attempt_dir)
-        else:
+        running = {rank.running_pid: rank for rank in self.members.values() if rank.running_pid is not None}
+        if not running:
             Fact.STOPPING.clear(self._discovery.attempt_dir)
+            super().terminate()
+            return
+        Fact.STOPPING.record(self._discovery.attempt_dir)
         for pid, rank in running.items():
             if not rank.terminated:
                 rank.terminated = True
-                for target in find_sigterm_targets(pid) if procfs.read_executable_name(pid) in SHELLS else [pid]:
+                is_shell = procfs.read_executable_name(pid) in SHELLS
+                targets = find_sigterm_targets(pid) if is_shell else [pid]
+                for target in targets:
                     send_signal(target, signal.SIGTERM)
-        if not running:
-            super().terminate()
 
     def kill(self) -> None:
         self._is_stopping = True
@@ -271,7 +279,10 @@ class LauncherProcesses(RankProcesses):
 
     def _detect_exit(self, rank: RankProcess, worker: ProcessRecord, now: float) -> None:
         """Record the exit of a worker. If only the worker knows its code, or the shell handles it, the command's applies."""
-        if rank.reaped_code is not None or (ended := find_exit(self._discovery.attempt_dir, worker.pid, now)) is None:
+        if rank.reaped_code is not None:
+            return
+        ended = find_exit(self._discovery.attempt_dir, worker.pid, now)
+        if ended is None:
             return
         rank.pid, rank.exited_at = None, min(ended.seen_at, rank.exited_at or now)
         # A pool ends its idle processes with SIGTERM.

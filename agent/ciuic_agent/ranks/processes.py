@@ -102,11 +102,23 @@ class RankProcess:
         self.reaped_code, self.exited_at = exit_code, now
         self.output_bytes_at_exit = self.output.count_written_bytes() if self.output is not None else 0
 
+    def is_output_read(self, now: float) -> bool:
+        """Return whether everything that the process wrote before its exit has been read."""
+        if self.output is None or self.output.at_eof:
+            return True
+        assert self.exited_at is not None
+        skips_eof = self.launcher is not None or self.has_parent or now - self.exited_at > EOF_TIMEOUT_SECONDS
+        return skips_eof and self.output.has_processed(self.output_bytes_at_exit)
+
     @property
     def last_output_at(self) -> float:
         """The monotonic time of the rank's last output, or of its start if it has printed nothing."""
-        read_at = max(self.started_at, self.output.read_at) if self.output is not None else self.started_at
-        return read_at if self.launcher is None else max(read_at, self.launcher.last_output_at)
+        times = [self.started_at]
+        if self.output is not None:
+            times.append(self.output.read_at)
+        if self.launcher is not None:
+            times.append(self.launcher.last_output_at)
+        return max(times)
 
     @property
     def running_pid(self) -> int | None:
@@ -118,11 +130,11 @@ def start_rank(
     rank: int,
     command: Sequence[str],
     environ: Mapping[str, str],
-    fork: Fork | None,
-    listener_fd: int | None,
     on_line: LineCallback,
     on_eof: Callable[[], None],
     *,
+    fork: Fork | None = None,
+    listener_fd: int | None = None,
     pipe: tuple[int, int] | None = None,
 ) -> RankProcess:
     """Start a rank and forward its output to the pod's log, with the rank as a prefix on each line.
@@ -168,12 +180,16 @@ def _log_unfinished_line(rank: RankProcess, line: bytes) -> None:
 def _fork_or_exec(
     command: Sequence[str], environ: Mapping[str, str], fork: Fork | None, output: int, listener_fd: int | None
 ) -> int:
-    if fork is not None and (pid := fork([output] if listener_fd is None else [output, listener_fd])):
+    inherited_fds = []
+    if listener_fd is not None:
+        inherited_fds.append(listener_fd)
+        environ = {**environ, rank_env.RENDEZVOUS_FD: str(listener_fd)}
+    if fork is not None and (pid := fork([output, *inherited_fds])):
         return pid
     process = subprocess.Popen(
-        list(command),
-        env={**environ} if listener_fd is None else {**environ, rank_env.RENDEZVOUS_FD: str(listener_fd)},
-        pass_fds=() if listener_fd is None else (listener_fd,),
+        command,
+        env=environ,
+        pass_fds=inherited_fds,
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=subprocess.STDOUT,
@@ -213,7 +229,11 @@ class Survivors:
 
 @dataclass
 class RankProcesses:
-    """The processes of one attempt in this pod."""
+    """The processes of one attempt in this pod, if each rank is a child of the agent.
+
+    Subclasses cover the other ways to start ranks: `ForkedRanks` for the built-in trainer's parent, `PerRankProcesses` and
+    `LauncherProcesses` for a custom command, and `RayCluster`.
+    """
 
     members: dict[int, RankProcess] = field(default_factory=dict)
     """The rank processes, keyed by global rank."""
@@ -241,37 +261,31 @@ class RankProcesses:
         return any(rank.exit_code is None and rank.reaped_code is not None for rank in self.list_tracked())
 
     def reap(self, now: float) -> list[RankProcess]:
-        """Reap all exited children, and return the ranks whose exit has just become ready to report."""
-        by_pid = {pid: rank for rank in self.list_tracked() if (pid := rank.running_pid) is not None}
-        while True:
-            try:
-                pid, status = os.waitpid(-1, os.WNOHANG)
-            except ChildProcessError:
-                break
-            if pid == 0:
-                break
-            rank = by_pid.get(pid)
-            if rank is not None:
-                rank.record_exit(os.waitstatus_to_exitcode(status), now)
+        """Reap all exited children, and return the ranks whose exit has just become ready to report.
+
+        An exit is ready once the rank's last lines have been read, because they explain it. Until then the rank has only a
+        `reaped_code`, and counts as alive.
+        """
+        by_pid = self._index_running()
+        for pid, exit_code in _wait_for_children():
+            if pid in by_pid:
+                by_pid[pid].record_exit(exit_code, now)
             elif pid == self.survivors.standby:
                 self.survivors.standby = None
-        exited = []
         reaped = [rank for rank in self.list_tracked() if rank.exit_code is None and rank.reaped_code is not None]
         for rank in reaped:
-            if rank.exited_at is None:  # the rank could not be started
+            if rank.exited_at is None:  # The rank could not be started.
                 rank.exited_at = now
+        exited = []
         for rank in sorted(reaped, key=lambda rank: rank.exited_at or 0.0):
-            assert rank.exited_at is not None
-            skips_eof = rank.launcher is not None or rank.has_parent or now - rank.exited_at > EOF_TIMEOUT_SECONDS
-            if not (
-                rank.output is None
-                or rank.output.at_eof
-                or (skips_eof and rank.output.has_processed(rank.output_bytes_at_exit))
-            ):
-                break  # report exits in order, or a rank that failed because of this one would be blamed
+            if not rank.is_output_read(now):
+                break  # Exits are reported in order, or a rank that failed because of this one would be blamed.
             rank.exit_code = rank.reaped_code
             exited.append(rank)
         return exited
+
+    def _index_running(self) -> dict[int, RankProcess]:
+        return {rank.running_pid: rank for rank in self.list_tracked() if rank.running_pid is not None}
 
     def list_leftovers(self) -> list[int]:
         """Return the PIDs of the agent's descendants, except running ranks and the survivors."""
@@ -284,8 +298,9 @@ class RankProcesses:
 
     def list_pids(self) -> list[int]:
         """Return the PIDs of the running ranks and of all processes that ranks have started."""
-        ranks = [pid for rank in self.list_tracked() if (pid := rank.running_pid) is not None]
-        return self.list_leftovers() if self.survivors.parents else [*ranks, *self.list_leftovers()]
+        if self.survivors.parents:
+            return self.list_leftovers()
+        return [*self._index_running(), *self.list_leftovers()]
 
     def terminate(self) -> None:
         """Send SIGTERM to each running rank only once, because many programs abort on a second signal."""
@@ -296,12 +311,27 @@ class RankProcesses:
                     send_signal(pid, signal.SIGTERM)
 
     def kill(self) -> None:
-        """Send SIGKILL to all ranks and their descendants, including those in other sessions."""
+        """Execute `Kill`: send SIGKILL to all ranks and their descendants, including those in other sessions.
+
+        Kept parents and the command above them are spared. The supervisor repeats the call until nothing else is left.
+        """
         for rank in self.list_tracked():
             if rank.running_pid is not None and not self.survivors.parents:
                 signal_group(rank.running_pid, signal.SIGKILL)
         for pid in self.list_leftovers():
             send_signal(pid, signal.SIGKILL)
+
+
+def _wait_for_children() -> Iterator[tuple[int, int]]:
+    """Yield the PID and exit code of each child of the agent that has exited, without blocking."""
+    while True:
+        try:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+        except ChildProcessError:
+            return
+        if pid == 0:
+            return
+        yield pid, os.waitstatus_to_exitcode(status)
 
 
 def find_sigterm_targets(leader: int) -> list[int]:
@@ -313,20 +343,21 @@ def find_sigterm_targets(leader: int) -> list[int]:
     - Pipe readers such as `tee`, if the program handles SIGTERM and may therefore print more.
     """
     alive = {pid: stat for pid, stat in procfs.scan_processes().items() if stat.is_alive}
-    parents = {pid: stat.parent for pid, stat in alive.items() if stat.group == leader}
-    group = list(parents)
-    parent_pids = {parents[pid] for pid in group}
-    shells = {pid for pid in parent_pids & {*group} if procfs.read_executable_name(pid) in SHELLS}
-    reached: list[int] = []
-    frontier = [pid for pid in group if parents[pid] not in group]
-    while frontier:
-        reached += frontier
-        frontier = [pid for pid in group if parents[pid] in shells & {*frontier}]
-    targets = [pid for pid in reached if pid not in shells]
-    with_handler = [pid for pid in targets if _handles_sigterm(pid, alive)]
+    parent_of = {pid: stat.parent for pid, stat in alive.items() if stat.group == leader}
+    # Walk down from the top of the group, but only through shells.
+    programs, shells = [], []
+    pending = [pid for pid, parent in parent_of.items() if parent not in parent_of]
+    for pid in pending:
+        children = [child for child, parent in parent_of.items() if parent == pid]
+        if children and procfs.read_executable_name(pid) in SHELLS:
+            shells.append(pid)
+            pending += children
+        else:
+            programs.append(pid)
+    with_handler = [pid for pid in programs if _handles_sigterm(pid, alive)]
     if with_handler:
-        targets = [pid for pid in targets if pid in with_handler or not _reads_pipe(pid)]
-    return targets + [pid for pid in shells & {*reached} if _has_trap(pid)]
+        programs = [pid for pid in programs if pid in with_handler or not _reads_pipe(pid)]
+    return programs + [pid for pid in shells if _has_trap(pid)]
 
 
 def _handles_sigterm(pid: int, processes: Mapping[int, procfs.Stat]) -> bool:

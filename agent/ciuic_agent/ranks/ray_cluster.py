@@ -21,7 +21,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 
 from msgspec import structs
@@ -39,7 +39,7 @@ from ciuic_agent.ranks.exit_codes import ExitNotifier
 from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.per_node import LauncherProcesses
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, send_signal
-from ciuic_agent.ranks.reporting import RankInfo, add_step_origin
+from ciuic_agent.ranks.reporting import RankInfo, add_step_origin, describe_progress
 from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, STOPPED_EXIT_CODE, Actor, Directive, RankState, RayState
 from ciuic_store.redaction import redact
 
@@ -80,8 +80,9 @@ def _find_python(program: str, path: str) -> str:
     if is_python(program, path):
         return program
     ray = shutil.which("ray", path=path)
-    beside = shutil.which("python3", path=Path(ray).resolve().parent) if ray else None
-    return beside or shutil.which("python", path=path) or "python3"
+    if ray and (beside := shutil.which("python3", path=Path(ray).resolve().parent)):
+        return beside
+    return shutil.which("python", path=path) or "python3"
 
 
 def has_ray_node(attempt_dir: Path) -> bool:
@@ -129,8 +130,10 @@ class ClusterProgress(ProgressReader):
                     self.readers[pid] = ProgressReader(path)
 
     def read(self) -> Progress | None:
-        records = [(record, reader) for reader in self.readers.values() if (record := reader.read()) is not None]
-        for record, reader in records:
+        for reader in self.readers.values():
+            record = reader.read()
+            if record is None:
+                continue
             if self._best is None or _order_progress(record) > _order_progress(self._best):
                 self._best = record
                 if record.source is not Source.COUNTED:
@@ -153,7 +156,9 @@ class ClusterProgress(ProgressReader):
 
 def _order_progress(record: Progress) -> tuple[bool, int, float]:
     is_real = record.source is Source.FRAMEWORK or (record.source is Source.EXPLICIT and record.step > 0)
-    return is_real, 0 if is_real else record.step, record.updated_at_seconds
+    if is_real:
+        return True, 0, record.updated_at_seconds
+    return False, record.step, record.updated_at_seconds
 
 
 class RayCluster(RankProcesses):
@@ -196,8 +201,9 @@ class RayCluster(RankProcesses):
         if self._first.reaped_code is None and (exit_code := self._find_exit_code(now)) is not None:
             self._end_ranks(exit_code, now)
         elif self.has_driver_succeeded and not self._is_head:
-            for pid in self.list_pids() if self._first.reaped_code != 0 else ():
-                send_signal(pid, signal.SIGKILL)
+            if self._first.reaped_code != 0:
+                for pid in self.list_pids():
+                    send_signal(pid, signal.SIGKILL)
             if self._first.reaped_code and not self._is_stopping:  # The node only failed because its head had ended.
                 self._end_ranks(0, now)
         exited += super().reap(now)
@@ -222,7 +228,9 @@ class RayCluster(RankProcesses):
         """Return the result of the command, which `| tee` or `ray job submit --no-wait` must not turn into a success."""
         exit_code = self._command.exit_code
         if exit_code or self._is_stopping:
-            return None if self._list_running(Role.DRIVER) and exit_code == 0 else exit_code
+            if exit_code == 0 and self._list_running(Role.DRIVER):
+                return None  # A detached driver may still be saving.
+            return exit_code
         has_ended = exit_code == 0 and not self._is_driver_pending()
         failure = self.launched.exits.find_failure(0, has_command_ended=has_ended)
         if failure is not None and (has_ended or now - failure.seen_at >= PROPAGATION_SECONDS):
@@ -242,7 +250,8 @@ class RayCluster(RankProcesses):
             self._first.lines.extend(list(self._command.lines))
             if failure := self.launched.exits.find_failure(0, has_command_ended=True):
                 self._first.lines.extend(redact(failure.traceback).splitlines())
-            self._failed_actor = find_failed_actor(self._first.lines) if self._is_head else None
+            if self._is_head:
+                self._failed_actor = find_failed_actor(self._first.lines)
         for rank in self.members.values():
             rank.exit_code = None
             rank.record_exit(exit_code, now)
@@ -313,10 +322,6 @@ class RayCluster(RankProcesses):
         state = structs.replace(state, instrumented=False, printing=False)
         return tuple(structs.replace(state, rank=other.rank, exit_code=other.exit_code) for other in states)
 
-    def _describe_progress(self, pid: int) -> dict[str, object]:
-        progress = self.progress.readers[pid].read() if pid in self.progress.readers else None
-        return asdict(progress) if progress else {}
-
     def describe_processes(self) -> list[RankInfo]:
         """Return the command's output and the processes whose stacks best explain a stall."""
         self._activity.begin_inspection(time.monotonic())
@@ -337,7 +342,7 @@ class RayCluster(RankProcesses):
                 pid=pid,
                 exit_code=None,
                 collectives_file=ray_cluster.get_collectives_file(self._directory, pid),
-                progress=self._describe_progress(pid),
+                progress=describe_progress(self.progress.readers.get(pid)),
                 lines=(),
                 process=_name_process(pid, self._running[pid]),
                 group=self._running[pid].group,

@@ -3,7 +3,7 @@
 import enum
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, get_args
 
@@ -54,34 +54,39 @@ class RankInfo:
     group: str = ""
 
 
+def describe_progress(reader: ProgressReader | None) -> dict[str, Any]:
+    """Return a progress record for diagnostics. The result is empty if there is none."""
+    if reader is None or (progress := reader.read()) is None:
+        return {}
+    return asdict(progress)
+
+
 def read_rank_states(
     ranks: Mapping[int, RankProcess], readers: Mapping[int, ProgressReader], now: float
 ) -> tuple[RankState, ...]:
-    states = []
-    for number, rank in sorted(ranks.items()):
-        progress = readers[number].read()
-        progressed_at = (
-            progress.updated_at_seconds if progress is not None and progress.phase is not Phase.SCRIPT else None
-        )
-        states.append(
-            RankState(
-                rank=number,
-                phase=progress.phase if progress else Phase.INIT,
-                step=progress.step if progress else 0,
-                micro_step=progress.micro_step if progress else 0,
-                stalled_seconds=max(0.0, now - progressed_at) if progressed_at is not None else 0.0,
-                no_output_seconds=max(0.0, now - rank.last_output_at) if progressed_at is None else 0.0,
-                exit_code=rank.exit_code,
-                compute_seconds=round(progress.compute_seconds, 6) if progress else 0.0,
-                timing=_encode_timing(progress),
-                total_steps=progress.total_steps if progress else 0,
-            )
-        )
-    return tuple(states)
+    return tuple(_describe_rank(rank, readers[number].read(), now) for number, rank in sorted(ranks.items()))
 
 
-def _encode_timing(progress: Progress | None) -> StepTiming | None:
-    if progress is None or progress.timing is None:
+def _describe_rank(rank: RankProcess, progress: Progress | None, now: float) -> RankState:
+    """Return a rank's state. Its idle time counts from its last progress, or from its last output if it reports none."""
+    state = RankState(rank=rank.rank, exit_code=rank.exit_code)
+    if progress is not None:
+        state = replace(
+            state,
+            phase=progress.phase,
+            step=progress.step,
+            micro_step=progress.micro_step,
+            compute_seconds=round(progress.compute_seconds, 6),
+            timing=_encode_timing(progress),
+            total_steps=progress.total_steps,
+        )
+    if progress is None or progress.phase is Phase.SCRIPT:
+        return replace(state, no_output_seconds=max(0.0, now - rank.last_output_at))
+    return replace(state, stalled_seconds=max(0.0, now - progress.updated_at_seconds))
+
+
+def _encode_timing(progress: Progress) -> StepTiming | None:
+    if progress.timing is None:
         return None
     return StepTiming(**{name: round(value, 6) for name, value in progress.timing._asdict().items()})
 
@@ -114,14 +119,13 @@ class StartupStage(enum.IntEnum):
 
 def find_startup_stage(readers: Iterable[ProgressReader], restored_step: int) -> StartupStage:
     """Return the startup stage of the slowest rank. Ranks that do not report progress are ignored."""
-    records = [
-        progress for reader in readers if (progress := reader.read()) is not None and progress.phase is not Phase.SCRIPT
-    ]
-    if all(has_stepped(record, restored_step) for record in records):
+    records = [reader.read() for reader in readers]
+    reporting = [record for record in records if record is not None and record.phase is not Phase.SCRIPT]
+    if all(has_stepped(record, restored_step) for record in reporting):
         return StartupStage.TRAINING
-    return (
-        StartupStage.LOADING if any(record.phase in LOADING_PHASES for record in records) else StartupStage.FIRST_STEP
-    )
+    if any(record.phase in LOADING_PHASES for record in reporting):
+        return StartupStage.LOADING
+    return StartupStage.FIRST_STEP
 
 
 def find_first_failure(
@@ -191,11 +195,14 @@ class MetricsTracker:
         if not self._samples or self._samples[-1][1] != progress.step:
             self._samples = [*self._samples[-RATE_WINDOW_STEPS:], (now, progress.step)]
         (first_at, first_step), (last_at, last_step) = self._samples[0], self._samples[-1]
+        steps_per_second = None
+        if last_at > first_at:
+            steps_per_second = (last_step - first_step) / (last_at - first_at)
         return Metrics(
             step=progress.step,
             loss=_encode_loss(progress.loss),
             tokens_per_second=progress.tokens_per_second,
-            steps_per_second=(last_step - first_step) / (last_at - first_at) if last_at > first_at else None,
+            steps_per_second=steps_per_second,
             eval_loss=_encode_loss(progress.eval_loss),
             learning_rate=progress.learning_rate,
             gradient_norm=_encode_loss(progress.gradient_norm),
@@ -274,4 +281,5 @@ def _find_longest_pause(phase: Phase, seconds: Sequence[float]) -> float:
 def percentile(values: Iterable[float], fraction: float) -> float:
     """Return the nearest-rank percentile: the smallest value that at least `fraction` of the values do not exceed."""
     ordered = sorted(values)
-    return ordered[max(0, -(-len(ordered) * round(fraction * 100) // 100) - 1)]
+    rank = math.ceil(len(ordered) * round(fraction * 100) / 100)  # Whole percents avoid a rounding error.
+    return ordered[max(0, rank - 1)]

@@ -63,9 +63,10 @@ def record_environs(attempt_dir: Path, container: Mapping[str, str], ranks: Mapp
 def build_environ(rank: int, container: Mapping[str, str]) -> dict[str, str] | None:
     """Return the environment for a command of a rank, or None if this pod's latest attempt has not started that rank."""
     attempt_dir = find_latest_attempt(container)
+    if attempt_dir is None:
+        return None
     try:
-        record = json.loads(read_file(attempt_dir / _RECORD_FILE)) if attempt_dir else {}
-        changes: Changes = record[str(rank)]
+        changes: Changes = json.loads(read_file(attempt_dir / _RECORD_FILE))[str(rank)]
     except (KeyError, ValueError):
         return None
     return {name: value for name, value in {**container, **changes}.items() if value is not None}
