@@ -11,7 +11,6 @@ import sys
 import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
 from pathlib import Path, PurePosixPath
 from typing import Annotated, Any
 
@@ -76,8 +75,10 @@ def _inspect_pod() -> dict[str, Any]:
 
 
 def _describe_progress(target: RankInfo) -> dict[str, Any]:
-    name = {"process": target.process} if target.process else {}
-    return {**name, "progress": dict(target.progress), "last_lines": list(target.lines)}
+    details = {"progress": dict(target.progress), "last_lines": list(target.lines)}
+    if target.process:
+        return {"process": target.process, **details}
+    return details
 
 
 def inspect_ranks(targets: Sequence[RankInfo]) -> tuple[tuple[Stack, ...], dict[str, Any]]:
@@ -93,8 +94,9 @@ def inspect_ranks(targets: Sequence[RankInfo]) -> tuple[tuple[Stack, ...], dict[
 
 def skip_parent(pid: int) -> int:
     """Return the worker of a process that has just reached its fork point, or else the process itself."""
-    is_parent = _read_file(f"/proc/{pid}/comm").strip() == fork_points.PROCESS_NAME
-    return min(list_descendants(pid), default=pid) if is_parent else pid
+    if _read_file(f"/proc/{pid}/comm").strip() != fork_points.PROCESS_NAME:
+        return pid
+    return min(list_descendants(pid), default=pid)
 
 
 def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Stack, dict[str, Any]]:
@@ -115,7 +117,7 @@ def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Sta
     pid = skip_parent(pid)
     state = _read_process_state(pid)
     after, stack_error = read_stacks(pid)
-    main_frames = next((_select_thread(threads).frames for threads in (after, before) if threads), ())
+    main_frames = _select_frames(after or before)
     elapsed = max(time.monotonic() - started_at, 0.001)
     calls, transfers = read_dump(target.collectives_file)
     cpu_share = round(max(0.0, _read_cpu_seconds(pid) - initial_cpu_seconds) / elapsed, 2)
@@ -146,13 +148,15 @@ def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Sta
     return summary, details
 
 
-def _select_thread(threads: "Sequence[ThreadStack]") -> "ThreadStack":
-    """Return the main thread, unless it only serves a Ray actor whose methods run in other threads."""
-    main = threads[0]
-    if not main.frames or not main.frames[0].endswith(" main_loop"):
+def _select_frames(threads: "Sequence[ThreadStack]") -> tuple[str, ...]:
+    """Return the frames of the main thread, unless it only serves a Ray actor whose methods run in other threads."""
+    if not threads:
+        return ()
+    main = threads[0].frames
+    if not main or not main[0].endswith(" main_loop"):
         return main
-    executors = [thread for thread in threads[1:] if thread.name.startswith(("AsyncIO", "Dummy")) and thread.frames]
-    return max(executors, key=lambda thread: len(thread.frames), default=main)
+    executors = [thread.frames for thread in threads[1:] if thread.name.startswith(("AsyncIO", "Dummy"))]
+    return max(filter(None, executors), key=len, default=main)
 
 
 def _inspect_children(pids: list[int], deadline: float) -> dict[str, Any]:
@@ -292,13 +296,14 @@ def read_dump(file: Path) -> tuple[tuple[Collective, ...], tuple[Transfer, ...]]
         return (), ()
     entries = [entry for record in records for entry in record.entries]
     members = {name: ranks for record in records for name, ranks in record.members.items()}
-    # The entry that closes a batch of transfers is not marked as one, and repeats the number of the previous collective.
-    collectives = tuple(
-        _to_collective(entry)
-        for before, entry in pairwise([None, *entries])
-        if entry and not entry.is_p2p and not (before and before.is_p2p and entry.profiling_name.endswith(":coalesced"))
-    )
-    return collectives, _find_unfinished_transfers(entries, members)
+    collectives, follows_transfer = [], False
+    for entry in entries:
+        # The entry that closes a batch of transfers is not marked as one, and repeats the number of the previous collective.
+        closes_batch = follows_transfer and entry.profiling_name.endswith(":coalesced")
+        if not entry.is_p2p and not closes_batch:
+            collectives.append(_to_collective(entry))
+        follows_transfer = entry.is_p2p
+    return tuple(collectives), _find_unfinished_transfers(entries, members)
 
 
 def _find_unfinished_transfers(entries: Sequence[_Entry], members: dict[str, list[int]]) -> tuple[Transfer, ...]:
@@ -312,10 +317,12 @@ def _find_unfinished_transfers(entries: Sequence[_Entry], members: dict[str, lis
         group, operation = entry.process_group[0], entry.profiling_name.rpartition(":")[2]
         if operation == "coalesced":
             batch = batched.pop(group, [])
-            unfinished += [] if entry.retired else batch
+            if not entry.retired:
+                unfinished += batch
         elif entry.is_p2p and not entry.retired and (match := _TRANSFER.match(operation)):
-            ranks = members.get(group, [])
-            peer = ranks[int(match[2])] if match[2] and int(match[2]) < len(ranks) else None
+            ranks, peer = members.get(group, []), None
+            if match[2] and int(match[2]) < len(ranks):
+                peer = ranks[int(match[2])]
             batched.setdefault(group, []).append(Transfer(is_send=match[1] == "send", peer=peer))
     unfinished += [transfer for batch in batched.values() for transfer in batch]
     return tuple(dict.fromkeys(unfinished))

@@ -120,8 +120,10 @@ class DiagnosticsRecorder:
             reading = loop.run_in_executor(self.port_thread, describe_ports)
             header["rdma_ports"] = await asyncio.wait_for(reading, PORTS_TIMEOUT_SECONDS)
         data = json.dumps(redact_document(header | details), indent=1).encode()
-        name = f"a{attempt}/slot-{slot:05d}" + (f"-{number}" if number else "") + ".json"
-        if uri := await self._upload(name, data):
+        name = f"a{attempt}/slot-{slot:05d}"
+        if number:
+            name += f"-{number}"
+        if uri := await self._upload(f"{name}.json", data):
             self._publish(replace(summary, stacks=stacks, uri=uri))
 
     def _publish(self, diagnostics: Diagnostics) -> None:

@@ -47,7 +47,9 @@ def find_rank_pids(attempt_dir: Path) -> dict[int, int | None]:
     for local_rank, file in enumerate(sorted(attempt_dir.glob("progress-" + "[0-9]" * 5))):
         with closing(ProgressReader(file)) as reader:
             progress = reader.read()
-        candidates = [registered[local_rank].pid] if local_rank in registered else []
+        candidates = []
+        if local_rank in registered:
+            candidates.append(registered[local_rank].pid)
         if progress is not None and progress.phase is not Phase.INIT:  # The agent writes the first record.
             candidates.append(progress.pid)
         pids[int(file.name.partition("-")[2])] = next(filter(procfs.is_running, candidates), None)
@@ -62,10 +64,12 @@ def locate_sample(frames: Sequence[Frame]) -> tuple[str, Activity | None]:
     for frame in frames[: index + 1]:
         if frame.filename.endswith("/torch/nn/modules/module.py"):
             break  # The callers of a module that computes are not waiting.
-        if activity := next((kind for path, kind in _ACTIVITIES.items() if path in frame.filename), None):
-            return format_frame(own), activity
-    is_waiting = Path(own.filename).is_file() and _WAITING_CALL.search(linecache.getline(own.filename, own.line))
-    return format_frame(own), Activity.RESULT if is_waiting else None
+        for path, activity in _ACTIVITIES.items():
+            if path in frame.filename:
+                return format_frame(own), activity
+    if Path(own.filename).is_file() and _WAITING_CALL.search(linecache.getline(own.filename, own.line)):
+        return format_frame(own), Activity.RESULT
+    return format_frame(own), None
 
 
 class Tally:
@@ -100,15 +104,15 @@ def sample_loader_worker(pid: int, tally: Tally) -> None:
         for depth, frame in enumerate(thread.frames):
             if frame.filename.endswith(_LOADER_LOOP[0]) and frame.name == _LOADER_LOOP[1]:
                 frames = thread.frames[: depth + 1]  # A forked worker still has the frames of its rank above these.
-                if (
-                    depth
-                    and frames[-2].filename.endswith("/multiprocessing/queues.py")
-                    and frames[-2].name.endswith("get")
-                ):
+                if depth and _is_waiting_for_task(frames[-2]):
                     tally.add(frames, (format_frame(frame), Activity.IDLE))
                 else:
                     tally.add(frames, (locate_sample(frames)[0], None))
                 return
+
+
+def _is_waiting_for_task(frame: Frame) -> bool:
+    return frame.filename.endswith("/multiprocessing/queues.py") and frame.name.endswith("get")
 
 
 def _list_python_children(pid: int) -> list[int]:
@@ -134,6 +138,7 @@ def sample_rank(rank: int, pid: int | None, seconds: float) -> RankSamples:
         if time.monotonic() >= deadline:
             break
         time.sleep(INTERVAL_SECONDS)
+    problem = error or "its main thread runs no Python code"
     return RankSamples(
         rank=rank,
         samples=main.places.total(),
@@ -142,14 +147,16 @@ def sample_rank(rank: int, pid: int | None, seconds: float) -> RankSamples:
         loader_places=loader.list_places(),
         loader_stacks=loader.list_stacks(),
         is_stopped=is_stopped,
-        error=None if main.places else error or "its main thread runs no Python code",
+        error=None if main.places else problem,
     )
 
 
 def sample_pod(seconds: float, environ: Mapping[str, str]) -> list[RankSamples]:
     """Sample all ranks of the pod's latest attempt at the same time."""
     attempt_dir = find_latest_attempt(environ)
-    pids = find_rank_pids(attempt_dir) if attempt_dir else {}
+    if attempt_dir is None:
+        return []
+    pids = find_rank_pids(attempt_dir)
     with ThreadPoolExecutor(len(pids) or 1) as pool:
         return list(pool.map(lambda rank: sample_rank(rank, pids[rank], seconds), pids))
 

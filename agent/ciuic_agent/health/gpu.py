@@ -61,12 +61,16 @@ class GpuMonitor:
     def faults(self) -> tuple[GpuFault, ...]:
         """The current GPU faults. Poll this property, because an unresponsive driver does not trigger `on_change`."""
         is_unresponsive = time.monotonic() - self._query_started_at > DRIVER_TIMEOUT_SECONDS
-        return (*self._faults, GpuFault(gpu=0, unresponsive=True)) if is_unresponsive else self._faults
+        if is_unresponsive:
+            return (*self._faults, GpuFault(gpu=0, unresponsive=True))
+        return self._faults
 
     @property
     def usage(self) -> tuple[GpuUsage, ...]:
         """The latest metrics of each GPU. The result is empty if they are out of date."""
-        return self._usage if time.monotonic() - self._sampled_at <= MAX_SAMPLE_AGE_SECONDS else ()
+        if time.monotonic() - self._sampled_at > MAX_SAMPLE_AGE_SECONDS:
+            return ()
+        return self._usage
 
     def get_diagnostics(self) -> dict[str, Any]:
         """Return the GPU faults and the last sampled usage counters, which usually predate a rank's exit."""
@@ -153,7 +157,7 @@ class GpuMonitor:
             xids = [xid for xid, seen_at in self._errors.get(gpu, {}).items() if seen_at > since]
             if state.lost:
                 xids = [LOST_XID]
-            faults += [
-                GpuFault(gpu=gpu, xid=xid, recovery=state.recovery) for xid in xids or [0] if xid or state.recovery
-            ]
+            if state.recovery and not xids:
+                xids = [0]  # The driver can require a recovery without an XID.
+            faults += [GpuFault(gpu=gpu, xid=xid, recovery=state.recovery) for xid in xids if xid or state.recovery]
         return tuple(faults)

@@ -104,6 +104,10 @@ def _read_state(device: Any) -> GpuState:
 
 
 def _read_usage(device: Any) -> GpuUsage:
+    """Return the readings of one GPU. A reading that the GPU does not support stays None.
+
+    To add one, give `GpuUsage` a field and set it here. The monitor, the reports and the diagnostics pass on every field.
+    """
     counters: dict[str, Any] = {}
     with suppress(NVMLError):
         memory = pynvml.nvmlDeviceGetMemoryInfo(device)

@@ -60,11 +60,14 @@ class Headroom:
 
 def update_warnings(previous: Mapping[str, str], headrooms: Iterable[Headroom]) -> dict[str, str]:
     """Return the warning for each resource that is running low. Warnings in `previous` keep their text."""
-    return {
-        headroom.resource: previous.get(headroom.resource, headroom.message)
-        for headroom in headrooms
-        if headroom.free_fraction < headroom.threshold + (HYSTERESIS_FRACTION if headroom.resource in previous else 0.0)
-    }
+    warnings = {}
+    for headroom in headrooms:
+        threshold = headroom.threshold
+        if headroom.resource in previous:
+            threshold += HYSTERESIS_FRACTION
+        if headroom.free_fraction < threshold:
+            warnings[headroom.resource] = previous.get(headroom.resource, headroom.message)
+    return warnings
 
 
 def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator[Headroom]:
@@ -97,15 +100,14 @@ def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator
             message = f"has {free} left in {volume.path}; {remedy}"
             yield Headroom(resource=volume.path, free_fraction=free_fraction, message=message)
         if volume.total_inodes and 0 <= volume.free_inodes < SUFFICIENT_INODES:  # Ceph reports -1
-            location = (
-                "on its node's disk, and the kubelet evicts pods below 5% free inodes"
-                if volume.is_node_disk
-                else f"in {volume.path}"
-            )
+            location, threshold = f"in {volume.path}", MIN_FREE_FRACTION
+            if volume.is_node_disk:
+                location = "on its node's disk, and the kubelet evicts pods below 5% free inodes"
+                threshold = MIN_NODE_FREE_FRACTION
             yield Headroom(
                 resource=f"files {volume.path}",
                 free_fraction=volume.free_inodes / volume.total_inodes,
-                threshold=MIN_NODE_FREE_FRACTION if volume.is_node_disk else MIN_FREE_FRACTION,
+                threshold=threshold,
                 message=f"has {volume.free_inodes} inodes left {location}; delete unused files",
             )
 

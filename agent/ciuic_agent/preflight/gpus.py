@@ -22,7 +22,7 @@ from ciuic_api import signatures
 from ciuic_api.signatures import Scope, Signature
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import GpuFault
-from ciuic_api.wire.preflight import GpuFact, PreflightProblem, Severity
+from ciuic_api.wire.preflight import GpuFact, PreflightProblem, make_warning
 
 PROBE_SCRIPT = Path(probes.__file__).with_name("gpu_probe.py")
 TIMEOUT_SECONDS = 60.0
@@ -50,7 +50,9 @@ class CallError(msgspec.Struct, frozen=True):
     """The result of the call, or 0 if the library or the function does not exist."""
 
     def __str__(self) -> str:
-        return f"{self.function} returned error {self.code}" if self.code else f"{self.function} is not available"
+        if self.code:
+            return f"{self.function} returned error {self.code}"
+        return f"{self.function} is not available"
 
 
 class Gpu(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,7 +104,7 @@ def check_gpus(config: AgentConfig, environ: Mapping[str, str]) -> GpuCheck:
         seen = _run_probe(find_rank_python(config, environ) or sys.executable, config.ranks_per_node, environ)
     except subprocess.TimeoutExpired:
         message = f"the GPU probe did not finish within {TIMEOUT_SECONDS:.0f} s"
-        warning = _warn("GpuNotVerified", message, "if training does not start, check the node with nvidia-smi")
+        warning = make_warning("GpuNotVerified", message, "if training does not start, check the node with nvidia-smi")
         return GpuCheck(facts=describe_unknown("the probe timed out").facts, warnings=(warning,))
     except OSError:
         return describe_unknown("the probe could not run")
@@ -124,7 +126,7 @@ def describe_as_warning(fault: GpuFault) -> PreflightProblem:
     """Return the finding that stands for a fault if `preflight.mode` is Warn."""
     signature = signatures.find_signature(fault.signature)
     assert signature is not None
-    return _warn(signature.name, f"the GPU probe failed: {fault.detail}", signature.remedy.en.rstrip("."))
+    return make_warning(signature.name, f"the GPU probe failed: {fault.detail}", signature.remedy.en.rstrip("."))
 
 
 def _run_probe(python: str, count: int, environ: Mapping[str, str]) -> Observations:
@@ -162,8 +164,10 @@ def judge_gpus(
         # Ranks can share a GPU, so their number alone does not prove that one is missing.
         expected = min(needed, max(seen.nvml_count, device_files)) if can_count else 0
         fault = _judge_devices(seen.gpus, expected)
-    warnings = _list_warnings(seen.gpus, needed) if fault is None else ()
-    return GpuCheck(facts=_list_facts(seen, fault), fault=fault, warnings=warnings)
+    facts = _list_facts(seen, fault)
+    if fault is not None:
+        return GpuCheck(facts=facts, fault=fault)
+    return GpuCheck(facts=facts, warnings=_list_warnings(seen.gpus, needed))
 
 
 def _judge_initialization(seen: Observations, is_restricted: bool, is_environment_known: bool) -> GpuFault | None:
@@ -199,18 +203,22 @@ def _list_warnings(gpus: Sequence[Gpu], needed: int) -> tuple[PreflightProblem, 
     warnings = []
     if 0 < len(gpus) < needed:
         message = f"CUDA finds {len(gpus)} of the {needed} GPUs that ranksPerNode requests"
-        warnings.append(_warn("GpuCountLow", message, "check CUDA_VISIBLE_DEVICES and whether the node shares GPUs"))
+        warnings.append(
+            make_warning("GpuCountLow", message, "check CUDA_VISIBLE_DEVICES and whether the node shares GPUs")
+        )
     most_links = max((gpu.active_nvlinks or 0 for gpu in gpus), default=0)
     for index, gpu in enumerate(gpus):
         if gpu.is_remap_pending:
             message = f"GPU {index} has a pending row remap after a memory error"
-            warnings.append(_warn("GpuRemapPending", message, "reset the GPU (nvidia-smi -r) when it is idle"))
+            warnings.append(make_warning("GpuRemapPending", message, "reset the GPU (nvidia-smi -r) when it is idle"))
         if gpu.is_fabric_ready is False:
             message = f"GPU {index} has not registered with Fabric Manager"
-            warnings.append(_warn("GpuFabricNotReady", message, "check the log of nvidia-fabricmanager on the node"))
+            warnings.append(
+                make_warning("GpuFabricNotReady", message, "check the log of nvidia-fabricmanager on the node")
+            )
         if gpu.active_nvlinks is not None and gpu.active_nvlinks < most_links:
             message = f"GPU {index} has {gpu.active_nvlinks} active NVLinks, but another has {most_links}"
-            warnings.append(_warn("NvLinkInactive", message, "check the links with nvidia-smi nvlink --status"))
+            warnings.append(make_warning("NvLinkInactive", message, "check the links with nvidia-smi nvlink --status"))
     return tuple({warning.code: warning for warning in reversed(warnings)}.values())
 
 
@@ -250,7 +258,3 @@ def _list_facts(seen: Observations, fault: GpuFault | None) -> dict[str, str]:
 
 def _make_fault(signature: Signature, detail: str, gpu: int = 0) -> GpuFault:
     return GpuFault(gpu=gpu, signature=signature.name, detail=detail)
-
-
-def _warn(code: str, message: str, remedy: str) -> PreflightProblem:
-    return PreflightProblem(code=code, message=message, remedy=remedy, severity=Severity.WARNING)

@@ -21,7 +21,7 @@ from ciuic_api.wire.preflight import (
     PreflightProblem,
     Probe,
     ProbeTarget,
-    Severity,
+    make_warning,
 )
 
 UPDATE_ADVICE = "apply the job again with"
@@ -37,7 +37,9 @@ def check_network(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
     if config.interface is not None:
         return resolve_interfaces(config, environ, list_interfaces(pod_address))
     stats = psutil.net_if_stats().get(find_interface_name(pod_address) or "")
-    return Preflight(facts={"MTU": str(stats.mtu)} if stats else {})
+    if stats is None:
+        return Preflight()
+    return Preflight(facts={"MTU": str(stats.mtu)})
 
 
 def list_interfaces(pod_address: str) -> list[Interface]:
@@ -73,7 +75,9 @@ def list_interfaces(pod_address: str) -> list[Interface]:
 def has_lost_link(interfaces: Sequence[Interface]) -> bool:
     """Return whether an interface that was up has gone down or disappeared."""
     names = [entry.name for entry in interfaces if entry.up]
-    stats = psutil.net_if_stats() if names else {}
+    if not names:
+        return False
+    stats = psutil.net_if_stats()
     return any(name not in stats or not stats[name].isup for name in names)
 
 
@@ -136,24 +140,18 @@ def _explain_unusable(pattern: str, matched: Sequence[Interface], available: Seq
 
 def _find_overrides(variables: Sequence[str], environ: Mapping[str, str]) -> Iterator[PreflightProblem]:
     if overrides := [f"{name}={environ[name]}" for name in variables if name in environ]:
-        yield PreflightProblem(
-            code="InterfaceOverridden",
-            message=f"network.interface is overridden by {' and '.join(overrides)}",
-            remedy="unless this is intended, remove the variable from the pod template or the image",
-            severity=Severity.WARNING,
-        )
+        message = f"network.interface is overridden by {' and '.join(overrides)}"
+        remedy = "unless this is intended, remove the variable from the pod template or the image"
+        yield make_warning("InterfaceOverridden", message, remedy)
 
 
 def _find_overlap(usable: Sequence[Interface], available: Sequence[Interface]) -> Iterator[PreflightProblem]:
     for subnet in (get_subnet(entry.address) for entry in usable):
         sharing = [entry for entry in available if entry.up and get_subnet(entry.address) == subnet]
         if len(sharing) > 1:
-            yield PreflightProblem(
-                code="OverlappingSubnets",
-                message=f"interfaces {_join_names(sharing)} share the subnet {subnet}, so traffic may use the wrong one",
-                remedy="give each interface its own subnet, or configure source-based routing",
-                severity=Severity.WARNING,
-            )
+            message = f"interfaces {_join_names(sharing)} share the subnet {subnet}, so traffic may use the wrong one"
+            remedy = "give each interface its own subnet, or configure source-based routing"
+            yield make_warning("OverlappingSubnets", message, remedy)
             return
 
 

@@ -240,8 +240,9 @@ class PreflightRunner:
                 return
 
     def _run_checks(self) -> Preflight:
-        port = self._checked.benchmark_port if self._checked is not None else 0
-        if not port:
+        if self._checked is not None and self._checked.benchmark_port:
+            port = self._checked.benchmark_port
+        else:
             with self._launcher.listen_on_free_port() as listener:
                 port = listener.getsockname()[1]
         return replace(run_checks(self._config, self._environ), benchmark_port=port)

@@ -87,7 +87,9 @@ def check_software(config: AgentConfig, environ: Mapping[str, str]) -> Preflight
 def read_nccl_version(config: AgentConfig, environ: Mapping[str, str]) -> tuple[int, int] | None:
     """Return the major and minor version of the image's NCCL, or None. NVIDIA's images have a variable, but no package."""
     interpreter = _inspect_python(config, environ)
-    package = _read_package_versions(interpreter.path)["NCCL"] if interpreter is not None else ""
+    package = ""
+    if interpreter is not None:
+        package = _read_package_versions(interpreter.path)["NCCL"]
     for text in (package, environ.get("NCCL_VERSION", "")):
         if match := re.match(r"v?(\d{1,3})\.(\d{1,3})", text):
             return int(match[1]), int(match[2])
@@ -116,8 +118,11 @@ def _read_package_versions(path: list[str]) -> dict[str, str]:
     versions = {}
     for label, names in PACKAGES.items():
         package = next((found for name in names for found in metadata.distributions(name=name, path=path)), None)
-        versions[label] = package.version if package is not None else "no package"
-        if package is not None and label == "torch":
+        if package is None:
+            versions[label] = "no package"
+            continue
+        versions[label] = package.version
+        if label == "torch":
             file = Path(str(package.locate_file("torch/version.py")))
             versions["CUDA"] = _search_file(file, r"(?m)^cuda\b.*= *['\"](\d+\.\d+)")
     return versions
@@ -128,11 +133,13 @@ def _check_driver(cuda: str, driver_cuda: int, severity: Severity) -> tuple[Pref
     needed, supported = int(cuda.partition(".")[0] or 0), driver_cuda // 1000
     if not supported or supported >= needed:
         return ()
-    target = f" to {MINIMUM_DRIVERS[needed]} or later" if needed in MINIMUM_DRIVERS else ""
+    upgrade = "upgrade the driver"
+    if needed in MINIMUM_DRIVERS:
+        upgrade += f" to {MINIMUM_DRIVERS[needed]} or later"
     message = (
         f"PyTorch needs CUDA {cuda}, but the NVIDIA driver only supports CUDA {supported}.{driver_cuda % 1000 // 10}"
     )
-    remedy = f"upgrade the driver{target}, or use an image built for CUDA {supported}"
+    remedy = f"{upgrade}, or use an image built for CUDA {supported}"
     return (PreflightProblem(code="DriverTooOld", message=message, remedy=remedy, severity=severity),)
 
 

@@ -44,6 +44,7 @@ MAX_PENDING_BYTES = 128 * 1024**2
 """The chunks that are being downloaded take at most this much of the pod's memory, which may have a low limit."""
 COMPLETE = "complete"
 UPLOAD_AGAIN = "Start the job again with `kubectl deepseek run --data`, which uploads what is missing."
+RESTORE_OBJECT = "Restore the object, or start a new job."
 MORE_SPACE = (
     "Request enough ephemeral-storage in spec.resources, so that the pod gets a node with room, or keep the data on a volume"
     " and use --mount."
@@ -94,7 +95,9 @@ class _InBucket:
     def read_manifest(self) -> Manifest:
         content = call_with_retries(partial(self._pin_listing, open_store(self._run)))
         self._objects, is_file = msgspec.json.decode(content, type=tuple[list[ObjectInfo], bool])
-        prefix = self._key[: self._key.rfind("/") + 1] if is_file else f"{self._key.rstrip('/')}/"
+        prefix = f"{self._key.rstrip('/')}/"
+        if is_file:
+            prefix = self._key[: self._key.rfind("/") + 1]
         files = [File(entry.key.removeprefix(prefix), entry.size_bytes) for entry in self._objects]
         chunks = [
             Chunk(entry.key, min(PART_BYTES, entry.size_bytes - offset), offset)
@@ -131,7 +134,7 @@ class _InBucket:
     def _explain_change(self, key: str) -> PreparationError:
         return PreparationError(
             f"{self.store.get_uri(key)} has changed since the job started, so its pods would train on different data.",
-            "Restore the object, or start a new job.",
+            RESTORE_OBJECT,
         )
 
 
@@ -141,24 +144,25 @@ def fetch_datasets(config: AgentConfig, announce: Callable[[str, str | None], No
     With `has_run`, the job has had its data before, so no error is permanent.
     """
     for dataset in config.datasets:
-        is_uploaded = not dataset.source.startswith("s3://")
-        subject = f"The dataset for {dataset.path}" if is_uploaded else f"The dataset {dataset.source}"
+        if dataset.source.startswith("s3://"):
+            subject, remedy_if_missing = f"The dataset {dataset.source}", RESTORE_OBJECT
+            open_source: type[_Uploaded | _InBucket] = _InBucket
+        else:
+            subject, remedy_if_missing = f"The dataset for {dataset.path}", UPLOAD_AGAIN
+            open_source = _Uploaded
         try:
             if _read_progress(config, dataset) != COMPLETE:
-                _download(config, dataset, (_Uploaded if is_uploaded else _InBucket)(config, dataset), announce)
+                _download(config, dataset, open_source(config, dataset), announce)
             continue
         except PreparationError as error:
             cause, remedy = error.cause, error.remedy
         except (ObjectNotFoundError, msgspec.DecodeError) as error:
-            cause = f"{subject} is incomplete: {error}."
-            remedy = UPLOAD_AGAIN if is_uploaded else "Restore the object, or start a new job."
+            cause, remedy = f"{subject} is incomplete: {error}.", remedy_if_missing
         except StoreError as error:
-            cause, remedy = (
-                f"{subject} cannot be read: {error}.",
-                "It is read with the endpoint and the keys of the store.",
-            )
+            cause = f"{subject} cannot be read: {error}."
             if not isinstance(error, StoreRejectedError):
                 raise PreparationError(cause, "Check the store. The pod keeps trying.", is_permanent=False) from error
+            remedy = "It is read with the endpoint and the keys of the store."
         except OSError as error:
             cause = f"{subject} cannot be written: {error}."
             remedy = MORE_SPACE if error.errno in (errno.ENOSPC, errno.EDQUOT) else "Choose another path in --data."
@@ -176,8 +180,11 @@ def _download(
     directory, files = Path(dataset.path), manifest.files
     if manifest.is_file and not dataset.path.endswith("/"):
         directory, files = directory.parent, [File(directory.name, total_bytes)]
-    if invalid := next((file for file in files if not is_plain_path(file.name)), None):
-        raise PreparationError(f"The dataset has the name {invalid.name!r:.200}, which no file can have.", "Rename it.")
+    for file in files:
+        if not is_plain_path(file.name):
+            raise PreparationError(
+                f"The dataset has the name {file.name!r:.200}, which no file can have.", "Rename it."
+            )
     directory.mkdir(parents=True, exist_ok=True)
     _check_space(config, directory, total_bytes, done_bytes)
 
@@ -283,7 +290,9 @@ class _FileWriter:
                 raise OSError(errno.ELOOP, "a directory is a link", str(path.parent))
             path.parent.mkdir(parents=True, exist_ok=True)
             self._last_parent = path.parent
-        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | (0 if offset else os.O_TRUNC)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
+        if not offset:
+            flags |= os.O_TRUNC
         with os.fdopen(os.open(path, flags, 0o644), "wb") as output:
             output.seek(offset)
             output.write(piece)

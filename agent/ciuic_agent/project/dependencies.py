@@ -56,7 +56,8 @@ def _apply_source(project: PythonProject, line: str) -> str:
     """Follow [tool.uv.sources], because the index may have an unrelated package with the same name."""
     name, extras = parse_requirement(line)
     sources = project.get_table("tool", "uv", "sources").get(name, [])
-    sources = sources if isinstance(sources, list) else [sources]
+    if not isinstance(sources, list):
+        sources = [sources]
     if all("index" in source for source in sources):
         return line
     source = sources[0]
@@ -69,7 +70,9 @@ def _apply_source(project: PythonProject, line: str) -> str:
         url = (project.directory / source["path"]).resolve().as_uri()
     elif "git" in source:
         revision = source.get("rev") or source.get("tag") or source.get("branch")
-        url = "git+" + source["git"].removeprefix("git+") + (f"@{revision}" if revision else "")
+        url = "git+" + source["git"].removeprefix("git+")
+        if revision:
+            url += f"@{revision}"
     else:
         url = source["url"]
     if "subdirectory" in source:
@@ -80,23 +83,32 @@ def _apply_source(project: PythonProject, line: str) -> str:
 def find_mismatched_libraries(lines: Sequence[str], site_dir: str, image_dirs: Sequence[str]) -> list[str]:
     """Return the image's MATCHED_LIBRARIES that a project does not need, if it has installed its own version of one."""
 
-    def find(name: str, path: Sequence[str]) -> metadata.Distribution | None:
-        return next(iter(metadata.distributions(name=name, path=list(path))), None)
+    needed = _collect_needed_packages(lines, [site_dir, *image_dirs])
+    in_image = [name for name in MATCHED_LIBRARIES if _find_package(name, image_dirs)]
+    if not any(name in needed and _find_package(name, [site_dir]) for name in in_image):
+        return []
+    return [name for name in in_image if name not in needed]
 
-    pending, needed = list(lines), set()
+
+def _find_package(name: str, path: Sequence[str]) -> metadata.Distribution | None:
+    return next(iter(metadata.distributions(name=name, path=list(path))), None)
+
+
+def _collect_needed_packages(lines: Sequence[str], path: Sequence[str]) -> set[str]:
+    """Return the installed packages that some requirements need, directly or through other packages."""
+    pending, visited = list(lines), set()
     for line in pending:
         name, extras = parse_requirement(line)
         for extra in ("", *extras):
-            if name and (name, extra) not in needed and (package := find(name, [site_dir, *image_dirs])):
-                needed.add((name, extra))
-                for requirement in package.requires or ():
-                    marker = _EXTRA_MARKER.search(requirement)
-                    if extra == (normalize_name(marker[1]) if marker else ""):
-                        pending.append(requirement)
-    in_image = [name for name in MATCHED_LIBRARIES if find(name, image_dirs)]
-    if not any((name, "") in needed and find(name, [site_dir]) for name in in_image):
-        return []
-    return [name for name in in_image if (name, "") not in needed]
+            if name and (name, extra) not in visited and (package := _find_package(name, path)):
+                visited.add((name, extra))
+                pending += [requirement for requirement in package.requires or () if _get_extra(requirement) == extra]
+    return {name for name, _ in visited}
+
+
+def _get_extra(requirement: str) -> str:
+    marker = _EXTRA_MARKER.search(requirement)
+    return normalize_name(marker[1]) if marker else ""
 
 
 def get_marker(line: str) -> str:

@@ -130,12 +130,15 @@ class Project:
 
     def _announce(self, activity: str, detail: str | None = None, *, keeps_problem: bool = True) -> None:
         """Report an activity. A problem stays until a retry has succeeded, so that its alert is sent only once."""
-        state = self.state if self.state is not None and keeps_problem else Preparation()
+        state = self.state
+        if state is None or not keeps_problem:
+            state = Preparation()
         if detail is None and (self.state is None or self.state.message != activity):
             logger.info("%s", activity[0].lower() + activity[1:])
         self._publish(replace(state, message=activity, detail=detail or ""))
 
     def _prepare_once(self, *, has_run: bool) -> bool:
+        """Run the steps in the module's description, skipping those that are done. This blocks, and runs in a thread."""
         fetch_datasets(self._config, self._announce, has_run=has_run)
         if not self._digest:
             return False

@@ -163,14 +163,17 @@ class Installer:
         self._environ |= {"TMPDIR": str(self._temporary_dir), "PYTHONUNBUFFERED": "1"}
 
     def install(self) -> None:
-        """Install the requirements from the beginning. Raises PreparationError, StoreError or OSError."""
+        """Create a new environment and install the requirements, in the versions that the job's first pod has recorded.
+
+        The image's PyTorch packages are `protected`: pip must keep their versions. Raises PreparationError, StoreError or OSError.
+        """
         text = self._read_requirements()
         image = self._create_environment()
         protected = {} if REPLACE_TORCH in text else list_torch_packages(image.path)
         identity = repr((image.version, image.machine, sorted(protected.items()), self._config.requirements))
         image_hash = hashlib.sha256(identity.encode()).hexdigest()[:12]
         recorded = self._repository.read_requirements(self._digest, image_hash)
-        if recorded is None:
+        if recorded is None:  # This pod may be the first.
             self._install_requested(image, protected, ())
             recorded = self._repository.record_requirements(self._digest, image_hash, self._freeze(image))
             if recorded != self._freeze(image):
@@ -237,40 +240,41 @@ class Installer:
         if hidden := find_mismatched_libraries([*pinned, *lines], str(site_dir), image.site_dirs):
             logger.info("hiding the image's %s, which may not work with the project's versions", ", ".join(hidden))
             self._expose_image(image, hidden)
-        has_src_layout = (directory / "src").is_dir() and not (directory / "src/__init__.py").exists()
-        sources = directory / "src" if has_src_layout else directory
-        # A package comes before the image's copy of it, which the import hook of an editable installation would not.
-        # Other projects come last, so that a directory such as datasets/ hides nothing.
-        file = site_dir / ("project.pth" if project.is_package else "zzz-project.pth")
-        file.write_text(f"import sys; sys.path.append({str(sources)!a})\n")
+        _add_sources_to_path(project, directory, site_dir)
+
+    def _export_lock(self, project: PythonProject, *, keeps_torch: bool) -> list[str]:
+        """Return the lines of a requirements file with the versions in uv.lock."""
+        exported = self._temporary_dir / "locked.txt"
+        command = [str(self._provide_uv()), "export", "--quiet", "--frozen", "--no-hashes", "--no-annotate"]
+        command += ["--no-header", "--no-default-groups", f"--project={project.directory}", f"--output-file={exported}"]
+        if keeps_torch:
+            command.append("--prune=torch")
+        for name in self._extras:
+            if name in project.groups and name not in project.extras:
+                command.append(f"--group={name}")
+            else:
+                command.append(f"--extra={name}")
+        output = self._run(command, self._environ, lambda line: logger.info("uv: %s", line))
+        if not exported.exists():
+            cause = f"uv cannot read {LOCK_FILE}: {redact(' '.join(output[-5:])).rstrip('.') or 'it was killed'}."
+            raise PreparationError(cause, "Check the extras, and run `uv lock`.", is_permanent=bool(output))
+        return exported.read_text().splitlines()
 
     def _install_locked(
         self, project: PythonProject, site_dir: Path, protected: Mapping[str, str]
     ) -> tuple[list[str], list[str]]:
         """Install the versions in the lock. Return them, and the requirements that pip must still fit to PyTorch."""
-        exported = self._temporary_dir / "locked.txt"
-        command = [str(self._provide_uv()), "export", "--quiet", "--frozen", "--no-hashes", "--no-annotate"]
-        command += ["--no-header", "--no-default-groups", f"--project={project.directory}", f"--output-file={exported}"]
-        if protected:
-            command.append("--prune=torch")
-        for name in self._extras:
-            command.append(
-                f"--extra={name}" if name in project.extras or name not in project.groups else f"--group={name}"
-            )
-        output = self._run(command, self._environ, lambda line: logger.info("uv: %s", line))
-        if not exported.exists():
-            cause = f"uv cannot read {LOCK_FILE}: {redact(' '.join(output[-5:])).rstrip('.') or 'it was killed'}."
-            raise PreparationError(cause, "Check the extras, and run `uv lock`.", is_permanent=bool(output))
         pinned, unresolved = [], []
-        for line in exported.read_text().splitlines():
+        for line in self._export_lock(project, keeps_torch=bool(protected)):
             name = parse_requirement(line)[0]
             if name in TORCH_BUILDS or name in protected:
                 unresolved.append(re.sub(r"(==[\w.]+)\+[\w.]+", r"\1", line))  # Only PyTorch's index has 2.9.1+cpu.
             elif name:
                 pinned.append(line)
             elif line:  # uv writes the paths relative to the project.
-                option, path = ("--editable", line[3:]) if line.startswith("-e ") else ("--", line)
-                self._install_local([option, str(project.directory / path.partition(" ;")[0])])
+                option = "--editable" if line.startswith("-e ") else "--"
+                path = line.removeprefix("-e ").partition(" ;")[0]
+                self._install_local([option, str(project.directory / path)])
         self._install_lines(pinned, ["--no-deps"], {}, ())
         # A package that was compiled for the lock's PyTorch must cause a conflict now, and not a crash in a rank.
         for package in metadata.distributions(path=[str(site_dir)]):
@@ -336,8 +340,9 @@ class Installer:
         """Let the environment see the image's packages. To hide some, it gets a directory with links to all others."""
         lines = []
         for index, site_dir in enumerate(image.site_dirs):
-            directory = self._directory / f"image-{index}/site-packages" if hidden else Path(site_dir)
+            directory = Path(site_dir)
             if hidden:
+                directory = self._directory / f"image-{index}/site-packages"
                 directory.mkdir(parents=True)
                 for path in Path(site_dir).glob("*"):
                     if normalize_name(path.name.partition("-")[0]) not in hidden:
@@ -414,6 +419,16 @@ class Installer:
         return list(lines)
 
 
+def _add_sources_to_path(project: PythonProject, directory: Path, site_dir: Path) -> None:
+    """Let the environment import the project's own modules from its directory."""
+    has_src_layout = (directory / "src").is_dir() and not (directory / "src/__init__.py").exists()
+    sources = directory / "src" if has_src_layout else directory
+    # A package comes before the image's copy of it, which the import hook of an editable installation would not.
+    # Other projects come last, so that a directory such as datasets/ hides nothing.
+    name = "project.pth" if project.is_package else "zzz-project.pth"
+    (site_dir / name).write_text(f"import sys; sys.path.append({str(sources)!a})\n")
+
+
 def _find_bundled_pip() -> str:
     """Return the directory or ZIP file that contains the agent's copy of pip."""
     spec = importlib.util.find_spec("pip")
@@ -441,14 +456,18 @@ def _describe_package(package: metadata.Distribution) -> str:
     origin = msgspec.json.decode(text, type=_DirectUrl)
     if origin.vcs_info is None:  # The project's own packages are pinned with its code.
         return f"# {name} is installed from {redact(origin.url)}"
-    fragment = f"#subdirectory={origin.subdirectory}" if origin.subdirectory else ""
-    return f"{name} @ {origin.vcs_info['vcs']}+{origin.url}@{origin.vcs_info['commit_id']}{fragment}"
+    line = f"{name} @ {origin.vcs_info['vcs']}+{origin.url}@{origin.vcs_info['commit_id']}"
+    if origin.subdirectory:
+        line += f"#subdirectory={origin.subdirectory}"
+    return line
 
 
 def _identify_installation(python: Path) -> Path:
     """Return a path that is the same for all names of an interpreter. A virtual environment only links to its binary."""
     configuration = python.parent.parent / "pyvenv.cfg"
-    return (configuration if configuration.exists() else python).resolve()
+    if configuration.exists():
+        return configuration.resolve()
+    return python.resolve()
 
 
 def copy_console_scripts(python: Path, search_path: str, destination: Path) -> None:
@@ -506,14 +525,17 @@ def explain_pip_failure(
     constrained = re.findall(r"The user requested \(constraint\) ([\w.-]+)", text)
     if package := next((item for item in constrained if item in protected), None):
         wanted = re.search(rf"(?mi)^\s+((?:The user requested|\S+ \S+ depends on) {re.escape(package)}\b.*)", text)
-        detail = f" ({wanted[1].replace('The user requested', 'it asks for')})" if wanted else ""
+        cause = f"{name} needs another {package} than the image's {protected[package]}"
+        if wanted:
+            cause += f" ({wanted[1].replace('The user requested', 'it asks for')})"
         return PreparationError(
-            f"{name} needs another {package} than the image's {protected[package]}{detail}.",
+            f"{cause}.",
             f"Loosen that requirement or choose another image. To replace the image's PyTorch, add the line"
             f" `{REPLACE_TORCH}` to {name}.",
         )
     missing = re.search(r"No matching distribution found for (.+)", text)
-    if (broken := re.findall(r"after connection broken by '(\w+)", text)) and (missing or "Impossible" in text):
+    broken = re.findall(r"after connection broken by '(\w+)", text)
+    if broken and (missing or "Impossible" in text):
         return PreparationError(
             f"The package index {index} cannot be reached from the pod ({broken[-1]}).",
             "The pod keeps trying. If this lasts, set packageIndex.url to a mirror that the cluster can reach, in the"

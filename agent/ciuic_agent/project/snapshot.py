@@ -20,7 +20,7 @@ import time
 import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.project.errors import PreparationError
@@ -198,9 +198,9 @@ def _has_same_content(original: Path, other: Path) -> bool:
     expected, found = read_version(original), read_version(other)
     if expected is None or found is None or (expected.mode, expected.size_bytes) != (found.mode, found.size_bytes):
         return False
-    with original.open("rb") as first, other.open("rb") as second:
-        return _hash_file(first) == _hash_file(second)
+    return _hash_file(original) == _hash_file(other)
 
 
-def _hash_file(file: IO[bytes]) -> bytes:
-    return hashlib.file_digest(file, "sha256").digest()  # type: ignore[arg-type]
+def _hash_file(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()

@@ -19,7 +19,7 @@ from ciuic_agent.interpreter import find_trainer_python, is_python
 from ciuic_agent.rdma.ports import Port, list_ports
 from ciuic_agent.rdma.transport import has_detectable_transport
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight, PreflightProblem, Severity, Variable
+from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight, PreflightProblem, Severity, Variable, make_warning
 
 PROBE_BYTES = 128 * 2**20
 """This much memory must be registrable. It exceeds the default memlock limits, which range from 64 KiB to 64 MiB."""
@@ -103,7 +103,7 @@ def matches_hca(port: Port, pattern: str) -> bool:
 def _check_port(port: Port, inventory: Inventory) -> PreflightProblem | None:
     if port.state != "ACTIVE":
         remedy = "start the subnet manager" if port.state == "INIT" else "check the cable and the switch"
-        return _warn(
+        return make_warning(
             "RdmaPortDown", f"the port state is {port.state}", f"{remedy}, or exclude an unused port with NCCL_IB_HCA"
         )
     return _check_gids(port, inventory) or _check_registration(port, inventory)
@@ -117,11 +117,11 @@ def _check_gids(port: Port, inventory: Inventory) -> PreflightProblem | None:
         if int(index) in port.gids:
             return None
         remedy = "remove the variable, so that NCCL finds the index in each pod"
-        return _warn("RdmaGidIndexInvalid", f"NCCL_IB_GID_INDEX is {index}, but that GID is empty", remedy)
+        return make_warning("RdmaGidIndexInvalid", f"NCCL_IB_GID_INDEX is {index}, but that GID is empty", remedy)
     if _find_gid_index(port, inventory) is not None:
         return None
     remedy = "give the adapter an IP address in the pod with network.rdma.networks or the mode HostNetwork"
-    return _warn("RdmaGidMissing", "there is no RoCE v2 GID for an IP address of the pod", remedy)
+    return make_warning("RdmaGidMissing", "there is no RoCE v2 GID for an IP address of the pod", remedy)
 
 
 def _find_gid_index(port: Port, inventory: Inventory) -> int | None:
@@ -151,24 +151,26 @@ def _choose_gid_index(ports: Sequence[Port], inventory: Inventory) -> Preflight:
         return Preflight(variables=(Variable(name="NCCL_IB_GID_INDEX", value=str(indexes.pop()), reason=reason),))
     obstacle = "the version of NCCL is unknown" if version is None else "the ports need different indexes"
     message = f"NCCL before 2.26 cannot search a GID table with gaps ({', '.join(sparse)}), and {obstacle}"
-    return Preflight(findings=(_warn("RdmaGidTableSparse", message, "use an image with NCCL 2.26 or later"),))
+    return Preflight(findings=(make_warning("RdmaGidTableSparse", message, "use an image with NCCL 2.26 or later"),))
 
 
 def _check_registration(port: Port, inventory: Inventory) -> PreflightProblem | None:
-    code = 0 if inventory.registrations is None else inventory.registrations.get(port.device)
+    if inventory.registrations is None:
+        return None
+    code = inventory.registrations.get(port.device)
     if code == 0:
         return None
     if code is None:
         remedy = "install libibverbs1 and ibverbs-providers (or rdma-core) in the image"
-        return _warn("RdmaLibraryMissing", "the image has no libibverbs that supports the adapter", remedy)
+        return make_warning("RdmaLibraryMissing", "the image has no libibverbs that supports the adapter", remedy)
     if code in (errno.ENOMEM, errno.EPERM) and 0 <= inventory.memlock_bytes <= PROBE_BYTES:
-        return _warn(
+        return make_warning(
             "RdmaMemlockLow",
             f"memory cannot be registered because the memlock limit is {inventory.memlock_bytes // 1024} KiB",
             "set network.rdma.runAsRoot to true, or LimitMEMLOCK=infinity for the node's container runtime",
         )
     message = f"registering memory failed with the error '{os.strerror(code)}'"
-    return _warn("RdmaRegistrationFailed", message, "check the node's kernel log and RDMA driver")
+    return make_warning("RdmaRegistrationFailed", message, "check the node's kernel log and RDMA driver")
 
 
 def _find_mismatches(ports: Sequence[Port]) -> dict[str, PreflightProblem]:
@@ -186,7 +188,7 @@ def _find_mismatches(ports: Sequence[Port]) -> dict[str, PreflightProblem]:
         ),
     )
     return {
-        port.name: _warn(
+        port.name: make_warning(
             "RdmaPortMismatch",
             f"the link is {_describe_link(port)}, but the ports for training have {_describe_link(best)}",
             "check the cable, or select the ports for training with NCCL_IB_HCA",
@@ -210,15 +212,11 @@ def _group_problems(problems: Mapping[str, PreflightProblem]) -> list[PreflightP
 def _explain_no_device(inventory: Inventory, pattern: str) -> PreflightProblem:
     if inventory.ports:
         remedy = f"remove it, or choose from {', '.join(port.name for port in inventory.ports)}"
-        return _warn("RdmaDeviceMissing", f"NCCL_IB_HCA is {pattern:.200}, which selects no port", remedy)
+        return make_warning("RdmaDeviceMissing", f"NCCL_IB_HCA is {pattern:.200}, which selects no port", remedy)
     remedy = (
         "check that the node's RDMA driver is loaded and that the resource or claim in network.rdma provides a device"
     )
-    return _warn("RdmaDeviceMissing", "the container can open no device in /dev/infiniband", remedy)
-
-
-def _warn(code: str, message: str, remedy: str) -> PreflightProblem:
-    return PreflightProblem(code=code, message=message, remedy=remedy, severity=Severity.WARNING)
+    return make_warning("RdmaDeviceMissing", "the container can open no device in /dev/infiniband", remedy)
 
 
 # --- The preflight check of a pod's RDMA devices ---
@@ -242,19 +240,20 @@ def check_rdma(
     except (OSError, subprocess.TimeoutExpired) as error:
         message = f"the RDMA memory registration test could not run: {error}"
         remedy = "put a Python with ctypes on the container's PATH, or test the adapters with ibv_rc_pingpong"
-        notes.append(
-            PreflightProblem(code="RdmaNotVerified", message=message, remedy=remedy, severity=Severity.WARNING)
-        )
+        notes.append(make_warning("RdmaNotVerified", message, remedy))
+    nccl_version = None
+    if any(map(_has_sparse_gids, ports)):  # Only then is it worth starting the image's Python.
+        nccl_version = read_nccl_version(config, environ)
     inventory = Inventory(
         ports=ports,
         addresses={entry.address for entries in psutil.net_if_addrs().values() for entry in entries},
         settings=read_nccl_settings(environ),
         registrations=registrations,
         memlock_bytes=resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
-        nccl_version=read_nccl_version(config, environ) if any(map(_has_sparse_gids, ports)) else None,
+        nccl_version=nccl_version,
     )
     result = select_ports(inventory, config.require_rdma)
-    return msgspec.structs.replace(result, findings=(*result.findings, *notes))
+    return replace(result, findings=(*result.findings, *notes))
 
 
 def read_nccl_settings(environ: Mapping[str, str]) -> dict[str, str]:

@@ -56,7 +56,9 @@ class TransportDetector:
     @property
     def is_gpu_direct(self) -> bool | None:
         """Whether all logged connections use GPUDirect RDMA, or None if the log has shown none."""
-        return False not in self._gpu_direct if self._gpu_direct else None
+        if not self._gpu_direct:
+            return None
+        return all(self._gpu_direct)
 
     def match_line(self, line: str) -> None:
         """Record the transport if this line of output names it. This may be called from any thread."""
@@ -77,7 +79,9 @@ class TransportDetector:
         samples = list(self._samples.values())
         if any(samples):
             return Transport.RDMA
-        return Transport.SOCKET if samples.count(False) == REQUIRED_SAMPLES else None
+        if samples.count(False) == REQUIRED_SAMPLES:
+            return Transport.SOCKET
+        return None
 
 
 def explain_transport(
@@ -86,6 +90,8 @@ def explain_transport(
     """Add the likely cause if the job has requested RDMA but uses sockets."""
     if transport is Transport.RDMA or not config.rdma:
         return TransportUse(transport=transport, is_gpu_direct=is_gpu_direct)
-    findings = preflight.findings if preflight is not None else ()
-    cause = next((finding.full_message for finding in findings if finding.code == RDMA_UNAVAILABLE), UNKNOWN_CAUSE)
-    return TransportUse(transport=transport, cause=cause)
+    if preflight is not None:
+        for finding in preflight.findings:
+            if finding.code == RDMA_UNAVAILABLE:
+                return TransportUse(transport=transport, cause=finding.full_message)
+    return TransportUse(transport=transport, cause=UNKNOWN_CAUSE)

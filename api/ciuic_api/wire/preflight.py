@@ -53,6 +53,11 @@ class PreflightProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
         return f"{self.message}; {self.remedy}" if self.remedy else self.message
 
 
+def make_warning(code: str, message: str, remedy: str) -> PreflightProblem:
+    """Return a problem that does not hold back the ranks."""
+    return PreflightProblem(code=code, message=message, remedy=remedy, severity=Severity.WARNING)
+
+
 class Variable(msgspec.Struct, frozen=True, kw_only=True):
     """An environment variable that the ranks get unless the user has set it."""
 
