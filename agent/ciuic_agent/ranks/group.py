@@ -23,8 +23,8 @@ from ciuic.ipc.progress import Activity, Progress, ProgressReader
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.ranks import ray_cluster
 from ciuic_agent.ranks.activity import ActivityTracker
+from ciuic_agent.ranks.exit_cause import recognize_megatron_exit
 from ciuic_agent.ranks.hidden_failures import PerRankProcesses, ProgramExits
-from ciuic_agent.ranks.known_errors import recognize_megatron_exit
 from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.loss_lines import LossTracker

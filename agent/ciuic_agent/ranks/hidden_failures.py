@@ -17,8 +17,7 @@ from pathlib import Path
 
 from ciuic.ipc import exits, processes
 from ciuic.ipc.processes import ProcessRecord, Program, Role
-from ciuic_agent.ranks.exit_codes import find_exit
-from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, signal_group
+from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, find_exit, signal_group
 from ciuic_store.redaction import redact
 
 logger = logging.getLogger(__name__)

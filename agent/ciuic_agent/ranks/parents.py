@@ -42,9 +42,16 @@ from ciuic.ipc.files import read_file
 from ciuic.ipc.fork_points import ForkPlan, Request
 from ciuic.ipc.processes import ProcessRecord, Stage
 from ciuic.system import procfs
-from ciuic_agent.ranks.exit_codes import ExitNotifier, find_exit
 from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
-from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, send_signal, signal_group
+from ciuic_agent.ranks.processes import (
+    ExitNotifier,
+    RankProcess,
+    RankProcesses,
+    Survivors,
+    find_exit,
+    send_signal,
+    signal_group,
+)
 from ciuic_api.launchers import can_start_alone, runs_script_directly
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig

@@ -21,14 +21,16 @@ from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import ProcessRecord, Role, Stage, Worker
 from ciuic.system import procfs
 from ciuic_agent.ranks import shell
-from ciuic_agent.ranks.exit_codes import ExitNotifier, Witness, find_exit
 from ciuic_agent.ranks.hidden_failures import ProgramExits, add_traceback, log_hidden_failure
 from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.processes import (
+    ExitNotifier,
     LineCallback,
     RankProcess,
     RankProcesses,
     Survivors,
+    Witness,
+    find_exit,
     find_sigterm_targets,
     send_signal,
     start_forwarding,

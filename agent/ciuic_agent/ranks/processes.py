@@ -2,9 +2,14 @@
 
 The agent is PID 1 or a subreaper, so orphaned processes become its children and can always be found. Processes started
 by `kubectl exec` are left alone, because their parent is outside the pod.
+
+`RankProcesses.reap` gets the exit code of a child from the kernel. For a worker below a launcher or a parent, `find_exit` gets it
+from the best available witness.
 """
 
+import asyncio
 import ctypes
+import enum
 import logging
 import os
 import re
@@ -16,16 +21,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
+from typing import NamedTuple
 
-from ciuic.ipc import fork_points, rank_env
+from ciuic.ipc import exits, fork_points, rank_env
 from ciuic.system import procfs
 from ciuic_agent.log import write_line
-from ciuic_agent.ranks.known_errors import announces_abort
+from ciuic_agent.ranks.exit_cause import announces_abort
 from ciuic_agent.ranks.output import RankOutput, render_line
 from ciuic_agent.threads import Worker
 from ciuic_api.launchers import SHELLS
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_api.pod_log import UNFINISHED_SUFFIX
+from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE
 from ciuic_store.redaction import redact, redact_unfinished
 
 logger = logging.getLogger(__name__)
@@ -390,3 +398,66 @@ def send_signal(pid: int, number: int) -> None:
     """Signal a process, unless it has exited or belongs to another user. Survivors are reported later."""
     with suppress(ProcessLookupError, PermissionError):
         os.kill(pid, number)
+
+
+# --- The exit of a process that is not a child of the agent ---
+
+
+class Witness(enum.Enum):
+    """The source of an exit code, in the order of preference."""
+
+    PARENT = enum.auto()
+    """A launcher or the parent at a fork point has recorded it."""
+    KERNEL = enum.auto()
+    """The process is a zombie."""
+    SELF = enum.auto()
+    """The process has recorded its own code, or else it was killed by an unknown signal."""
+
+
+class ProcessExit(NamedTuple):
+    code: int
+    """A negative value is the number of a signal."""
+    seen_at: float
+    """The monotonic time at which the exit was first noticed."""
+    witness: Witness
+
+
+def find_exit(attempt_dir: Path, pid: int, now: float) -> ProcessExit | None:
+    """Return how a process has ended, or None while any of its threads runs."""
+    stat = procfs.read_stat(pid)
+    if stat is not None and stat.is_alive:
+        return None
+    if recorded := exits.read_child_exit(attempt_dir, pid):
+        return ProcessExit(recorded.code, min(recorded.seen_at, now), Witness.PARENT)
+    # A shell reaps at once, so using its zombie would make the result depend on a race.
+    if stat is not None and procfs.read_executable_name(stat.parent) not in SHELLS:
+        return ProcessExit(os.waitstatus_to_exitcode(stat.wait_status), now, Witness.KERNEL)
+    own_code = exits.read_own_code(attempt_dir, pid)
+    if own_code is None:
+        own_code = UNKNOWN_SIGNAL_EXIT_CODE
+    return ProcessExit(own_code, now, Witness.SELF)
+
+
+class ExitNotifier:
+    """Calls `wake` as soon as a watched process exits. Before Linux 5.3 it does nothing, and the next poll finds the exit."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._watched: set[int] = set()
+
+    def watch(self, pid: int) -> None:
+        """Watch a process unless it is already watched. Call this in the event loop, and not after the exit was found."""
+        if pid in self._watched:
+            return
+        try:
+            descriptor = os.pidfd_open(pid)
+        except (OSError, AttributeError):
+            return
+        self._watched.add(pid)
+        asyncio.get_running_loop().add_reader(descriptor, self._handle_exit, pid, descriptor)
+
+    def _handle_exit(self, pid: int, descriptor: int) -> None:
+        asyncio.get_running_loop().remove_reader(descriptor)
+        os.close(descriptor)
+        self._watched.discard(pid)
+        self._wake()

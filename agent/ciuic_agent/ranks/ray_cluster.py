@@ -35,10 +35,9 @@ from ciuic.protocol.named_values import MAX_VALUES
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.interpreter import is_python
 from ciuic_agent.ranks.activity import ActivityTracker
-from ciuic_agent.ranks.exit_codes import ExitNotifier
 from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.per_node import LauncherProcesses
-from ciuic_agent.ranks.processes import RankProcess, RankProcesses, send_signal
+from ciuic_agent.ranks.processes import ExitNotifier, RankProcess, RankProcesses, send_signal
 from ciuic_agent.ranks.reporting import RankInfo, add_step_origin, describe_progress
 from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, STOPPED_EXIT_CODE, Actor, Directive, RankState, RayState
 from ciuic_store.redaction import redact

@@ -5,8 +5,7 @@ import time
 
 import pytest
 
-from ciuic_agent.ranks.exit_cause import describe_failure
-from ciuic_agent.ranks.known_errors import announces_abort
+from ciuic_agent.ranks.exit_cause import announces_abort, describe_failure
 from ciuic_api.signatures import SIGNATURES, Signature, match_signature
 from ciuic_api.wire.messages import GpuUsage
 from tests.support.error_texts import ABORT, FULL_GPU, OWN_GPU, make_completion, make_nccl_traceback

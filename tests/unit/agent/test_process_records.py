@@ -18,8 +18,8 @@ from ciuic.ipc.files import write_json
 from ciuic.ipc.processes import ForkPoint, ProcessRecord, Program, Request, Role, Stage, Worker
 from ciuic.ipc.save_requests import Answer, AutomaticSave, SaverState
 from ciuic.protocol.records import Finding
-from ciuic_agent.ranks.exit_codes import Witness, find_exit
 from ciuic_agent.ranks.hidden_failures import ProgramExits
+from ciuic_agent.ranks.processes import Witness, find_exit
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE
 from tests.support.waiting import GUARD_SECONDS
 

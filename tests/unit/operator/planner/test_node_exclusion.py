@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_agent.ranks.known_errors import recognize_error
+from ciuic_agent.ranks.exit_cause import recognize_error
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
