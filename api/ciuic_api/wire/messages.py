@@ -114,9 +114,6 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Describes the compute time of a custom script, which is per step."""
     total_steps: Int64 = 0
     """The step at which the built-in trainer ends, or 0 if it is not known yet."""
-    other_world_size: Int64 = 0
-    needs_rank: bool = False
-    """These two fields are never set. `Launch` has the ones that are used."""
     first_step: Int64 | None = None
     """The step from which a custom script resumed, if it is known."""
     relative_step: bool = False
