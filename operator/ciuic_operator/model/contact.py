@@ -33,8 +33,9 @@ class Contact:
     def record(self, report: Report, now: float, *, may_be_quiet: bool) -> None:
         if self.measure_age_seconds(now) > MAX_REPORT_AGE_SECONDS:
             self.stable_since = now
-        self.report, self.heard_at = report, now
-        self.quiet_until = now + min(report.quiet_seconds, MAX_QUIET_SECONDS) if may_be_quiet else now
+        self.report, self.heard_at, self.quiet_until = report, now, now
+        if may_be_quiet:
+            self.quiet_until += min(report.quiet_seconds, MAX_QUIET_SECONDS)
 
     def end_quiet(self, now: float) -> None:
         self.quiet_until = min(self.quiet_until, now)

@@ -38,10 +38,10 @@ def start_accounting(now: datetime, step: int) -> Goodput:
 
 def elapsed_milliseconds(goodput: Goodput, now: datetime) -> int:
     """Return the milliseconds since the job's ranks first started, excluding the time that the job was suspended."""
-    end = parse_time(goodput.suspended_since) if goodput.suspended_since is not None else now
-    return max(
-        milliseconds_since(goodput.since, end) - goodput.suspended_milliseconds, goodput.marks[-1].elapsed_milliseconds
-    )
+    if goodput.suspended_since is not None:
+        now = parse_time(goodput.suspended_since)
+    elapsed = milliseconds_since(goodput.since, now) - goodput.suspended_milliseconds
+    return max(elapsed, goodput.marks[-1].elapsed_milliseconds)
 
 
 def record_suspension(goodput: Goodput, now: datetime) -> Goodput:
@@ -64,27 +64,22 @@ def record_step(goodput: Goodput, attempt: int, step: int, at: datetime) -> Good
     last = goodput.marks[-1]
     if step <= last.step:
         return goodput
-    now = elapsed_milliseconds(goodput, at)
-    productive = last.productive_milliseconds + (now - last.elapsed_milliseconds if attempt == goodput.attempt else 0)
-    marks = _downsample_marks(
-        (*goodput.marks, ProgressMark(step=step, elapsed_milliseconds=now, productive_milliseconds=productive))
-    )
-    return goodput.model_copy(update={"attempt": attempt, "marks": marks})
+    elapsed = elapsed_milliseconds(goodput, at)
+    productive = last.productive_milliseconds
+    if attempt == goodput.attempt:
+        productive += elapsed - last.elapsed_milliseconds
+    mark = ProgressMark(step=step, elapsed_milliseconds=elapsed, productive_milliseconds=productive)
+    return goodput.model_copy(update={"attempt": attempt, "marks": _downsample_marks((*goodput.marks, mark))})
 
 
 def record_restore(goodput: Goodput, step: int) -> Goodput:
     """Discard the productive time after `step`, because training resumes from the checkpoint of that step."""
-    productive = _productive_at_step(goodput.marks, step)
-    marks = tuple(
-        mark.model_copy(
-            update={
-                "step": min(mark.step, step),
-                "productive_milliseconds": min(mark.productive_milliseconds, productive),
-            }
-        )
-        for mark in goodput.marks
-    )
-    return goodput.model_copy(update={"attempt": 0, "marks": marks})
+    productive = _interpolate([(mark.step, mark.productive_milliseconds) for mark in goodput.marks], step)
+    marks = []
+    for mark in goodput.marks:
+        kept = {"step": min(mark.step, step), "productive_milliseconds": min(mark.productive_milliseconds, productive)}
+        marks.append(mark.model_copy(update=kept))
+    return goodput.model_copy(update={"attempt": 0, "marks": tuple(marks)})
 
 
 def count_lost_steps(goodput: Goodput, step: int) -> int:
@@ -100,14 +95,15 @@ def compute_ettr(goodput: Goodput, elapsed: int) -> str | None:
 def compute_ettr_last_hour(goodput: Goodput, elapsed: int) -> str | None:
     """Return the productive fraction of the job's last hour, or of its whole runtime if that is shorter."""
     begin = max(0, elapsed - HOUR_MILLISECONDS)
-    return _format_ratio(
-        goodput.marks[-1].productive_milliseconds - _productive_at_time(goodput.marks, begin), elapsed - begin
-    )
+    earlier = _interpolate([(mark.elapsed_milliseconds, mark.productive_milliseconds) for mark in goodput.marks], begin)
+    return _format_ratio(goodput.marks[-1].productive_milliseconds - earlier, elapsed - begin)
 
 
 def _format_ratio(productive: int, total: int) -> str | None:
     """Format a ratio with three decimals, rounding down so that 1.000 means that no time was lost."""
-    return f"{1000 * productive // total / 1000:.3f}" if total > 0 else None
+    if total <= 0:
+        return None
+    return f"{1000 * productive // total / 1000:.3f}"
 
 
 def _downsample_marks(marks: tuple[ProgressMark, ...]) -> tuple[ProgressMark, ...]:
@@ -119,14 +115,6 @@ def _downsample_marks(marks: tuple[ProgressMark, ...]) -> tuple[ProgressMark, ..
         if bucket > too_old:
             buckets[bucket] = (*buckets.get(bucket, ())[:1], mark)
     return (*oldest, *(mark for ends in buckets.values() for mark in ends), *newest)
-
-
-def _productive_at_step(marks: tuple[ProgressMark, ...], step: int) -> int:
-    return _interpolate([(mark.step, mark.productive_milliseconds) for mark in marks], step)
-
-
-def _productive_at_time(marks: tuple[ProgressMark, ...], at: int) -> int:
-    return _interpolate([(mark.elapsed_milliseconds, mark.productive_milliseconds) for mark in marks], at)
 
 
 def _interpolate(points: list[tuple[int, int]], x: int) -> int:

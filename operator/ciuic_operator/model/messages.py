@@ -9,9 +9,15 @@ def join_sentences(*parts: str) -> str:
     Text from agents, the store and Kubernetes may be a fragment. A leading field path or identifier keeps its case.
     """
     sentences = []
-    for part in filter(None, map(str.strip, parts)):
-        sentence = part[0].upper() + part[1:] if re.match(r"[a-z]+ ", part) else part
-        sentences.append(sentence if sentence.endswith((".", "!", "?")) else f"{sentence}.")
+    for part in parts:
+        sentence = part.strip()
+        if not sentence:
+            continue
+        if re.match(r"[a-z]+ ", sentence):
+            sentence = sentence[0].upper() + sentence[1:]
+        if not sentence.endswith((".", "!", "?")):
+            sentence += "."
+        sentences.append(sentence)
     return " ".join(sentences)
 
 

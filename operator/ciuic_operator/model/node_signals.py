@@ -37,7 +37,7 @@ class Source(enum.StrEnum):
 
 
 class Response(enum.StrEnum):
-    """What a job does about a signal, from the most urgent to the least."""
+    """The ways in which a job can respond to a signal, from the most urgent to the least."""
 
     LEAVE = "Leave"
     """The pod is drained without waiting for its replacement to become ready."""
@@ -97,7 +97,9 @@ class Signal:
     def describe(self) -> str:
         """Return the signal as it appears in the cluster, such as `condition GpuMemWatch=True`."""
         text = f"{self.name}={self.value}" if self.value else self.name
-        return f"device {self.device}: {text}" if self.device is not None else f"{self.source.lower()} {text}"
+        if self.device is not None:
+            return f"device {self.device}: {text}"
+        return f"{self.source.lower()} {text}"
 
 
 def sort_signals(signals: Iterable[Signal]) -> tuple[Signal, ...]:

@@ -105,10 +105,11 @@ def shrink_step_duration(
     floor_seconds = (pause_seconds or 0) * PAUSE_MULTIPLIER / P99_MULTIPLIER
     milliseconds = round(1000 * max(floor_seconds, *(timing.p99_seconds for timing in timings)))
     lowered = PhaseDuration(phase=Phase.STEP, p99_milliseconds=milliseconds)
-    return tuple(
-        lowered if entry.phase is Phase.STEP and entry.p99_milliseconds > MIN_SHRINK_FACTOR * milliseconds else entry
-        for entry in stored
-    )
+    durations = []
+    for entry in stored:
+        is_too_long = entry.phase is Phase.STEP and entry.p99_milliseconds > MIN_SHRINK_FACTOR * milliseconds
+        durations.append(lowered if is_too_long else entry)
+    return tuple(durations)
 
 
 @cache_per_instance

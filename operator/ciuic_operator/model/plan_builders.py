@@ -1,6 +1,6 @@
 """These pure helpers build the plans that planner rules return.
 
-A plan either takes a step (`make_plan`), reports training (`make_running_plan`) or waits (`make_wait_plan`). A step is
+A plan either takes a step (`make_plan`), waits (`make_wait_plan`) or changes nothing (`keep_state`). A step is
 followed by another pass at once, so a rule cannot wait without naming a kind of wait, which has a deadline.
 """
 
@@ -16,7 +16,7 @@ from ciuic_api.status.problems import MESSAGE_MAX, REMEDY_MAX, JobWarning, Probl
 from ciuic_api.status.waits import WaitKind
 
 from .plan import Action, CreatePod, DeletePod, EmitEvent, Plan, Waiting
-from .status import find_warning, replace_warning, set_state, timestamp, update_status
+from .status import find_warning, get_lineage_tip, replace_warning, set_state, timestamp, update_status
 from .world import Pod, World
 
 TRANSIENT_REASONS = frozenset(
@@ -39,6 +39,11 @@ class Notice(NamedTuple):
     pod: str | None = None
     node: str | None = None
     """By default, the pod and the node are those that currently hold `slot`."""
+
+
+def delete_pods(pods: Iterable[Pod], message: str, grace_seconds: int | None = None) -> tuple[DeletePod, ...]:
+    """Return the actions that delete pods. `message` is the cause, as a clause that follows "because"."""
+    return tuple(DeletePod(name=pod.name, uid=pod.uid, grace_seconds=grace_seconds, message=message) for pod in pods)
 
 
 def starting_state(status: JobStatus) -> State:
@@ -84,11 +89,6 @@ def make_plan(
     )
 
 
-def make_running_plan(world: World, status: JobStatus, message: str, recheck_after: float) -> Plan:
-    """Build the plan of a job that is training."""
-    return replace(make_plan(world, status, State.RUNNING, Reason.TRAINING, message), recheck_after=recheck_after)
-
-
 def make_wait_plan(
     world: World,
     kind: WaitKind,
@@ -108,22 +108,25 @@ def make_wait_plan(
     By default, a job whose ranks have started keeps its state, and any other job is Pending or Restarting.
     """
     status = status or world.job.status
-    if state is None:
-        state = status.state if status.ranks_started else starting_state(status)
+    if state is None and status.ranks_started:
+        state = status.state
+    state = state or starting_state(status)
     plan = make_plan(world, status, state, reason, message, actions=actions, urgent=urgent)
     return replace(plan, waiting=Waiting(kind=kind, pods=tuple(pods), deadline=deadline), recheck_after=recheck_after)
 
 
 def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after: float = 1.0) -> Plan:
     """Build a plan that leaves the job's state, reason and message as they are, and continues its current wait."""
-    status = world.job.status
+    status, waiting = world.job.status, None
+    if status.wait is not None:
+        waiting = Waiting(kind=status.wait.kind)
     return Plan(
         reason=Reason.parse(status.reason),
         message=status.message,
         status=status,
         actions=actions,
         recheck_after=recheck_after,
-        waiting=Waiting(kind=status.wait.kind) if status.wait is not None else None,
+        waiting=waiting,
     )
 
 
@@ -138,7 +141,10 @@ Detection = Notice | Keep | None
 
 def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
     """Complete a notice with the name and node of its pod, and with the catalog's remedy if it has none."""
-    pod = world.current_pods.get(notice.slot) if notice.slot is not None else None
+    pod_name, node = notice.pod or None, notice.node or None
+    if notice.slot is not None and notice.slot in world.current_pods:
+        pod = world.current_pods[notice.slot]
+        pod_name, node = pod_name or pod.name, node or pod.node
     remedy = notice.remedy
     if remedy is None and reason.entry.remedy is not None:
         remedy = reason.entry.remedy.en
@@ -148,8 +154,8 @@ def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
         remedy=remedy and remedy[:REMEDY_MAX],
         rank=notice.rank,
         slot=notice.slot,
-        pod=notice.pod or (pod.name if pod is not None else None),
-        node=notice.node or (pod.node if pod is not None else None),
+        pod=pod_name,
+        node=node,
     )
 
 
@@ -182,14 +188,13 @@ def fail_job(world: World, status: JobStatus, reason: Reason, message: str | Not
 
 def next_attempt(world: World, status: JobStatus) -> JobStatus:
     """Advance the job status to the next attempt. Its parent is the most recent attempt whose ranks actually started."""
-    parent = status.attempt if status.ranks_started else status.parent
     return update_status(
         clear_stall(world, status),
         attempt=status.attempt + 1,
         ranks_started=False,
         stop=None,
         unused_attempts=0,
-        parent=parent,
+        parent=get_lineage_tip(status),
         restored=None,
     )
 

@@ -44,8 +44,9 @@ def parse_receivers(text: str) -> tuple[Receiver, ...]:
         raise ValueError("the value is not a list of objects")
     parsed = tuple(_parse_receiver(entry) for entry in entries)
     names = [receiver.name for receiver in parsed]
-    if duplicate := next((name for name in names if names.count(name) > 1), None):
-        raise ValueError(f"receiver {duplicate} is defined more than once")
+    for name in names:
+        if names.count(name) > 1:
+            raise ValueError(f"receiver {name} is defined more than once")
     return parsed
 
 

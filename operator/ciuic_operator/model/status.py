@@ -51,11 +51,10 @@ def set_state(
     status: JobStatus, state: State, reason: Reason, message: str, now: datetime, generation: int
 ) -> JobStatus:
     """Return a copy of the job status with the given state, reason and message, and with matching conditions."""
-    since = status.state_since if status.state is state and status.state_since else timestamp(now)
+    if status.state is not state or not status.state_since:
+        status = update_status(status, state=state, state_since=timestamp(now))
     status = update_status(
         status,
-        state=state,
-        state_since=since,
         reason=str(reason),
         message=message,
         announces_restart=False,
@@ -109,6 +108,16 @@ def replace_warning(status: JobStatus, reason: str, warning: JobWarning | None) 
     return update_status(status, warnings=tuple(sorted(warnings, key=lambda entry: entry.reason)))
 
 
+def get_lineage_tip(status: JobStatus) -> int | None:
+    """Return the newest attempt whose ranks have started. Only its checkpoints and those of its ancestors can be restored."""
+    return status.attempt if status.ranks_started else status.parent
+
+
+def get_restored_step(status: JobStatus) -> int:
+    """Return the step of the checkpoint that the current attempt has restored, or 0 if it has none."""
+    return status.restored.step if status.restored is not None else 0
+
+
 def append_lineage_link(status: JobStatus, link: Attempt) -> JobStatus:
     """Append an attempt to the checkpoint lineage in the job status, dropping the oldest entries if it is full.
 
@@ -137,6 +146,11 @@ def is_blocked(status: JobStatus) -> bool:
         and Reason.parse(status.reason).entry.blocks
         and not status.announces_restart
     )
+
+
+def list_failures_since_start(status: JobStatus) -> list[Failure]:
+    """Return the failures since the job was started, resumed or retried, oldest first."""
+    return [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
 
 
 def follows_failure(status: JobStatus, failure: Failure) -> bool:

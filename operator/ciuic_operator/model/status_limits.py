@@ -38,8 +38,9 @@ def _fit_value(value: Any, max_length: int | None = None) -> Any:
     if isinstance(value, str):
         return value[:max_length]
     if isinstance(value, tuple):
-        newest = value[-max_length:] if max_length else value
-        return tuple(_fit_value(item) for item in newest)
+        if max_length:
+            value = value[-max_length:]
+        return tuple(_fit_value(item) for item in value)
     if isinstance(value, Attempt):
         return replace(value, skipped_samples=value.skipped_samples[-MAX_SKIPS:])
     if isinstance(value, Schema):

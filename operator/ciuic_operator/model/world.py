@@ -16,7 +16,7 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Detector, Watchdog
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Revision
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, RankState, Report, Tier
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, CheckpointUse, RankState, Report, RunState, Tier
 
 from .node_signals import Signal
 from .phase_timeouts import compute_timeout_seconds
@@ -32,24 +32,29 @@ DEFAULT_WATCHDOG = Watchdog()
 
 def get_current_step(status: JobStatus) -> int:
     """Return the last completed step in the job status. After a rollback, it is lower than the highest step ever reached."""
-    goodput = status.goodput
-    return goodput.marks[-1].step - goodput.step_offset if goodput is not None else status.highest_step
+    if status.goodput is None:
+        return status.highest_step
+    return status.goodput.marks[-1].step - status.goodput.step_offset
 
 
 def get_counting_origin(status: JobStatus) -> int:
     """Return the job's step at which the counted steps of the current attempt begin."""
     has_failed = status.resume is not None and status.resume.outcome is ResumeOutcome.FAILED
-    return 0 if status.restored is None or status.counts_saves or has_failed else status.restored.step
+    if status.restored is None or status.counts_saves or has_failed:
+        return 0
+    return status.restored.step
 
 
 def to_job_step(status: JobStatus, rank: RankState) -> int:
     """Return the last step that a rank of the current attempt has completed, in the numbering of the job."""
-    return rank.step + get_counting_origin(status) if rank.relative_step else rank.step
+    if rank.relative_step:
+        return rank.step + get_counting_origin(status)
+    return rank.step
 
 
 @dataclass(frozen=True, kw_only=True)
 class Claims:
-    """What the DRA claims of a job's trainer container provide."""
+    """The devices that the DRA claims of a job's trainer container provide."""
 
     has_accelerators: bool = False
     """Whether the claims take the place of the accelerator's extended resource."""
@@ -126,6 +131,11 @@ class Job:
         return tuple(dict.fromkeys((*self.avoid_nodes, *failed)))
 
     @property
+    def failed_nodes(self) -> set[str]:
+        """Return the nodes that new pods must not use because of a fault, as opposed to a termination or the user's choice."""
+        return {entry.node for entry in self.status.excluded_nodes if entry.required and not entry.terminating}
+
+    @property
     def deprioritized_nodes(self) -> tuple[str, ...]:
         """Return the nodes that new pods should use only if no other node is available."""
         return tuple(entry.node for entry in self.status.excluded_nodes if not entry.required)
@@ -145,7 +155,10 @@ class Job:
     @property
     def quota_scheduler(self) -> AnyScheduler | None:
         """Return the scheduler whose quota limits the number of the job's pods, if there is one."""
-        return next((scheduler for scheduler in self.schedulers if scheduler.has_quota), None)
+        for scheduler in self.schedulers:
+            if scheduler.has_quota:
+                return scheduler
+        return None
 
     @cached_property
     def slice_count(self) -> int:
@@ -193,7 +206,9 @@ class Job:
 
 def find_saved_checkpoint(job: Job, status: JobStatus) -> ObservedCheckpoint | None:
     """Return the newest checkpoint in the job's most durable location: its store, or else its checkpoint directory."""
-    return status.last_committed or (None if job.has_store else status.last_checkpoint)
+    if job.has_store:
+        return status.last_committed
+    return status.last_committed or status.last_checkpoint
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -323,12 +338,17 @@ class Node:
     @property
     def termination(self) -> Signal | None:
         """Return the signal that announces the termination of the node, if there is one."""
-        return self.signals[0] if self.signals and self.signals[0].notice_seconds is not None else None
+        if self.signals and self.signals[0].notice_seconds is not None:
+            return self.signals[0]
+        return None
 
     @property
     def fault_signal(self) -> Signal | None:
         """Return the most urgent signal that asks pods to leave although the node is not known to terminate."""
-        return next((signal for signal in self.signals if signal.requires_move and signal.notice_seconds is None), None)
+        for signal in self.signals:
+            if signal.requires_move and signal.notice_seconds is None:
+                return signal
+        return None
 
     @property
     def must_be_left(self) -> bool:
@@ -348,6 +368,11 @@ class SchedulerState:
     """This explains why the scheduler's API cannot be read. It is then unknown whether the group exists."""
     write_error: str | None = None
     """This explains why the last change to the group failed."""
+
+
+def get_run(reports: Mapping[int, Report]) -> RunState | None:
+    """Return the state of the checkpoint run in the store. Only the agent in slot 0 scans it."""
+    return reports[0].run if 0 in reports else None
 
 
 def find_ray_leader(reports: Iterable[Report]) -> Report | None:
@@ -452,26 +477,25 @@ class World:
     @cached_property
     def reachable_spares(self) -> tuple[Pod, ...]:
         """Return the spares that send heartbeats and are neither terminating nor on an excluded node."""
-        return tuple(
-            pod
-            for pod in self.spares
-            if (agent := self.agents.get(pod.uid)) is not None
-            and agent.fresh
-            and not agent.report.terminating
-            and pod.node not in self.job.excluded_nodes
-        )
+        reachable = []
+        for pod in self.spares:
+            agent = self.agents.get(pod.uid)
+            is_alive = agent is not None and agent.fresh and not agent.report.terminating
+            if is_alive and pod.node not in self.job.excluded_nodes:
+                reachable.append(pod)
+        return tuple(reachable)
 
     @cached_property
     def handoff_spares(self) -> Mapping[int, Pod]:
         """Return the spares that have begun to copy the final snapshot of a vacant slot, keyed by that slot."""
-        return {
-            slot: pod
-            for pod in self.reachable_spares
-            if (slot := self.agents[pod.uid].report.handoff_slot) is not None
-            and slot in range(self.job.nodes)
-            and slot not in self.current_pods
-            and self.is_in_slice(pod.quota_index, slot)
-        }
+        spares = {}
+        for pod in self.reachable_spares:
+            slot = self.agents[pod.uid].report.handoff_slot
+            if slot is None or slot not in range(self.job.nodes) or slot in self.current_pods:
+                continue
+            if self.is_in_slice(pod.quota_index, slot):
+                spares[slot] = pod
+        return spares
 
     @property
     def handoff_reports(self) -> Mapping[int, Report]:
@@ -484,6 +508,23 @@ class World:
         """Return the agents of active pods that have reported since the operator started, keyed by slot."""
         agents = self.agents
         return {slot: agents[pod.uid] for slot, pod in self.current_pods.items() if pod.uid in agents}
+
+    @cached_property
+    def terminating_agents(self) -> Mapping[int, Agent]:
+        """Return, by slot, the connected agents of terminating pods that have no replacement yet. They can still upload."""
+        agents = {}
+        for pod in self.pods:
+            if not pod.deleting or pod.slot not in range(self.job.nodes) or self.newest_pods[pod.slot] is not pod:
+                continue
+            agent = self.agents.get(pod.uid)
+            if agent is not None and agent.fresh:
+                agents[pod.slot] = agent
+        return agents
+
+    @property
+    def terminating_reports(self) -> dict[int, Report]:
+        """Return the latest reports of `terminating_agents`, keyed by slot."""
+        return {slot: agent.report for slot, agent in self.terminating_agents.items()}
 
     @cached_property
     def reports(self) -> Mapping[int, Report]:
@@ -516,6 +557,11 @@ class World:
         return [report for report in self.reports.values() if report.attempt == status.attempt]
 
     @cached_property
+    def checkpoint_uses(self) -> list[CheckpointUse]:
+        """Return what each pod of the current attempt has observed about a script's checkpoints, in slot order."""
+        return [report.checkpoint_use for report in self.attempt_reports if report.checkpoint_use is not None]
+
+    @cached_property
     def reported_step(self) -> int | None:
         """Return `completed_step` as the ranks number it."""
         return find_completed_step(self.attempt_reports)
@@ -524,7 +570,8 @@ class World:
     def counts_steps(self) -> bool:
         """Return whether the steps of the current attempt are counted from zero, because the script reports none."""
         leader = find_ray_leader(self.attempt_reports)
-        return any(rank.relative_step for rank in (self.ranks if leader is None else leader.ranks))
+        ranks = self.ranks if leader is None else leader.ranks
+        return any(rank.relative_step for rank in ranks)
 
     @property
     def completed_step(self) -> int | None:
@@ -586,8 +633,19 @@ class World:
             return False
         return 0 < status.goodput.attempt < status.attempt and not self.has_script_stepped
 
+    def get_leader_report(self, attempt: int) -> Report | None:
+        """Return the latest report of slot 0, unless it belongs to another attempt."""
+        report = self.reports.get(0)
+        if report is None or report.attempt != attempt:
+            return None
+        return report
+
+    def get_node(self, pod: Pod) -> Node | None:
+        """Return a pod's node, or None if the pod is not scheduled or its node no longer exists."""
+        return self.nodes.get(pod.node or "")
+
     def is_on_lost_node(self, pod: Pod) -> bool:
-        node = self.nodes.get(pod.node or "")
+        node = self.get_node(pod)
         return pod.node is not None and (node is None or node.unreachable)
 
     def is_gone(self, pod: Pod) -> bool:
@@ -617,7 +675,9 @@ class World:
     def quota_size(self) -> int:
         """Return the number of pods that the job's quota covers, or 0 if it is not known to have one."""
         scheduler = self.job.quota_scheduler
-        group = self.get_group(scheduler) if scheduler is not None else None
+        if scheduler is None:
+            return 0
+        group = self.get_group(scheduler)
         return group.size if group is not None else 0
 
     def get_own_index(self, slot: int) -> int:
@@ -637,9 +697,11 @@ class World:
         """Give each slot the first remaining spare of its slice, if there is one."""
         remaining, matches = list(spares), {}
         for slot in slots:
-            if spare := next((pod for pod in remaining if self.is_in_slice(pod.quota_index, slot)), None):
-                remaining.remove(spare)
-                matches[slot] = spare
+            for spare in remaining:
+                if self.is_in_slice(spare.quota_index, slot):
+                    remaining.remove(spare)
+                    matches[slot] = spare
+                    break
         return matches
 
     def phase_timeout_seconds(self, phase: Phase) -> float:
@@ -676,8 +738,9 @@ class World:
         before = self.job.status
         if status.nodes != before.nodes:
             return other
-        same_attempt = (status.attempt, status.ranks_started) == (before.attempt, before.ranks_started)
-        reusable = (*STATUS_INDEPENDENT_CACHES, *PER_ATTEMPT_CACHES) if same_attempt else STATUS_INDEPENDENT_CACHES
+        reusable: tuple[str, ...] = STATUS_INDEPENDENT_CACHES
+        if (status.attempt, status.ranks_started) == (before.attempt, before.ranks_started):
+            reusable += PER_ATTEMPT_CACHES
         other.__dict__.update({name: self.__dict__[name] for name in reusable if name in self.__dict__})
         return other
 
@@ -688,9 +751,17 @@ STATUS_INDEPENDENT_CACHES = (
     "newest_pods",
     "spares",
     "slot_agents",
+    "terminating_agents",
     "reports",
     "unreported_pods",
     "stale_agents",
     "log_reports",
 )
-PER_ATTEMPT_CACHES = ("attempt_reports", "ranks", "reported_step", "counts_steps", "inactive_seconds")
+PER_ATTEMPT_CACHES = (
+    "attempt_reports",
+    "checkpoint_uses",
+    "ranks",
+    "reported_step",
+    "counts_steps",
+    "inactive_seconds",
+)

@@ -13,8 +13,6 @@ from ciuic_operator.model.status import seconds_since
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.requests import get_pending_request
 
-from .completion import get_remaining_seconds
-
 SETTLE_SECONDS = 10.0
 """A job must have trained, and all of its agents must have been connected, for this long."""
 SWEEP_SECONDS = 60.0
@@ -36,11 +34,9 @@ def find_idle_limit(world: World, status: JobStatus) -> float:
     phases = {Phase.STEP, *(duration.phase for duration in status.phase_durations)}
     configured = filter(None, map(world.job.watchdog_config.timeouts.get_seconds, Phase))
     limit_seconds = min(EARLY_CHECK_SECONDS, *configured, *map(world.phase_timeout_seconds, phases)) / 2
-    return limit_seconds if all(is_calm(report, limit_seconds) for report in world.attempt_reports) else 0.0
-
-
-def seconds_until_sweep(world: World) -> float:
-    return min(SWEEP_SECONDS, max(1.0, get_remaining_seconds(world)))
+    if not all(is_calm(report, limit_seconds) for report in world.attempt_reports):
+        return 0.0
+    return limit_seconds
 
 
 def _is_settled(world: World, status: JobStatus) -> bool:

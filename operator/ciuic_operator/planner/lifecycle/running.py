@@ -10,12 +10,13 @@ from ciuic_api.wire.messages import AgentState
 from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES, may_still_be_stalled, seconds_until_stall
 from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
 from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_running_plan, make_wait_plan
-from ciuic_operator.model.status import seconds_since, update_status
+from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_plan, make_wait_plan
+from ciuic_operator.model.status import get_restored_step, seconds_since, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
 
-from .quiet import find_idle_limit, seconds_until_sweep
+from .completion import get_remaining_seconds
+from .quiet import SWEEP_SECONDS, find_idle_limit
 
 MIN_UPTIME_SECONDS = 600
 RECHECK_SECONDS = 5.0
@@ -23,7 +24,10 @@ MIN_RECHECK_SECONDS = 0.5
 
 
 def report_running(world: World) -> Plan:
-    """Report the progress of a job that has no known fault. Missing reports alone never cause a restart."""
+    """Report the progress of a job that has no known fault. Missing reports alone never cause a restart.
+
+    This is the last rule for a job whose ranks have started, so it also ends a recovery: the job becomes Running again.
+    """
     status = world.job.status
     if world.reconnecting or may_still_be_stalled(world):
         return keep_state(world)
@@ -34,14 +38,25 @@ def report_running(world: World) -> Plan:
     if status.state is State.RUNNING and seconds_since(status.state_since, world.now) >= MIN_UPTIME_SECONDS:
         status = update_status(status, min_uptime_reached=True)
     if status.state is State.RUNNING or _has_started_training(world, status):
-        size = f" on {status.nodes} of {world.job.spec.nodes} nodes" if status.nodes is not None else ""
-        message = f"{_describe_training_ranks(world)}{size} (attempt {status.attempt})."
-        if idle_limit_seconds := find_idle_limit(world, status):
-            plan = make_running_plan(world, status, message, seconds_until_sweep(world))
-            return replace(plan, idle_limit_seconds=idle_limit_seconds)
-        next_timeout_seconds = min(seconds_until_stall(world), seconds_until_timeout(world))
-        recheck_after = min(RECHECK_SECONDS, max(MIN_RECHECK_SECONDS, next_timeout_seconds))
-        return make_running_plan(world, status, message, recheck_after)
+        return _report_training(world, status)
+    return _wait_for_first_step(world, status)
+
+
+def _report_training(world: World, status: JobStatus) -> Plan:
+    """Build the plan of a training job. Its next pass is due when the next timeout could pass."""
+    summary = _describe_training_ranks(world)
+    if status.nodes is not None:
+        summary += f" on {status.nodes} of {world.job.spec.nodes} nodes"
+    plan = make_plan(world, status, State.RUNNING, Reason.TRAINING, f"{summary} (attempt {status.attempt}).")
+    idle_limit_seconds = find_idle_limit(world, status)
+    if idle_limit_seconds:
+        sweep_seconds = min(SWEEP_SECONDS, max(1.0, get_remaining_seconds(world)))
+        return replace(plan, recheck_after=sweep_seconds, idle_limit_seconds=idle_limit_seconds)
+    next_timeout_seconds = min(seconds_until_stall(world), seconds_until_timeout(world))
+    return replace(plan, recheck_after=min(RECHECK_SECONDS, max(MIN_RECHECK_SECONDS, next_timeout_seconds)))
+
+
+def _wait_for_first_step(world: World, status: JobStatus) -> Plan:
     reason, message = Reason.parse(status.reason), status.message
     if restore_wait := _describe_restore_wait(world):
         reason, message = Reason.WAITING_FOR_CHECKPOINT, restore_wait
@@ -58,9 +73,9 @@ def _describe_training_ranks(world: World) -> str:
     if world.uses_ray:
         return f"Ray is running in {format_count(world.job.nodes, 'pod')}"
     ranks, unreachable = world.job.world_size, len(find_disconnected_pods(world))
-    exited = (
-        [] if world.job.capabilities.has_managed_loop else [rank.rank for rank in world.ranks if rank.exit_code == 0]
-    )
+    exited = []
+    if not world.job.capabilities.has_managed_loop:
+        exited = [rank.rank for rank in world.ranks if rank.exit_code == 0]
     if len(exited) == ranks:
         return "All ranks exited successfully. Waiting for the command to finish"
     if exited:
@@ -88,6 +103,6 @@ def _has_started_training(world: World, status: JobStatus) -> bool:
         return False
     if not world.job.capabilities.has_managed_loop:
         return True
-    start = status.restored.step if status.restored else 0
+    start = get_restored_step(status)
     all_exited = all(report.state is AgentState.EXITED for report in reports.values())
     return all_exited or any(rank.step > start for report in reports.values() for rank in report.ranks)
