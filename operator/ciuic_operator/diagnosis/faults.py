@@ -22,6 +22,7 @@ from ciuic_api.wire.messages import (
     LogObservation,
     RankState,
     Report,
+    RestoreFailure,
 )
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan_builders import Notice
@@ -132,7 +133,9 @@ class Fault:
         """Return the fault with a signature, and with the cause and the remedy that the catalog gives for it."""
         if signature is None or signature.is_self_explanatory:
             return replace(self, signature=signature)
-        cause = self.cause if signature.states_cause else join_sentences(signature.cause.en, self.cause)
+        cause = self.cause
+        if not signature.states_cause:
+            cause = join_sentences(signature.cause.en, cause)
         return replace(self, signature=signature, cause=cause, remedy=signature.remedy.en)
 
     def with_evidence(self, evidence: AgentFailure | LogObservation) -> "Fault":
@@ -147,7 +150,7 @@ class Fault:
 
     def to_notice(self, *notes: str) -> Notice:
         """Return the fault for the job's status. `notes` follow the cause, and say what the operator does about it."""
-        remedy = join_sentences(self.remedy) if self.remedy is not None else None
+        remedy = self.remedy and join_sentences(self.remedy)
         return Notice(join_sentences(self.cause, *notes), self.slot, self.rank, remedy, pod=self.pod, node=self.node)
 
 
@@ -171,14 +174,11 @@ def find_faults(world: World) -> list[Fault]:
                 replace(fault, seconds_ago=fault.seconds_ago + report_age, reported_seconds_ago=report_age)
                 for fault in _find_agent_faults(world, reports[slot], current[slot], steps)
             )
-    if detected:
-        # A pod that is still terminating may already have caused ranks in other pods to stop.
-        terminating = [
-            pod for pod in current.values() if pod.status_reason in EVICTIONS or received_sigterm(world, pod)
-        ]
-        detected = (
-            [classify_pod_fault(world, pod.slot, pod) for pod in terminating] + detected + [*find_gpu_faults(world)]
-        )
+    if not detected:
+        return []
+    # A pod that is still terminating may already have caused ranks in other pods to stop.
+    terminating = [pod for pod in current.values() if pod.status_reason in EVICTIONS or received_sigterm(world, pod)]
+    detected = [*(classify_pod_fault(world, pod.slot, pod) for pod in terminating), *detected, *find_gpu_faults(world)]
     pod_faults = [fault for fault in detected if fault.rank is None]
     rank_faults = [fault for fault in detected if fault.rank is not None]
     return pod_faults + sorted(
@@ -191,7 +191,9 @@ def _find_newly_terminated_pod(world: World, slot: int) -> Pod | None:
     """Return the slot's newest pod, unless its failure is already recorded and it is retained only for its logs."""
     newest = world.newest_pods.get(slot)
     recorded = {entry.incarnation for entry in world.job.status.failure_history}
-    return newest if newest is not None and newest.incarnation not in recorded else None
+    if newest is None or newest.incarnation in recorded:
+        return None
+    return newest
 
 
 def received_sigterm(world: World, pod: Pod) -> bool:
@@ -210,24 +212,23 @@ def _is_awaiting_restart(world: World, slot: int) -> bool:
 def _find_unhealthy_slots(world: World) -> list[int]:
     """Return the slots that have no running pod or whose agent reports anything other than normally running ranks."""
     current, reports, slots = world.current_pods, world.reports, range(world.job.nodes)
-    attempt, running = world.job.status.attempt, AgentState.RUNNING
-    missing = [slot for slot in slots if slot not in current or _is_awaiting_restart(world, slot)]
-    unhealthy = [
-        slot
-        for slot, report in reports.items()
-        if report.state is not running
-        or report.attempt != attempt
-        or report.failure is not None
-        or report.restore_failed is not None
-    ]
-    exited = [slot for slot, report in reports.items() for rank in report.ranks if rank.exit_code is not None]
-    return sorted(slot for slot in {*missing, *unhealthy, *exited} if slot in slots)
+    attempt = world.job.status.attempt
+    unhealthy = {slot for slot in slots if slot not in current or _is_awaiting_restart(world, slot)}
+    for slot, report in reports.items():
+        is_running = report.state is AgentState.RUNNING and report.attempt == attempt
+        if not is_running or report.failure is not None or report.restore_failed is not None:
+            unhealthy.add(slot)
+        for rank in report.ranks:
+            if rank.exit_code is not None:
+                unhealthy.add(slot)
+    return sorted(slot for slot in unhealthy if slot in slots)
 
 
 def describe_preflight_failure(report: Report) -> str:
     """Return the message of the pod's first failed preflight check, or an empty string if none failed."""
-    problems = report.preflight.errors if report.preflight is not None else ()
-    return problems[0].full_message if problems else ""
+    if report.preflight is None or not report.preflight.errors:
+        return ""
+    return report.preflight.errors[0].full_message
 
 
 def describe_unusable_pod(report: Report) -> str:
@@ -235,17 +236,18 @@ def describe_unusable_pod(report: Report) -> str:
     if failure := describe_preflight_failure(report):
         return failure
     gpu = gpu_faults.describe_failed_gpu(report)
-    return f"{gpu.cause} {gpu.remedy}" if gpu is not None else ""
+    if gpu is None:
+        return ""
+    return f"{gpu.cause} {gpu.remedy}"
 
 
 def find_gpu_faults(world: World) -> Iterator[Fault]:
     """Yield a fault for each pod with an unusable GPU, which is the likely cause of any rank failure or stall."""
     for slot, report in world.reports.items():
-        if (
-            report.gpu_faults
-            and report.attempt == world.job.status.attempt
-            and (failed := gpu_faults.find_failed_gpu(report))
-        ):
+        if not report.gpu_faults or report.attempt != world.job.status.attempt:
+            continue
+        failed = gpu_faults.find_failed_gpu(report)
+        if failed is not None:
             signature, gpu = failed
             node = world.current_pods[slot].node
             yield Fault(
@@ -264,7 +266,7 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
     """Classify why a pod has terminated or is terminating. The pod is None if it no longer exists."""
     if pod is None:
         return Fault(reason=Reason.POD_DELETED, slot=slot, cause="the pod no longer exists", fingerprint="gone")
-    node = world.nodes.get(pod.node or "")
+    node = world.get_node(pod)
     detail = f": {pod.exit_message}" if pod.exit_message else ""
     # The taint may come from a node failure or from an administrator.
     by_taint = pod.status_reason == "DeletionByTaintManager"
@@ -272,7 +274,8 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
     if remedy := evictions.suggest_remedy(pod.status_message):
         reason, outcome = Reason.RESOURCES_EXCEEDED, f"was evicted: {pod.status_message}"
     elif pod.status_reason in EVICTIONS:
-        detail = f": {pod.status_message}" if pod.status_message else detail
+        if pod.status_message:
+            detail = f": {pod.status_message}"
         reason, outcome = Reason.POD_EVICTED, f"was evicted ({pod.status_reason}){detail}"
     elif has_no_node or (node is not None and node.unreachable) or (by_taint and (node is None or not node.ready)):
         reason, outcome = Reason.NODE_LOST, "was lost because its node is unavailable"
@@ -330,22 +333,8 @@ def _find_agent_faults(world: World, report: Report, pod: Pod, steps: int) -> li
         return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, cause=message, fingerprint="agent")]
     if report.attempt > status.attempt:
         return []
-    if report.restore_failed is not None and report.restore_failed.is_local_copy:
-        message = report.restore_failed.message
-        return [Fault(reason=Reason.SNAPSHOT_CORRUPT, slot=slot, node=pod.node, cause=message, fingerprint="snapshot")]
     if report.restore_failed is not None:
-        checkpoint = report.restore_failed.checkpoint
-        message = f"checkpoint {checkpoint.step} could not be restored: {report.restore_failed.message}"
-        return [
-            Fault(
-                reason=Reason.RESTORE_FAILED,
-                slot=slot,
-                node=pod.node,
-                cause=message,
-                fingerprint=restore_fingerprint(checkpoint),
-                checkpoint=checkpoint,
-            )
-        ]
+        return [_build_restore_fault(pod, report.restore_failed)]
     failure = report.failure
     if failure is not None and failure.reason == AGENT_RESTARTED:
         return [_build_container_fault(pod, failure.message)]
@@ -354,23 +343,44 @@ def _find_agent_faults(world: World, report: Report, pod: Pod, steps: int) -> li
     ]
     faults = [_build_rank_fault(world, rank, report, pod, steps) for rank in failed_ranks]
     if failure is not None and (not faults or _is_aborting(failure)):
-        aborting = join_sentences(failure.cause, f"Rank {failure.rank} has announced its abort.")
-        faults += [
-            Fault(
-                reason=Reason.RANK_FAILED,
-                slot=slot,
-                rank=failure.rank,
-                node=pod.node,
-                cause=aborting if _is_aborting(failure) else failure.message,
-                fingerprint=failure.fingerprint or failure.reason,
-                seconds_ago=failure.at_seconds_ago,
-                is_environmental=failure.rank is None or _is_environmental(failure),
-            ).with_evidence(failure)
-        ]
+        faults.append(_build_reported_fault(pod, failure))
     if not faults and report.state is AgentState.EXITED and any(rank.exit_code is None for rank in report.ranks):
         message = "ranks terminated without an exit code"
         faults = [Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, cause=message, fingerprint="no exit code")]
     return faults
+
+
+def _build_restore_fault(pod: Pod, failure: RestoreFailure) -> Fault:
+    """Build the fault for a failed restore. A damaged local copy is no reason to give up the checkpoint."""
+    fault = Fault(
+        reason=Reason.SNAPSHOT_CORRUPT, slot=pod.slot, node=pod.node, cause=failure.message, fingerprint="snapshot"
+    )
+    if failure.is_local_copy:
+        return fault
+    return replace(
+        fault,
+        reason=Reason.RESTORE_FAILED,
+        cause=f"checkpoint {failure.checkpoint.step} could not be restored: {failure.message}",
+        fingerprint=restore_fingerprint(failure.checkpoint),
+        checkpoint=failure.checkpoint,
+    )
+
+
+def _build_reported_fault(pod: Pod, failure: AgentFailure) -> Fault:
+    """Build the fault for a failure without an exit code, such as that of a rank that has announced its abort."""
+    cause = failure.message
+    if _is_aborting(failure):
+        cause = join_sentences(failure.cause, f"Rank {failure.rank} has announced its abort.")
+    return Fault(
+        reason=Reason.RANK_FAILED,
+        slot=pod.slot,
+        rank=failure.rank,
+        node=pod.node,
+        cause=cause,
+        fingerprint=failure.fingerprint or failure.reason,
+        seconds_ago=failure.at_seconds_ago,
+        is_environmental=failure.rank is None or _is_environmental(failure),
+    ).with_evidence(failure)
 
 
 def _is_environmental(failure: AgentFailure | None) -> bool:
@@ -395,37 +405,47 @@ def describe_source(source_line: str) -> str:
 
 
 def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, steps: int) -> Fault:
-    failure, status = report.failure, world.job.status
-    is_same_rank = failure is not None and failure.rank in (None, rank.rank)
-    code = rank.exit_code or 0
-    if code == UNKNOWN_SIGNAL_EXIT_CODE:
-        reason, outcome = Reason.RANK_KILLED, "was killed by a signal that the command did not report"
-    elif code < 0:
-        reason, outcome = Reason.RANK_KILLED, f"was killed by {signal_name(-code)}"
-    elif code == STOPPED_EXIT_CODE:
-        reason, outcome = Reason.RANK_STOPPED, "was stopped by a termination signal"
-    elif code == 0:
-        reason, outcome = Reason.RANK_STOPPED, "exited early"
-    else:
-        reason, outcome = Reason.RANK_FAILED, f"exited with code {code}"
-    about = "about " if rank.relative_step else ""
-    after = f" after {about}step {to_job_step(status, rank)}" if steps or rank.step else ""
-    error, source_line = (failure.cause, failure.source_line) if failure is not None and is_same_rank else ("", "")
+    """Build the fault for a rank that has exited, with the error that its agent has found in its output."""
+    failure, code = report.failure, rank.exit_code or 0
+    reason, outcome = _classify_exit(code)
+    if steps or rank.step:
+        about = "about " if rank.relative_step else ""
+        outcome += f" after {about}step {to_job_step(world.job.status, rank)}"
     fault = Fault(
         reason=reason,
         slot=pod.slot,
         rank=rank.rank,
         node=pod.node,
-        cause=join_sentences(error, f"Rank {rank.rank} {outcome}{after}.", describe_source(source_line)),
-        fingerprint=(failure.fingerprint if failure is not None and is_same_rank else "") or f"{reason}/{code}",
-        seconds_ago=failure.at_seconds_ago if failure is not None and is_same_rank else 0.0,
+        cause=f"Rank {rank.rank} {outcome}.",
+        fingerprint=f"{reason}/{code}",
         is_environmental=code in EXTERNAL_EXIT_CODES or _is_environmental(failure),
         is_exception=reason is Reason.RANK_FAILED and failure is not None and _is_exception(failure),
     )
     action = world.job.watchdog_config.find_exit_action(code)
+    if failure is None:
+        return _apply_exit_action(fault, fault, action)
+    if failure.rank in (None, rank.rank):
+        fault = replace(
+            fault,
+            cause=join_sentences(failure.cause, fault.cause, describe_source(failure.source_line)),
+            fingerprint=failure.fingerprint or fault.fingerprint,
+            seconds_ago=failure.at_seconds_ago,
+        )
     # The agent describes only the first failure in its pod, which explains the others.
-    explained = fault.with_evidence(failure) if failure is not None else fault
-    return _apply_exit_action(fault, explained, action)
+    return _apply_exit_action(fault, fault.with_evidence(failure), action)
+
+
+def _classify_exit(code: int) -> tuple[Reason, str]:
+    """Return the reason for a rank's exit code, and the words that describe it. A negative code is a signal."""
+    if code == UNKNOWN_SIGNAL_EXIT_CODE:
+        return Reason.RANK_KILLED, "was killed by a signal that the command did not report"
+    if code < 0:
+        return Reason.RANK_KILLED, f"was killed by {signal_name(-code)}"
+    if code == STOPPED_EXIT_CODE:
+        return Reason.RANK_STOPPED, "was stopped by a termination signal"
+    if code == 0:
+        return Reason.RANK_STOPPED, "exited early"
+    return Reason.RANK_FAILED, f"exited with code {code}"
 
 
 def _apply_exit_action(bare: Fault, fault: Fault, action: ExitAction | None) -> Fault:
@@ -440,6 +460,10 @@ def _apply_exit_action(bare: Fault, fault: Fault, action: ExitAction | None) -> 
     if action is None and fault.signature is signatures.MEGATRON_RESULT_INVALID:
         action = ExitAction.FAIL
     return replace(fault, exit_action=action)
+
+
+def get_pod_ip(report: Report) -> str:
+    return (report.rendezvous or "").rpartition(":")[0].strip("[]")
 
 
 def signal_name(number: int) -> str:

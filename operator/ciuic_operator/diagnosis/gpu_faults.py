@@ -27,8 +27,9 @@ def find_failed_gpu(report: Report) -> tuple[Signature, Notice] | None:
             remedy = REQUIRED_REMEDIES.get(fault.recovery, signature.remedy.en)
             return signature, Notice(cause, remedy=join_sentences(remedy))
         if fault.recovery in REQUIRED_REMEDIES:
-            error = f" after XID {fault.xid}" if fault.xid else ""
-            cause = f"GPU {fault.gpu} has failed: the driver requests recovery{error}"
+            cause = f"GPU {fault.gpu} has failed: the driver requests recovery"
+            if fault.xid:
+                cause += f" after XID {fault.xid}"
             return GPU_NEEDS_RECOVERY, _make_notice(cause, REQUIRED_REMEDIES[fault.recovery])
     return None
 

@@ -113,10 +113,9 @@ def _find_suspect_in_pipeline(stacks: Sequence[Stack], positions: Mapping[int, t
     for stack in running:
         if stack.rank in awaited:
             rank, transfer = awaited[stack.rank]
-            action = (
-                "received what rank {} is sending" if transfer.is_send else "sent what rank {} is waiting to receive"
-            )
-            return _build_suspect(stack, f"it has not {action.format(rank)}")
+            if transfer.is_send:
+                return _build_suspect(stack, f"it has not received what rank {rank} is sending")
+            return _build_suspect(stack, f"it has not sent what rank {rank} is waiting to receive")
     if not running:
         return None
     return _build_suspect(running[0], "it is not communicating, while other ranks wait in a send or receive")
@@ -133,11 +132,8 @@ def _list_pending_collectives(stacks: Sequence[Stack]) -> list["_PendingCollecti
 
 def _awaits_lost_data(stack: Stack, peer: Stack) -> bool:
     """Return whether a rank waits in a collective that its peer has completed, as when a link fails during a transfer."""
-    completed, completed_by_peer, peer_calls = (
-        _map_last_completed(stack),
-        _map_last_completed(peer),
-        set(peer.collectives),
-    )
+    completed, completed_by_peer = _map_last_completed(stack), _map_last_completed(peer)
+    peer_calls = set(peer.collectives)
     return any(
         completed[call.group] < call.number <= completed_by_peer.get(call.group, -1)
         for call in stack.collectives
@@ -276,18 +272,19 @@ def _find_mismatch(waiting: Sequence[Stack], positions: Mapping[int, tuple[int, 
 def _build_suspect(stack: Stack, explanation: str) -> Suspect:
     if not stack.frames:
         return Suspect(rank=stack.rank, explanation=explanation, location="unread")
-    kernel = ", blocked in the kernel" if stack.process_state == "D" else ""
-    return Suspect(
-        rank=stack.rank,
-        explanation=f"{explanation}. It is in {_describe_position(stack.frames)}{kernel}",
-        location=_strip_line_number(stack.frames[0]),
-    )
+    explanation += f". It is in {_describe_position(stack.frames)}"
+    if stack.process_state == "D":
+        explanation += ", blocked in the kernel"
+    return Suspect(rank=stack.rank, explanation=explanation, location=_strip_line_number(stack.frames[0]))
 
 
 def _describe_position(frames: Sequence[str]) -> str:
     """Return the innermost frame. If it is in the standard library, add its caller, which says more about the cause."""
-    caller = next((frame for frame in frames if not STANDARD_LIBRARY_FRAME.match(frame)), frames[0])
-    return caller if caller == frames[0] else f"{frames[0]}, called from {caller}"
+    if STANDARD_LIBRARY_FRAME.match(frames[0]):
+        for caller in frames:
+            if not STANDARD_LIBRARY_FRAME.match(caller):
+                return f"{frames[0]}, called from {caller}"
+    return frames[0]
 
 
 def find_ranks_waiting_for_storage(stacks: Sequence[Stack]) -> list[int]:
@@ -348,10 +345,8 @@ def get_caller_frames(stack: Stack) -> tuple[str, ...]:
 
 def _is_wait(frame: str) -> bool:
     location, _, function = frame.rpartition(" ")
-    if (
-        any(part in location for part in COLLECTIVE_PATHS)
-        or (location.rpartition(":")[0], function) == RENDEZVOUS_FRAME
-    ):
+    is_rendezvous = (location.rpartition(":")[0], function) == RENDEZVOUS_FRAME
+    if is_rendezvous or any(part in location for part in COLLECTIVE_PATHS):
         return True
     return function.rpartition(".")[2] in WAITING_FUNCTIONS and location.startswith(FRAMEWORK_PATHS)
 

@@ -5,7 +5,7 @@ A wrong restart destroys more work than a late one, so a hang is established in 
 1. Stall: every running rank has exceeded the timeout of its phase, according to fresh reports. One slow rank is not a
    stall, and neither is a pod that stops reporting.
 2. Evidence: the planner asks the agents for stack traces, in which `hang_attribution` looks for a suspect rank.
-3. StallAssessment: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is infinite if
+3. Assessment: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is infinite if
    the job may be doing legitimate work that nothing reports.
 
 CPU usage only delays a restart and never prevents one, because hung ranks can spin.
@@ -61,7 +61,9 @@ def is_phase_unknown(rank: RankState) -> bool:
 def find_configured_timeout(world: World, rank: RankState) -> float | None:
     """Return the timeout in seconds that the spec sets for the rank's current phase, or None."""
     timeouts = world.job.watchdog_config.timeouts
-    return find_silence_timeout(rank, timeouts) if is_phase_unknown(rank) else timeouts.get_seconds(rank.phase)
+    if is_phase_unknown(rank):
+        return find_silence_timeout(rank, timeouts)
+    return timeouts.get_seconds(rank.phase)
 
 
 def _get_idle_seconds(rank: RankState) -> float:
@@ -135,7 +137,9 @@ def find_stalled_command(world: World) -> tuple[int, float] | None:
     if not idle_seconds or sum(rank.exit_code == 0 for rank in world.ranks) < world.job.world_size:
         return None
     timeout = find_silence_timeout(world.ranks[0], world.job.watchdog_config.timeouts) or MIN_SCRIPT_TIMEOUT_SECONDS
-    return (min(idle_seconds), timeout) if min(idle_seconds.values()) >= timeout else None
+    if min(idle_seconds.values()) < timeout:
+        return None
+    return min(idle_seconds), timeout
 
 
 def may_still_be_stalled(world: World) -> bool:
@@ -173,42 +177,57 @@ class StallAssessment:
 def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAssessment:
     """Weigh the stack traces and GPU metrics of a stalled job. The first rule that applies decides."""
     if world.uses_ray:
-        suspect = ray_actors.find_suspect_actor(stacks)
-        if any(map(is_stopped, stacks)):
-            return StallAssessment(suspect, 0.0, _STOPPED)
-        if suspect is None and not ray_actors.has_reliable_timeout(world):
-            return StallAssessment(None, math.inf)
-        return StallAssessment(suspect, stall.limit_seconds * (UNATTRIBUTED_TIMEOUT_FACTOR if suspect is None else 1))
+        return _assess_ray_stall(world, stall, stacks)
     suspect = find_suspect(stacks, {rank.rank: (rank.step, rank.micro_step) for rank in world.ranks})
-    longest_seconds = UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds
-    usual = StallAssessment(suspect, longest_seconds if suspect is None else stall.limit_seconds)
-    if suspect is None and (idle := find_idle_suspect(world.attempt_reports, stall.seconds)) is not None:
-        usual = StallAssessment(
-            idle, stall.limit_seconds
-        )  # Utilization is too weak a signal for any of the shortcuts below.
+    usual = StallAssessment(suspect, stall.limit_seconds)
+    if suspect is None:
+        usual = StallAssessment(None, UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds)
+        if (idle := find_idle_suspect(world.attempt_reports, stall.seconds)) is not None:
+            usual = StallAssessment(idle, stall.limit_seconds)
     if world.job.capabilities.has_managed_loop:
         return usual
+    return _assess_script_stall(world, stall, stacks, suspect, usual)
+
+
+def _assess_ray_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAssessment:
+    suspect = ray_actors.find_suspect_actor(stacks)
+    if any(map(is_stopped, stacks)):
+        return StallAssessment(suspect, 0.0, _STOPPED)
+    if suspect is not None:
+        return StallAssessment(suspect, stall.limit_seconds)
+    if ray_actors.has_reliable_timeout(world):
+        return StallAssessment(None, UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds)
+    return StallAssessment(None, math.inf)
+
+
+def _assess_script_stall(
+    world: World, stall: Stall, stacks: Sequence[Stack], suspect: Suspect | None, usual: StallAssessment
+) -> StallAssessment:
+    """Shorten or extend the `usual` wait for a custom script, whose phases and timeouts are less certain.
+
+    `suspect` comes only from the stack traces. GPU utilization is too weak a signal to shorten the wait.
+    """
     if any(map(is_stopped, stacks)):
         return StallAssessment(suspect, 0.0, _STOPPED)
 
     running = [rank for rank in world.ranks if rank.exit_code is None]
     on_defaults = [rank for rank in running if find_configured_timeout(world, rank) is None]
     if any(is_phase_unknown(rank) and not rank.instrumented for rank in on_defaults):
-        return StallAssessment(
-            None, math.inf
-        )  # The script may be training quietly, in which case its stacks are arbitrary.
+        # The script may be training quietly, in which case its stacks are arbitrary.
+        return StallAssessment(None, math.inf)
     if (exited := _find_awaited_exit(world, stacks)) is not None:
         # Outside of the training loop, a shell script may be about to start that rank again for its next stage.
         is_training = all(rank.instrumented and not is_phase_unknown(rank) for rank in running)
-        return StallAssessment(
-            exited, 0.0 if is_training else stall.limit_seconds, "a rank that has exited cannot respond"
-        )
+        hang_seconds = 0.0 if is_training else stall.limit_seconds
+        return StallAssessment(exited, hang_seconds, "a rank that has exited cannot respond")
 
     candidates = [rank for rank in on_defaults if suspect is None or suspect.rank in (None, rank.rank)]
     if any(rank.instrumented and rank.printing for rank in candidates):
         return StallAssessment(suspect, math.inf)
     if any(map(is_phase_unknown, on_defaults)):
-        return StallAssessment(suspect, math.inf if suspect is None else longest_seconds)
+        if suspect is None:
+            return StallAssessment(None, math.inf)
+        return StallAssessment(suspect, UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds)
     if _is_working_outside_steps(world, running, stacks):
         return StallAssessment(suspect, max(usual.hang_seconds, MIN_SCRIPT_TIMEOUT_SECONDS))
     if suspect is not None and may_be_computing(world.attempt_reports, suspect.rank):

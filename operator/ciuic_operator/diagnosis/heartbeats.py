@@ -36,6 +36,11 @@ class Partition:
     isolated_slot: int | None
     """The pod in this slot reaches neither of its peers. It is None unless exactly one pod is isolated."""
 
+    def name_pods(self, world: World) -> str:
+        """Name the two pods and their nodes for a message."""
+        pods = (world.current_pods[slot] for slot in self.slots)
+        return " and ".join(f"{pod.name} (node {pod.node})" for pod in pods)
+
 
 def get_peer_offsets(nodes: int) -> tuple[int, ...]:
     """Return the slot offsets of a pod's heartbeat peers: the next and the previous pod in the ring, if they exist."""
@@ -48,32 +53,82 @@ def get_peer_slots(slot: int, nodes: int) -> tuple[int, ...]:
     return tuple((slot + offset) % nodes for offset in get_peer_offsets(nodes))
 
 
+# Pods that neither the operator nor their peers can reach
+
+
 def find_lost_pods(world: World, seconds: float = HEARTBEAT_TIMEOUT_SECONDS) -> tuple[PodOutage, ...]:
     """Return the pods that neither the operator nor a peer has reached for `seconds`, if the job restarts on lost pods."""
     if not world.job.restarts_on(Detector.LOST_POD):
         return ()
     if world.server_uptime_seconds < RECONNECT_SECONDS or world.is_slowed:
         return ()
-    unreachable = [
-        world.current_pods[slot] for slot in sorted(world.unreported_pods.keys() | world.stale_agents.keys())
-    ]
-    if not unreachable:
+    silent_slots = sorted(world.unreported_pods.keys() | world.stale_agents.keys())
+    if not silent_slots:
         return ()
     # In a shared outage, pods disconnect and reconnect at slightly different times. Count each pod as affected from its
     # first missed heartbeat until its connection is stable again.
-    if 2 * sum(not _is_stable(world.slot_agents.get(slot)) for slot in world.current_pods) > world.job.nodes:
+    affected = sum(not _is_stable(world.slot_agents.get(slot)) for slot in world.current_pods)
+    if 2 * affected > world.job.nodes:
         return ()
-    # A pod whose container is waiting to restart is not lost, and it still holds its snapshots.
-    running = [
-        pod for pod in unreachable if pod.phase == "Running" and not pod.waiting_reason and pod.exit_code is None
-    ]
-    outages = (_measure_outage(world, pod) for pod in running)
-    return tuple(outage for outage in outages if outage.seconds >= seconds)
+    lost = []
+    for slot in silent_slots:
+        pod = world.current_pods[slot]
+        if pod.phase != "Running" or pod.waiting_reason or pod.exit_code is not None:
+            continue  # A pod whose container is waiting to restart is not lost, and it still holds its snapshots.
+        outage = _measure_outage(world, pod)
+        if outage.seconds >= seconds:
+            lost.append(outage)
+    return tuple(lost)
 
 
-def _container_uptime_seconds(world: World, pod: Pod) -> float:
-    """Return the seconds since the trainer container started, or infinity if its start time is unknown."""
-    return (world.now - pod.running_since).total_seconds() if pod.running_since is not None else math.inf
+def _is_stable(agent: Agent | None) -> bool:
+    return agent is not None and agent.fresh and agent.stable_seconds >= HEARTBEAT_TIMEOUT_SECONDS
+
+
+def _measure_outage(world: World, pod: Pod) -> PodOutage:
+    """Measure how long a pod has been unreachable for the operator and all live peers. It is 0 unless the peers confirm it."""
+    durations = _collect_peer_outages(world, pod)
+    if not durations or _awaits_live_peer(world, pod):
+        return PodOutage(pod, 0.0)
+    if pod.slot in world.slot_agents:
+        durations.append(world.slot_agents[pod.slot].heartbeat_age_seconds)
+    if pod.running_since is not None:
+        durations.append((world.now - pod.running_since).total_seconds())
+    return PodOutage(pod, min(durations))
+
+
+def _awaits_live_peer(world: World, pod: Pod) -> bool:
+    """Return whether a peer of the pod does not report to the operator, although its own peers show that it is alive."""
+    for slot in get_peer_slots(pod.slot, world.job.nodes):
+        if slot in world.unreported_pods or slot in world.stale_agents:
+            outages = _collect_peer_outages(world, world.current_pods[slot])
+            if outages and min(outages) < HEARTBEAT_TIMEOUT_SECONDS:
+                return True
+    return False
+
+
+def _collect_peer_outages(world: World, pod: Pod) -> list[float]:
+    """Return how many seconds the pod has been unreachable according to each peer that is connected to the operator."""
+    max_seconds = _get_heartbeat_age_seconds(world, pod) + MAX_OUTAGE_SKEW_SECONDS
+    outages = []
+    for slot in get_peer_slots(pod.slot, world.job.nodes):
+        peer = world.slot_agents.get(slot)
+        if peer is not None and peer.fresh:
+            outages.append(_peer_outage_seconds(peer, pod, max_seconds))
+    return outages
+
+
+def _peer_outage_seconds(observer: Agent, pod: Pod, max_seconds: float) -> float:
+    """Return how many seconds a peer has been unable to reach the pod, or 0 if its observation is unreliable.
+
+    It is unreliable if the peer lacks the pod's address, has only just reconnected, or lost contact more than `max_seconds` ago.
+    """
+    if not _is_stable(observer):
+        return 0.0
+    for observation in observer.report.peers:
+        if observation.incarnation == pod.incarnation and observation.unreachable_seconds <= max_seconds:
+            return observation.unreachable_seconds
+    return 0.0
 
 
 def seconds_until_timeout(world: World) -> float:
@@ -82,13 +137,21 @@ def seconds_until_timeout(world: World) -> float:
     return min((seconds for seconds in remaining if seconds > 0), default=math.inf)
 
 
+# Pods that the operator cannot reach
+
+
+def _get_heartbeat_age_seconds(world: World, pod: Pod) -> float:
+    """Return for how long the operator has listened without hearing from a pod's agent."""
+    agent = world.agents.get(pod.uid)
+    return world.server_uptime_seconds if agent is None else agent.heartbeat_age_seconds
+
+
 def disconnected_seconds(world: World, pod: Pod) -> float:
     """Return how many seconds a running pod's agent has been out of contact with the operator, or 0 if it is connected."""
     agent = world.agents.get(pod.uid)
     if pod.running_since is None or (agent is not None and agent.connected):
         return 0.0
-    heartbeat_age = world.server_uptime_seconds if agent is None else agent.heartbeat_age_seconds
-    return min(heartbeat_age, (world.now - pod.running_since).total_seconds())
+    return min(_get_heartbeat_age_seconds(world, pod), (world.now - pod.running_since).total_seconds())
 
 
 def is_silent(world: World, pod: Pod) -> bool:
@@ -109,18 +172,25 @@ def find_disconnected_pods(world: World) -> list[Pod]:
 
 def find_unreachable_pods(world: World) -> tuple[Pod, ...]:
     """Return the running pods that have not reached the operator for a minute although at least half of the pods do."""
-    if world.is_slowed:
+    silent_slots = (*world.unreported_pods, *world.stale_agents)
+    if world.is_slowed or not silent_slots:
         return ()
-    unreachable = [world.current_pods[slot] for slot in (*world.unreported_pods, *world.stale_agents)]
     # After an outage that affected all pods, some reconnect earlier than others.
-    if not unreachable or 2 * sum(map(_is_past_reconnect_grace, world.slot_agents.values())) < world.job.nodes:
-        return ()
-    return tuple(
-        pod
-        for pod in unreachable
-        if disconnected_seconds(world, pod)
-        >= (UNREACHABLE_SECONDS if pod.uid in world.agents else FIRST_CONNECT_TIMEOUT_SECONDS)
+    settled = sum(
+        agent.fresh and agent.stable_seconds >= RECONNECT_GRACE_SECONDS for agent in world.slot_agents.values()
     )
+    if 2 * settled < world.job.nodes:
+        return ()
+    unreachable = []
+    for slot in silent_slots:
+        pod = world.current_pods[slot]
+        timeout_seconds = UNREACHABLE_SECONDS if pod.uid in world.agents else FIRST_CONNECT_TIMEOUT_SECONDS
+        if disconnected_seconds(world, pod) >= timeout_seconds:
+            unreachable.append(pod)
+    return tuple(unreachable)
+
+
+# Pods that cannot reach each other
 
 
 def find_partition_for_stall(world: World, since_seconds: float, timeout_seconds: float) -> Partition | None:
@@ -136,75 +206,27 @@ def find_partition_for_stall(world: World, since_seconds: float, timeout_seconds
 def find_partition(world: World, min_seconds: float, max_seconds: float = math.inf) -> Partition | None:
     """Return a network partition between pods whose duration is within the given range of seconds, or None."""
     fresh = {slot: agent.report for slot, agent in world.slot_agents.items() if agent.fresh}
-    if not any(
-        observation.unreachable_seconds >= min_seconds for report in fresh.values() for observation in report.peers
-    ):
+    if not any(peer.unreachable_seconds >= min_seconds for report in fresh.values() for peer in report.peers):
         return None
     slots = {pod.incarnation: slot for slot, pod in world.current_pods.items()}
-    links: dict[int, dict[int, bool]] = {slot: {} for slot in fresh}
+    # A link counts as broken in both directions if either of its ends says so.
+    neighbors: dict[int, set[int]] = {slot: set() for slot in fresh}
+    broken: set[tuple[int, int]] = set()
     for slot, report in fresh.items():
-        for observation in report.peers:
-            if (other := slots.get(observation.incarnation)) in links:
-                unreachable = (
-                    links[slot].get(other, False) or min_seconds <= observation.unreachable_seconds <= max_seconds
-                )
-                links[slot][other] = links[other][slot] = unreachable
-    broken_links = [
-        (slot, other) for slot, others in links.items() for other, unreachable in others.items() if unreachable
-    ]
-    if not broken_links:
+        for peer in report.peers:
+            other = slots.get(peer.incarnation)
+            if other not in neighbors:
+                continue
+            neighbors[slot].add(other)
+            neighbors[other].add(slot)
+            if min_seconds <= peer.unreachable_seconds <= max_seconds:
+                broken |= {(slot, other), (other, slot)}
+    if not broken:
         return None
-    isolated = [slot for slot, others in links.items() if len(others) > 1 and all(others.values())]
-    return Partition(slots=min(broken_links), isolated_slot=isolated[0] if len(isolated) == 1 else None)
-
-
-def _is_fresh(agent: Agent | None) -> bool:
-    return agent is not None and agent.fresh
-
-
-def _is_past_reconnect_grace(agent: Agent) -> bool:
-    """Return whether the agent has been connected for long enough that all other agents could have reconnected too."""
-    return agent.fresh and agent.stable_seconds >= RECONNECT_GRACE_SECONDS
-
-
-def _is_stable(agent: Agent | None) -> bool:
-    return agent is not None and agent.fresh and agent.stable_seconds >= HEARTBEAT_TIMEOUT_SECONDS
-
-
-def _measure_outage(world: World, pod: Pod) -> PodOutage:
-    """Measure how long a pod has been unreachable for the operator and all live peers. It is 0 unless the peers confirm it."""
-    agent = world.slot_agents.get(pod.slot)
-    heartbeat_age = math.inf if agent is None else agent.heartbeat_age_seconds
-    peer_outages = _collect_peer_outages(world, pod)
-    unreachable = [
-        peer for slot in get_peer_slots(pod.slot, world.job.nodes) if (peer := world.current_pods.get(slot)) is not None
+    isolated = [
+        slot
+        for slot, others in neighbors.items()
+        if len(others) > 1 and all((slot, other) in broken for other in others)
     ]
-    unreachable = [peer for peer in unreachable if not _is_fresh(world.slot_agents.get(peer.slot))]
-    if not peer_outages or any(
-        min(_collect_peer_outages(world, peer), default=math.inf) < HEARTBEAT_TIMEOUT_SECONDS for peer in unreachable
-    ):
-        return PodOutage(pod, 0.0)  # No peer has reported, or a peer that is known to be alive has not reported yet.
-    return PodOutage(pod, min(heartbeat_age, _container_uptime_seconds(world, pod), *peer_outages))
-
-
-def _collect_peer_outages(world: World, pod: Pod) -> list[float]:
-    """Return how many seconds the pod has been unreachable according to each peer that is connected to the operator."""
-    peers = (world.slot_agents.get(slot) for slot in get_peer_slots(pod.slot, world.job.nodes))
-    agent = world.slot_agents.get(pod.slot)
-    heartbeat_age = world.server_uptime_seconds if agent is None else agent.heartbeat_age_seconds
-    return [
-        _peer_outage_seconds(peer, pod, heartbeat_age + MAX_OUTAGE_SKEW_SECONDS)
-        for peer in peers
-        if peer is not None and peer.fresh
-    ]
-
-
-def _peer_outage_seconds(observer: Agent, pod: Pod, max_seconds: float) -> float:
-    """Return how many seconds a peer has been unable to reach the pod, or 0 if its observation is unreliable.
-
-    It is unreliable if the peer lacks the pod's address, has only just reconnected, or lost contact more than `max_seconds` ago.
-    """
-    if not _is_stable(observer):
-        return 0.0
-    observations = (peer for peer in observer.report.peers if peer.incarnation == pod.incarnation)
-    return next((peer.unreachable_seconds for peer in observations if peer.unreachable_seconds <= max_seconds), 0.0)
+    isolated_slot = isolated[0] if len(isolated) == 1 else None
+    return Partition(slots=min(broken), isolated_slot=isolated_slot)

@@ -58,16 +58,34 @@ def requires_action(job: Job, finding: LogMatch) -> bool:
 def find_matches(world: World) -> Iterator[LogMatch]:
     """Yield one matching log line per rule: the one already reported in the job's warning, or else the oldest."""
     reports = _select_reports(world, AgentState.RUNNING, AgentState.EXITED)
+    if not reports:
+        return
     warning = find_warning(world.job.status, Reason.LOG_RULE_TRIGGERED)
     reported = warning.findings if warning is not None else ()
-    for rule in get_active_rules(world.job) if reports else ():
+    for rule in get_active_rules(world.job):
         if rule.expects_line or rule.action is LogAction.RECORD:
             continue
-        # The default action is Restart, which surprises a user who only wants metrics.
-        has_metrics = rule.action is LogAction.RESTART and list_group_names(rule.pattern)
-        hint = " (to only record its metrics, set action: Record)" if has_metrics else ""
-        findings = [
-            LogMatch(
+        findings = list(_match_rule(world, rule, reports))
+        if findings:
+            # Ranks often print the same line together, so which one appears oldest can change between reports.
+            yield max(findings, key=lambda item: (item.key in reported, item.seconds_ago))
+
+
+def _match_rule(world: World, rule: LogRule, reports: dict[int, Report]) -> Iterator[LogMatch]:
+    """Yield the lines that trigger a rule. Those of a rank that has since exited successfully do not."""
+    hint = ""
+    # The default action is Restart, which surprises a user who only wants metrics.
+    if rule.action is LogAction.RESTART and list_group_names(rule.pattern):
+        hint = " (to only record its metrics, set action: Record)"
+    for slot, report in reports.items():
+        for observation in report.log:
+            if not _matches_rule(rule, observation) or observation.seen_seconds_ago is None:
+                continue
+            if any(rank.rank == observation.rank and rank.exit_code == 0 for rank in report.ranks):
+                continue
+            if rule in BUILTIN_RULES and not _is_stalled_since_line(world, report, observation):
+                continue
+            yield LogMatch(
                 rule=rule,
                 message=f"rank {observation.rank} triggered log rule {rule.name}{hint}: {observation.line}",
                 slot=slot,
@@ -75,15 +93,6 @@ def find_matches(world: World) -> Iterator[LogMatch]:
                 observation=observation,
                 seconds_ago=observation.first_seconds_ago + world.slot_agents[slot].heartbeat_age_seconds,
             )
-            for slot, report in reports.items()
-            for observation in report.log
-            if _matches_rule(rule, observation) and observation.seen_seconds_ago is not None
-            if not any(rank.rank == observation.rank and rank.exit_code == 0 for rank in report.ranks)
-            if rule not in BUILTIN_RULES or _is_stalled_since_line(world, report, observation)
-        ]
-        if findings:
-            # Ranks often print the same line together, so which one appears oldest can change between reports.
-            yield max(findings, key=lambda item: (item.key in reported, item.seconds_ago))
 
 
 def find_missing_lines(world: World) -> Iterator[LogMatch]:

@@ -116,8 +116,9 @@ def explain_pending_pod(world: World, pod: Pod) -> Delay:
         return Delay(Reason.AGENT_UNREACHABLE, cause)
     if pod.phase == "Running":
         return Delay(Reason.WAITING_FOR_AGENTS, f"the agent in pod {pod.name} has not connected yet")
-    activity = f"starting ({pod.waiting_reason})" if pod.waiting_reason else "being scheduled"
-    return Delay(Reason.WAITING_FOR_PODS, f"pod {pod.name} is {activity}")
+    if pod.waiting_reason:
+        return Delay(Reason.WAITING_FOR_PODS, f"pod {pod.name} is starting ({pod.waiting_reason})")
+    return Delay(Reason.WAITING_FOR_PODS, f"pod {pod.name} is being scheduled")
 
 
 def find_rejection_remedy(message: str) -> str | None:
@@ -133,12 +134,13 @@ def _explain_config_error(spec: JobSpec, pod: Pod, message: str) -> Delay:
 
 
 def _explain_unschedulable(world: World, pod: Pod) -> Delay:
-    excluded = world.job.excluded_nodes
-    exclusions = f" (excluded nodes: {', '.join(excluded)})" if excluded else ""
+    summary = f"pod {pod.name} cannot be scheduled"
+    if world.job.excluded_nodes:
+        summary += f" (excluded nodes: {', '.join(world.job.excluded_nodes)})"
     # The scheduler appends a long sentence about preemption, which `kubectl describe pod` still shows.
     message = pod.unschedulable.partition(". ")[0]
     remedy = _suggest_accelerator(world, message) or _find_remedy(OBJECT_REMEDIES | SCHEDULING_REMEDIES, message)
-    return Delay(Reason.UNSCHEDULABLE, f"pod {pod.name} cannot be scheduled{exclusions}: {message}", remedy)
+    return Delay(Reason.UNSCHEDULABLE, f"{summary}: {message}", remedy)
 
 
 def _suggest_accelerator(world: World, message: str) -> str | None:

@@ -17,9 +17,8 @@ from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Actor, Report, Sta
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.world import World
 
-from .faults import Fault, describe_source, signal_name
+from .faults import Fault, describe_source, get_pod_ip, signal_name
 from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
-from .peers import get_pod_ip
 
 CAUSE_WINDOW_SECONDS = 60.0
 """An actor that died longer than this before the driver failed is not taken for the cause."""
@@ -27,21 +26,29 @@ CAUSE_WINDOW_SECONDS = 60.0
 
 def attribute_failure(world: World, fault: Fault) -> Fault:
     """Replace the rank in the fault of a Ray job with the actor, the driver or the Ray node that has failed."""
-    report = world.reports.get(fault.slot) if fault.slot is not None else None
-    if fault.rank is None or report is None or report.ray is None or report.failure is None:
+    if fault.rank is None or fault.slot is None or fault.slot not in world.reports:
+        return fault
+    report = world.reports[fault.slot]
+    if report.ray is None or report.failure is None:
         return fault
     failure, code = report.failure, report.failure.exit_code or 0
-    outcome = f"was killed by {signal_name(-code)}" if code < 0 else f"exited with code {code}"
     if code == UNKNOWN_SIGNAL_EXIT_CODE:
         outcome = "was killed by a signal"
-    summary = f"The Ray driver {outcome}." if fault.slot == 0 else f"The Ray node {outcome}."
+    elif code < 0:
+        outcome = f"was killed by {signal_name(-code)}"
+    else:
+        outcome = f"exited with code {code}"
+    process = "driver" if fault.slot == 0 else "node"
+    summary = f"The Ray {process} {outcome}."
     fault = replace(
         fault, rank=None, cause=join_sentences(failure.cause, summary, describe_source(failure.source_line))
     )
     if (found := _find_failed_actor(world, report, fault)) is None:
         return fault
     slot, actor = found
-    fault = replace(fault, slot=slot, node=None if slot is None else world.current_pods[slot].node)
+    fault = replace(fault, slot=slot, node=None)
+    if slot is not None:
+        fault = replace(fault, node=world.current_pods[slot].node)
     if not actor.has_died:
         return replace(fault, cause=join_sentences(failure.cause, f"{actor.label} raised this error.", summary))
     return replace(
@@ -76,7 +83,9 @@ def _find_failed_actor(world: World, report: Report, fault: Fault) -> tuple[int 
     for _, slot, actor in deaths:
         if named.has_died and actor.pid == named.pid and (slot in slots or not slots):
             return slot, actor
-    return (slots[0] if len(slots) == 1 else None), named
+    if len(slots) == 1:
+        return slots[0], named
+    return None, named
 
 
 def find_suspect_actor(stacks: Sequence[Stack]) -> Suspect | None:

@@ -63,7 +63,8 @@ def detect_straggler(previous: SlowRank | None, reports: Sequence[Report], now: 
     if len(compute_seconds) < 2 or (previous is not None and previous.rank not in compute_seconds):
         return previous  # Keep the previous result while measurements are missing.
     timings = {rank.rank: rank.timing for rank in measured if rank.timing is not None}
-    slowdowns = _measure_slowdowns(compute_seconds, timings, previous.rank if previous else None)
+    known_rank = previous.rank if previous is not None else None
+    slowdowns = _measure_slowdowns(compute_seconds, timings, known_rank)
     slowest = max(slowdowns, key=lambda rank: (slowdowns[rank].ratio, -rank))
     if previous is not None:
         known_ratio = slowdowns[previous.rank].ratio
@@ -72,8 +73,9 @@ def detect_straggler(previous: SlowRank | None, reports: Sequence[Report], now: 
     slowdown = slowdowns[slowest]
     percent = round(100 * min(slowdown.ratio, MAX_RATIO))
     if previous is None or previous.rank != slowest:
-        is_slow = slowdown.ratio >= DETECTION_RATIO
-        return SlowRank(rank=slowest, since=timestamp(now), percent=percent) if is_slow else None
+        if slowdown.ratio < DETECTION_RATIO:
+            return None
+        return SlowRank(rank=slowest, since=timestamp(now), percent=percent)
     if slowdown.ratio < RECOVERY_RATIO:
         return None
     update = {
@@ -82,8 +84,9 @@ def detect_straggler(previous: SlowRank | None, reports: Sequence[Report], now: 
         "self_compared": slowdown.is_self_compared or None,
     }
     if previous.sustained:
-        significant = abs(percent - previous.percent) >= MIN_RELATIVE_CHANGE * previous.percent
-        return previous.model_copy(update=update) if significant else previous
+        if abs(percent - previous.percent) < MIN_RELATIVE_CHANGE * previous.percent:
+            return previous
+        return previous.model_copy(update=update)
     # A rank repeats its last measurement while it takes no steps, which does not show that it is still slow.
     state = next(rank for rank in measured if rank.rank == slowest)
     slow_seconds = seconds_since(previous.since, now) - state.stalled_seconds
@@ -100,7 +103,8 @@ def _measure_slowdowns(
     """Return the slowdown of the slowest ranks of each workload, and of the known straggler."""
     workloads: dict[int | None, list[int]] = {}
     for rank in compute_seconds:
-        workloads.setdefault(timings[rank].workload if rank in timings else None, []).append(rank)
+        workload = timings[rank].workload if rank in timings else None
+        workloads.setdefault(workload, []).append(rank)
     changes = {
         rank: compute_seconds[rank] / timing.usual_compute_seconds
         for rank, timing in timings.items()
@@ -110,13 +114,15 @@ def _measure_slowdowns(
     slowdowns = {}
     for ranks in workloads.values():
         slowest = sorted(ranks, key=lambda rank: (-compute_seconds[rank], rank))[:MAX_CANDIDATES]
-        for rank in (rank for rank in ranks if rank in slowest or rank == known_rank):
+        for rank in ranks:
+            if rank not in slowest and rank != known_rank:
+                continue
+            slowdowns[rank] = _Slowdown()
             if not timings:
                 median = _find_median_of_others(sorted_seconds, compute_seconds[rank])
-                slowdowns[rank] = _Slowdown(compute_seconds[rank] / median) if median else _Slowdown()
-            elif rank not in timings:
-                slowdowns[rank] = _Slowdown()
-            else:
+                if median:
+                    slowdowns[rank] = _Slowdown(compute_seconds[rank] / median)
+            elif rank in timings:
                 change = _find_median_of_others(sorted_changes, changes.get(rank))
                 slowdowns[rank] = _measure_script_slowdown(rank, ranks, compute_seconds, timings, change)
     return slowdowns
@@ -166,13 +172,15 @@ def describe_straggler(straggler: SlowRank | None) -> str:
     """Describe a sustained straggler's slowdown as text that follows the rank's name, or return an empty string."""
     if straggler is None or not straggler.sustained:
         return ""
+    work, notes = "to compute", []
+    if straggler.waits_for_data:
+        work = "for its own part of a step"
+        notes.append("it loses this time before its forward pass, so it probably waits for data")
+    if straggler.gpu:
+        notes.append(straggler.gpu)
     load = straggler.load_percent / 100
-    load_note = f"; its node has {load:.1f} runnable processes per CPU" if load >= HIGH_LOAD_PER_CPU else ""
-    gpu_note = f"; {straggler.gpu}" if straggler.gpu else ""
-    data_note = "; it loses this time before its forward pass, so it probably waits for data"
-    work = "for its own part of a step" if straggler.waits_for_data else "to compute"
+    if load >= HIGH_LOAD_PER_CPU:
+        notes.append(f"its node has {load:.1f} runnable processes per CPU")
     reference = "it did earlier" if straggler.self_compared else "the other ranks"
-    return (
-        f"takes {straggler.percent / 100:.1f} times as long {work} as {reference} and slows down the job"
-        f"{data_note if straggler.waits_for_data else ''}{gpu_note}{load_note}"
-    )
+    summary = f"takes {straggler.percent / 100:.1f} times as long {work} as {reference} and slows down the job"
+    return "; ".join((summary, *notes))
