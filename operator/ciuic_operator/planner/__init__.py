@@ -5,7 +5,7 @@ A pass
 1. The agents' reports are recorded in the status, so that all rules see the same steps and checkpoints.
 2. A scheduler's eviction is handled first. Otherwise the rules of the job's phase are tried in order, and the first that returns
    a plan wins. Order is priority: a cause comes before its symptoms, and a planned restart comes after any failure.
-3. The steps that every plan needs follow: deadlines of waits, spares, quota, warnings and accounting.
+3. Every plan is then completed in three steps: its records of waits and stops, its pods, and what it reports to the user.
 4. The agents' directives are derived from the resulting status.
 
 The life of an attempt
@@ -167,36 +167,69 @@ def determine_phase(world: World) -> JobPhase:
 
 
 def plan(world: World) -> Plan:
-    """Return the status to persist, the actions to take and the directives to send for one job."""
+    """Return the status to persist, the actions to take and the directives to send for one job.
+
+    The controller calls this in every pass, which follows a change of the job, of a pod or of a report, or the `recheck_after`
+    of the last plan. A recovery therefore takes several passes, each of which makes one decision.
+    """
     observed = world.with_status(progress.aggregate_reports(world))
     phase = determine_phase(observed)
-    rules = (admission.handle_eviction, *RULES[phase])
-    result = next(candidate for rule in rules if (candidate := rule(observed)) is not None)
+    result = _apply_first_rule(observed, phase)
     if phase is JobPhase.DELETING:
         result = admission.reconcile_groups(observed, result)
         return replace(result, status=fit_to_schema(result.status))
 
     if phase is JobPhase.PREPARING:
         result = completion.record_allocation(observed, result)
-    result = waits.supervise_wait(observed, result)
-    result = stop.remove_ended_stop(observed, result)
-    result = escalation.remove_ended_repairs(observed, result)
-    result = progress.clear_stale_metrics(result)
-    result = capacity.track_capacity_wait(observed, result)
-    result = spares.reconcile_spares(observed, result)
-    result = quota.limit_to_quota(observed, result)
-    result = quota.free_resource_quota(observed, result)
-    result = admission.reconcile_groups(observed, result)
-    result = transport.update_transport(observed, result)
-    result = resume.conclude_resume(result)
-    # These steps detect changes since the persisted status, so they get the original world.
-    result = warnings.update_warnings(world, result)
-    result = recovery_times.update_accounting(world, result)
-    result = checkpoint_risks.report_drain_loss(world, result)
+    result = _update_records(observed, result)
+    result = _adjust_pods(observed, result)
+    result = _report_changes(world, observed, result)
+
     status = suspension.record_revision(observed.job, result.status)
     status = suspension.hold_observed_generation(world.job, status)
-    # Directives come last, because agents may only be sent what is persisted.
     status = fit_to_schema(status, persisted=world.job.status)
+    # Directives come last, because agents may only be sent what is persisted.
     directives = add_requests(result, build_directives(observed, status))
     recheck_after = min([result.recheck_after, *world.move_delays.values()])
     return replace(result, status=status, directives=directives, recheck_after=recheck_after)
+
+
+def _apply_first_rule(world: World, phase: JobPhase) -> Plan:
+    """Return the plan of the first rule that has something to do."""
+    for rule in (admission.handle_eviction, *RULES[phase]):
+        result = rule(world)
+        if result is not None:
+            return result
+    raise LookupError(f"no rule of {phase} returned a plan")
+
+
+def _update_records(world: World, result: Plan) -> Plan:
+    """Start the timers of what the job now waits for, and remove the records of what has ended.
+
+    No rule has to clean up after another one. Only the first step can replace the rule's decision, if a wait is overdue.
+    """
+    result = waits.supervise_wait(world, result)
+    result = stop.remove_ended_stop(world, result)
+    result = escalation.remove_ended_repairs(world, result)
+    result = progress.clear_stale_metrics(result)
+    return capacity.track_capacity_wait(world, result)
+
+
+def _adjust_pods(world: World, result: Plan) -> Plan:
+    """Add the spares that the job needs, fit all new pods into its quota, and update its groups in the schedulers."""
+    result = spares.reconcile_spares(world, result)
+    result = quota.limit_to_quota(world, result)
+    result = quota.free_resource_quota(world, result)
+    return admission.reconcile_groups(world, result)
+
+
+def _report_changes(persisted: World, observed: World, result: Plan) -> Plan:
+    """Describe the result to the user, in the status and in events. These steps change no pod and no decision.
+
+    `persisted` has the status from before this pass, and `observed` the one that includes the latest reports.
+    """
+    result = transport.update_transport(observed, result)
+    result = resume.conclude_resume(result)
+    result = warnings.update_warnings(persisted, result)
+    result = recovery_times.update_accounting(persisted, result)
+    return checkpoint_risks.report_drain_loss(persisted, result)

@@ -67,7 +67,7 @@ def find_mismatch(case: Case) -> str | None:
     """Describe how the plan differs from what the case expects, or return None if it matches."""
     try:
         plan = planner.plan(case.world)
-    except (StopIteration, KeyError) as error:
+    except LookupError as error:
         return f"no plan: {error!r}"
     if plan.reason is not case.reason:
         return f"{plan.reason}: {plan.message}"
