@@ -1,7 +1,7 @@
 """Excludes the nodes that the cluster flags, drains or terminates, and decides whether their pods have somewhere to go.
 
 These exclusions follow the state of the node instead of a timer. The move itself is a planned move (`spares`, `drain`).
-`core.node_signals` describes where the signals come from.
+`model.node_signals` describes where the signals come from.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,6 +19,8 @@ from ciuic_operator.model.world import Node, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import is_pod_unhealthy
 
 from .node_exclusion import EXCLUSION_SECONDS
+
+# Which nodes are excluded
 
 
 def refresh_exclusions(world: World) -> JobStatus:
@@ -40,39 +42,43 @@ def refresh_exclusions(world: World) -> JobStatus:
     if len(signaled) > MAX_SIGNALED_NODES:  # The nodes that the job has already left matter least.
         occupied = {pod.node for pod in world.pods}
         signaled.sort(key=lambda entry: (entry.node not in occupied, not entry.terminating))
-    exclusions = (*failed.values(), *signaled[:MAX_SIGNALED_NODES])
-    return update_status(status, excluded_nodes=exclusions) if exclusions != status.excluded_nodes else status
+    return update_status(status, excluded_nodes=(*failed.values(), *signaled[:MAX_SIGNALED_NODES]))
 
 
 def _list_signaled_nodes(world: World, previous: dict[str, ExcludedNode]) -> Iterator[ExcludedNode]:
-    """Yield an exclusion for each node that needs one now. It keeps the expiry time of the previous one with its reason."""
+    """Yield an exclusion for each node that needs one now, in the order of their names."""
     candidates = [node for name, node in world.nodes.items() if node.signals or node.cordoned or name in previous]
     if not candidates:
         return
     occupied = {pod.node for pod in world.pods}
-    evicting = {
-        pod.node for pod in world.pods if pod.deleting or (pod.status_reason in EVICTIONS and pod.phase != "Failed")
-    }
+    evicting = {pod.node for pod in world.pods if _is_being_evicted(pod)}
     for node in sorted(candidates, key=lambda node: node.name):
         existing, signal = previous.get(node.name), node.fault_signal
         # A pod on a cordoned node stays and keeps its snapshots. A cordon together with an eviction means a drain.
         is_drained = node.cordoned and (node.name in evicting or (existing is not None and existing.terminating))
         if node.termination is not None or (is_drained and signal is None):
-            reason, message = ExclusionReason.TERMINATING, "the node is being drained or terminated"
+            message = "the node is being drained or terminated"
+            yield _renew_exclusion(world, node, existing, ExclusionReason.TERMINATING, message)
         elif signal is not None:
             reason = ExclusionReason.FLAGGED if signal.device is None else ExclusionReason.UNHEALTHY_DEVICE
-            message = f"the cluster reports {signal.describe()}"
-        else:
-            # The health of a device is known only while one of the job's pods holds it.
-            if existing and existing.reason is ExclusionReason.UNHEALTHY_DEVICE and node.name not in occupied:
-                yield existing
-            continue
-        if existing is not None and existing.reason is reason:
-            required = existing.required or _may_try_again(world)
-            yield existing.model_copy(update={"message": message, "required": required})
-        else:
-            until = timestamp(world.now + timedelta(seconds=EXCLUSION_SECONDS))
-            yield ExcludedNode(node=node.name, reason=reason, message=message, until=until)
+            yield _renew_exclusion(world, node, existing, reason, f"the cluster reports {signal.describe()}")
+        elif existing is not None and existing.reason is ExclusionReason.UNHEALTHY_DEVICE and node.name not in occupied:
+            yield existing  # The health of a device is known only while one of the job's pods holds it.
+
+
+def _is_being_evicted(pod: Pod) -> bool:
+    return pod.deleting or (pod.status_reason in EVICTIONS and pod.phase != "Failed")
+
+
+def _renew_exclusion(
+    world: World, node: Node, existing: ExcludedNode | None, reason: ExclusionReason, message: str
+) -> ExcludedNode:
+    """Return a node's exclusion. It keeps its expiry time for as long as its reason stays the same."""
+    if existing is not None and existing.reason is reason:
+        required = existing.required or _may_try_again(world)
+        return existing.model_copy(update={"message": message, "required": required})
+    until = timestamp(world.now + timedelta(seconds=EXCLUSION_SECONDS))
+    return ExcludedNode(node=node.name, reason=reason, message=message, until=until)
 
 
 def _may_try_again(world: World) -> bool:
@@ -80,15 +86,16 @@ def _may_try_again(world: World) -> bool:
     return world.job.status.state is State.RUNNING and world.job.quota_scheduler is None
 
 
+# Whether their pods can leave
+
+
 def is_flagged(world: World, pod: Pod) -> bool:
     """Return whether a health signal is the only reason for a pod to leave its node."""
-    node = world.nodes.get(pod.node or "")
+    node = world.get_node(pod)
     if node is None or node.termination is not None or node.name in world.job.avoid_nodes:
         return False
-    return any(
-        entry.node == node.name and entry.signaled and not entry.terminating
-        for entry in world.job.status.excluded_nodes
-    )
+    exclusions = world.job.status.excluded_nodes
+    return any(entry.node == node.name and entry.signaled and not entry.terminating for entry in exclusions)
 
 
 def must_stay(world: World, pod: Pod) -> bool:
@@ -117,8 +124,9 @@ def keep_pods_without_destination(world: World, pods: Sequence[Pod]) -> list[Pod
     if not optional:
         return list(pods)
     necessary = [pod for pod in pods if pod not in optional]
-    placed = sum(pod.node is not None and pod not in necessary for pod in world.current_pods.values())
-    available = _count_destinations(world, optional) - (world.job.nodes - placed)
+    staying = [pod for pod in world.current_pods.values() if pod.node is not None and pod not in necessary]
+    # The slots that need a new pod anyway get the free nodes first.
+    available = _count_destinations(world, optional) - (world.job.nodes - len(staying))
     failure = world.job.status.last_failure
     if failure is not None and failure.reason == Reason.POD_DELETED:  # One permitted move must not take others along.
         optional = [pod for pod in optional if not must_stay(world, pod)]
@@ -127,52 +135,65 @@ def keep_pods_without_destination(world: World, pods: Sequence[Pod]) -> list[Pod
 
 def _list_placed_spares(world: World) -> list[Pod]:
     """Return the spares that the scheduler has put on a usable node. They prove that there is room for a pod."""
-
-    def is_placed(pod: Pod) -> bool:
-        agent, node = world.agents.get(pod.uid), world.nodes.get(pod.node or "")
+    placed = []
+    for pod in world.spares:
+        agent, node = world.agents.get(pod.uid), world.get_node(pod)
         if node is None or node.unreachable or node.must_be_left or node.name in world.job.excluded_nodes:
-            return False
-        return agent is None or (agent.fresh and not describe_unusable_pod(agent.report))
-
-    return [pod for pod in world.spares if is_placed(pod)]
+            continue
+        if agent is None or (agent.fresh and not describe_unusable_pod(agent.report)):
+            placed.append(pod)
+    return placed
 
 
 def _count_destinations(world: World, pods: Sequence[Pod]) -> int:
     """Estimate how many of these pods could run elsewhere. A node that seems free may be filled by other workloads."""
-    placed = _list_placed_spares(world)
-    # A spare of another slice is no destination.
-    spares = sum(any(world.is_in_slice(spare.quota_index, pod.slot) for pod in pods) for spare in placed)
+    count = 0
+    for spare in _list_placed_spares(world):
+        if any(world.is_in_slice(spare.quota_index, pod.slot) for pod in pods):
+            count += 1
     is_pinned = any(state.group is not None and state.group.assigned_nodes for state in world.schedulers.values())
-    if is_pinned or any(pod.unschedulable for pod in world.active_pods if pod.node is None):
-        return spares
-    current = [node for pod in pods if (node := world.nodes.get(pod.node or "")) is not None]
-    free = (node for name, node in world.free_nodes.items() if name not in world.job.excluded_nodes)
-    return spares + sum(all(node.could_replace(other) for other in current) for node in free)
+    is_cluster_full = any(pod.unschedulable for pod in world.active_pods if pod.node is None)
+    if is_pinned or is_cluster_full:
+        return count
+    current = [node for node in map(world.get_node, pods) if node is not None]
+    for name, node in world.free_nodes.items():
+        if name not in world.job.excluded_nodes and all(node.could_replace(other) for other in current):
+            count += 1
+    return count
+
+
+# The warning
 
 
 def check_node_signals(world: World, status: JobStatus) -> Notice | None:
     """Report the signals that ask the job's pods to leave their nodes, for as long as the pods are still there."""
     if status.state in INACTIVE_STATES:
         return None
-    flagged = [
-        (pod, signal)
-        for pod in world.current_pods.values()
-        if (signal := _find_reported_signal(world.nodes.get(pod.node or ""))) is not None
-    ]
+    flagged = _list_flagged_pods(world)
     if not flagged:
         return None
+    findings = set()
+    for _, signal in flagged:
+        findings.add(f"{signal.name}/widespread" if signal.is_widespread else signal.name)
     pod, signal = min(flagged, key=lambda entry: entry[1].is_widespread)
-    findings = {f"{found.name}/widespread" if found.is_widespread else found.name for _, found in flagged}
-    others = " Other nodes of the job are flagged too." if len({other.node for other, _ in flagged}) > 1 else ""
+    cause = f"The cluster reports {signal.describe()} on node {pod.node}."
+    if any(other.node != pod.node for other, _ in flagged):
+        cause += " Other nodes of the job are flagged too."
     effect, remedy = _describe_response(world, signal)
-    cause = f"The cluster reports {signal.describe()} on node {pod.node}.{others} {effect}"
-    return Notice(cause, pod.slot, remedy=remedy, findings=tuple(sorted(findings)[:MAX_FINDINGS]))
+    return Notice(f"{cause} {effect}", pod.slot, remedy=remedy, findings=tuple(sorted(findings)[:MAX_FINDINGS]))
 
 
-def _find_reported_signal(node: Node | None) -> Signal | None:
-    if node is None or not node.signals or node.termination is not None:
-        return None
-    return next((signal for signal in node.signals if signal.action is not Response.AVOID), None)
+def _list_flagged_pods(world: World) -> list[tuple[Pod, Signal]]:
+    """Return the pods that a signal asks to leave, each with its most urgent signal. A termination is no fault."""
+    flagged = []
+    for pod in world.current_pods.values():
+        node = world.get_node(pod)
+        if node is None or not node.signals or node.termination is not None:
+            continue
+        signals = [signal for signal in node.signals if signal.action is not Response.AVOID]
+        if signals:
+            flagged.append((pod, signals[0]))
+    return flagged
 
 
 def _describe_response(world: World, signal: Signal) -> tuple[str, str | None]:

@@ -100,22 +100,14 @@ def decide_exclusion(world: World, status: JobStatus, fault: Fault) -> NodeDecis
     node, lost, immediate = fault.node, fault.reason is Reason.POD_LOST, EXCLUDED_IMMEDIATELY.get(fault.reason)
     if fault.signature is not None and fault.scope in (Scope.CONTAINER, Scope.NODE):
         immediate = ExclusionReason.GPU_FAULT, f"the error {fault.signature.name} occurred"
-    existing = next(
-        (
-            exclusion
-            for exclusion in status.excluded_nodes
-            if exclusion.node == node and exclusion.reason is not ExclusionReason.POD_NOT_STARTED
-        ),
-        None,
-    )
-    if node is None or (existing is not None and existing.required):
+    if node is None or fault.scope is Scope.SPEC:
         return NodeDecision(status)
+    existing = _find_exclusion(status, node)
     if existing is not None:
+        # The job may be using this node as a last resort, because leaving it has not worked.
         is_retry_due = immediate and _exclusion_age_seconds(world, existing) >= EXCLUSION_RETRY_SECONDS
-        if not (existing.pod_lost or lost or is_retry_due):
+        if existing.required or not (existing.pod_lost or lost or is_retry_due):
             return NodeDecision(status)
-    if fault.scope is Scope.SPEC:
-        return NodeDecision(status)
     if not lost and not immediate and not _is_suspect(world, status, node, fault.reason):
         return NodeDecision(status)
     if lost and any(agent.fresh and world.current_pods[slot].node == node for slot, agent in world.slot_agents.items()):
@@ -130,14 +122,20 @@ def decide_exclusion(world: World, status: JobStatus, fault: Fault) -> NodeDecis
     note = f"The previous failure was also on node {node}, so its pods are moving to another node."
     if immediate:
         reason, description = immediate
-        message, note = (
-            f"{description} in attempt {status.attempt}",
-            f"The pods on node {node} are moving to another node.",
-        )
+        message = f"{description} in attempt {status.attempt}"
+        note = f"The pods on node {node} are moving to another node."
     if fault.reason is Reason.RESTORE_FAILED:
         note = f"Node {node} also failed to restore the previous checkpoint. Both will be retried on another node."
         status = _lift_quarantine(status, node)
     return NodeDecision(exclude_node(world, status, node, reason, message), excluded=True, note=note)
+
+
+def _find_exclusion(status: JobStatus, node: str) -> ExcludedNode | None:
+    """Return a node's exclusion. One for a pod that did not start says nothing about later faults."""
+    for exclusion in status.excluded_nodes:
+        if exclusion.node == node and exclusion.reason is not ExclusionReason.POD_NOT_STARTED:
+            return exclusion
+    return None
 
 
 def _exclude_lost_node(world: World, status: JobStatus, node: str, alternatives: Set[str]) -> NodeDecision:
@@ -243,28 +241,16 @@ def _lift_quarantine(status: JobStatus, node: str) -> JobStatus:
 
 def is_blocked_by_exclusions(world: World, pod: Pod) -> bool:
     """Return whether a pod remains unschedulable while it avoids nodes that were excluded for failures."""
-    waited = (world.now - pod.created_at).total_seconds() if pod.created_at is not None else 0.0
-    failed = {
-        exclusion.node
-        for exclusion in world.job.status.excluded_nodes
-        if exclusion.required and not exclusion.terminating
-    }
-    return (
-        pod.node is None
-        and bool(pod.unschedulable)
-        and waited >= UNSCHEDULABLE_SECONDS
-        and bool(failed & {*pod.excluded_nodes})
-    )
+    if pod.node is not None or not pod.unschedulable or pod.created_at is None:
+        return False
+    has_waited = (world.now - pod.created_at).total_seconds() >= UNSCHEDULABLE_SECONDS
+    return has_waited and not world.job.failed_nodes.isdisjoint(pod.excluded_nodes)
 
 
 def relax_exclusions(status: JobStatus) -> JobStatus:
     """Allow all nodes that were excluded for failures to be used again as a last resort."""
-    return update_status(
-        status,
-        excluded_nodes=tuple(
-            exclusion.model_copy(update={"required": exclusion.terminating}) for exclusion in status.excluded_nodes
-        ),
-    )
+    exclusions = (entry.model_copy(update={"required": entry.terminating}) for entry in status.excluded_nodes)
+    return update_status(status, excluded_nodes=tuple(exclusions))
 
 
 # Stragglers
@@ -281,12 +267,8 @@ def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
         return update_status(
             status, excluded_nodes=tuple(entry for entry in status.excluded_nodes if entry.node not in pending)
         )
-    if (
-        pending
-        or not straggler.sustained
-        or len(replaced) >= policy.max_per_day
-        or seconds_since(straggler.since, world.now) < policy.after_seconds
-    ):
+    is_persistent = straggler.sustained and seconds_since(straggler.since, world.now) >= policy.after_seconds
+    if pending or not is_persistent or len(replaced) >= policy.max_per_day:
         return status
     pod = world.current_pods.get(straggler.rank // world.job.spec.ranks_per_node)
     if pod is None or pod.node is None or any(entry.node == pod.node for entry in status.excluded_nodes):

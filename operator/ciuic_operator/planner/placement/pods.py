@@ -24,9 +24,10 @@ from ciuic_operator.diagnosis.pending_pods import (
     find_rejection_remedy,
 )
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, CreatePod, DeletePod, Plan
+from ciuic_operator.model.plan import Action, CreatePod, Plan
 from ciuic_operator.model.plan_builders import (
     Notice,
+    delete_pods,
     keep_state,
     make_blocked_plan,
     make_plan,
@@ -36,7 +37,6 @@ from ciuic_operator.model.plan_builders import (
 from ciuic_operator.model.status import seconds_since, update_status
 from ciuic_operator.model.world import STUCK_POD_SECONDS, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import (
-    find_terminating_agents,
     is_pod_unhealthy,
     is_store_stale,
     list_pods_to_move,
@@ -89,8 +89,7 @@ def delete_duplicate_pods(world: World) -> Plan | None:
     if len(world.active_pods) == len(current) + len(world.spares):
         return None
     extra = [pod for pod in world.active_pods if pod.slot in current and pod.uid != current[pod.slot].uid]
-    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="a newer pod has replaced it") for pod in extra)
-    actions += tuple(DeletePod(name=pod.name, uid=pod.uid, message="the job has shrunk") for pod in world.surplus_pods)
+    actions = delete_pods(extra, "a newer pod has replaced it") + delete_pods(world.surplus_pods, "the job has shrunk")
     return keep_state(world, actions=actions)
 
 
@@ -99,17 +98,14 @@ def replace_mismatched_pods(world: World) -> Plan | None:
     status = world.job.status
     if not world.other_operator_pods:
         return None
-    actions = tuple(
-        DeletePod(name=pod.name, uid=pod.uid, message="it is bound to another installation of the operator")
-        for pod in world.other_operator_pods
-    )
+    actions = delete_pods(world.other_operator_pods, "it is bound to another installation of the operator")
     message = f"Replacing {format_count(len(actions), 'pod')} bound to another installation of the operator."
     return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions)
 
 
 def flush_terminating_pods(world: World) -> Plan | None:
     """Delay the replacement of terminating pods while they upload a snapshot that would otherwise be lost."""
-    terminating = [world.newest_pods[slot] for slot in find_terminating_agents(world)]
+    terminating = [world.newest_pods[slot] for slot in world.terminating_agents]
     if not terminating:
         return None
     return _delay_replacement(world, assess_checkpoint(world, StopCause.REPLACEMENT, terminating), terminating)
@@ -132,7 +128,9 @@ def _delay_replacement(world: World, assessment: Assessment, pods: Sequence[Pod]
 def get_termination_deadline(pods: Sequence[Pod]) -> datetime | None:
     """Return when a wait for pods to terminate is overdue, if known. It ends earlier, when they all count as stuck."""
     deadlines = [pod.deletion_deadline for pod in pods if pod.deletion_deadline is not None]
-    return max(deadlines) + timedelta(seconds=2 * STUCK_POD_SECONDS) if deadlines else None
+    if not deadlines:
+        return None
+    return max(deadlines) + timedelta(seconds=2 * STUCK_POD_SECONDS)
 
 
 def apply_node_exclusions(world: World) -> Plan | None:
@@ -146,12 +144,10 @@ def apply_node_exclusions(world: World) -> Plan | None:
         )
         status = relax_exclusions(status)
         return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True)
-    misplaced = keep_pods_without_destination(world, list_pods_to_move(world)) + [
-        pod for pod in world.current_pods.values() if pod.node is None and pod.excluded_nodes != excluded
-    ]
-    return replace_idle_pods(
-        world, misplaced, f"of the job's node exclusions (excluded nodes: {', '.join(excluded) or 'none'})"
-    )
+    misplaced = keep_pods_without_destination(world, list_pods_to_move(world))
+    misplaced += [pod for pod in world.current_pods.values() if pod.node is None and pod.excluded_nodes != excluded]
+    cause = f"of the job's node exclusions (excluded nodes: {', '.join(excluded) or 'none'})"
+    return replace_idle_pods(world, misplaced, cause)
 
 
 def replace_idle_pods(world: World, pods: Sequence[Pod], cause: str) -> Plan | None:
@@ -165,7 +161,7 @@ def replace_idle_pods(world: World, pods: Sequence[Pod], cause: str) -> Plan | N
         pods = [pod for pod in pods if pod.node is None or is_pod_unhealthy(world, pod)]
     if not pods:
         return None
-    status, actions = world.job.status, tuple(DeletePod(name=pod.name, uid=pod.uid, message=cause) for pod in pods)
+    status, actions = world.job.status, delete_pods(pods, cause)
     message = f"Replacing {format_count(len(pods), 'pod')} because {cause}."
     return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions)
 
@@ -178,24 +174,19 @@ def create_missing_pods(world: World) -> Plan | None:
         return None
     missing = [slot for slot in empty_slots if not _is_in_rejection_backoff(world, slot)]
     if not missing:
-        pod = world.newest_pods[empty_slots[0]]
-        cause = f"{pod.status_reason or 'no reason given'}: {pod.status_message}"
-        message = f"Node {pod.node} rejected pod {pod.name} ({cause})."
-        if startup_wait_seconds(world) >= UNREACHABLE_SECONDS and not has_tried_another_node(world):
-            return _retry_on_another_node(world, pod, Reason.POD_FAILED, message)
-        return make_blocked_plan(world, Reason.POD_FAILED, f"{message} Retrying with backoff.")
+        return _report_rejected_pod(world, world.newest_pods[empty_slots[0]])
     # After a refusal, one pod tests whether the API server accepts pods again.
     to_create = missing[:1] if world.pod_rejection else missing
     first = status.next_incarnation
     actions: list[Action] = [CreatePod(slot=slot, incarnation=first + index) for index, slot in enumerate(to_create)]
-    actions += [DeletePod(name=pod.name, uid=pod.uid, message="it has terminated") for pod in list_obsolete_pods(world)]
+    actions += delete_pods(list_obsolete_pods(world), "it has terminated")
     status = update_status(
         status,
         next_incarnation=first + len(to_create),
         image=job.spec.image,
         agent_image=job.agent_image or None,
     )
-    description = f"pods {_format_slots(missing)}" if len(missing) > 1 else f"pod {missing[0]}"
+    description = _name_slots(missing)
     if not world.pod_rejection:
         state, message = starting_state(status), f"Creating {description}."
         return make_plan(world, status, state, Reason.CREATING_PODS, message, actions=tuple(actions), urgent=True)
@@ -216,6 +207,15 @@ def create_missing_pods(world: World) -> Plan | None:
     )
 
 
+def _report_rejected_pod(world: World, pod: Pod) -> Plan:
+    """Report a pod that the kubelet has rejected. If that has gone on for a minute, try another node once."""
+    cause = f"{pod.status_reason or 'no reason given'}: {pod.status_message}"
+    message = f"Node {pod.node} rejected pod {pod.name} ({cause})."
+    if startup_wait_seconds(world) >= UNREACHABLE_SECONDS and not has_tried_another_node(world):
+        return _retry_on_another_node(world, pod, Reason.POD_FAILED, message)
+    return make_blocked_plan(world, Reason.POD_FAILED, f"{message} Retrying with backoff.")
+
+
 def _may_quota_be_outdated(world: World) -> bool:
     """Return whether a ResourceQuota may still be counting a pod of the previous attempt that has just been removed."""
     wait = world.job.status.wait
@@ -226,11 +226,22 @@ def _may_quota_be_outdated(world: World) -> bool:
     return wait.kind is not WaitKind.INTERVENTION
 
 
-def _format_slots(slots: Sequence[int]) -> str:
+def name_pods(pods: Sequence[Pod]) -> str:
+    """Name the first pod and count the others, as in "pod demo-0-1 and 2 other pods"."""
+    if len(pods) == 1:
+        return f"pod {pods[0].name}"
+    return f"pod {pods[0].name} and {format_count(len(pods) - 1, 'other pod')}"
+
+
+def _name_slots(slots: Sequence[int]) -> str:
+    if len(slots) == 1:
+        return f"pod {slots[0]}"
     if len(slots) > 2 and slots[-1] - slots[0] == len(slots) - 1:
-        return f"{slots[0]} to {slots[-1]}"
-    more = f" and {len(slots) - MAX_LISTED_SLOTS} others" if len(slots) > MAX_LISTED_SLOTS else ""
-    return ", ".join(map(str, slots[:MAX_LISTED_SLOTS])) + more
+        return f"pods {slots[0]} to {slots[-1]}"
+    listed = ", ".join(map(str, slots[:MAX_LISTED_SLOTS]))
+    if len(slots) > MAX_LISTED_SLOTS:
+        listed += f" and {len(slots) - MAX_LISTED_SLOTS} others"
+    return f"pods {listed}"
 
 
 def _is_in_rejection_backoff(world: World, slot: int) -> bool:
@@ -248,7 +259,9 @@ def _is_in_rejection_backoff(world: World, slot: int) -> bool:
 
 
 def pod_age_seconds(world: World, pod: Pod) -> float:
-    return (world.now - pod.created_at).total_seconds() if pod.created_at is not None else math.inf
+    if pod.created_at is None:
+        return math.inf
+    return (world.now - pod.created_at).total_seconds()
 
 
 def list_obsolete_pods(world: World) -> list[Pod]:
@@ -284,19 +297,12 @@ def wait_for_agents(world: World) -> Plan | None:
     for pod in disconnected:
         if _is_blocked_by_node(world, pod):
             return _retry_on_another_node(world, pod, reason, message)
-    has_exited_container = any(pod.exit_code is not None for pod in disconnected)
+    recheck_seconds = 1.0 if any(pod.exit_code is not None for pod in disconnected) else 5.0
     kind = WaitKind.PODS if reason is Reason.WAITING_FOR_PODS else WaitKind.AGENTS
     report: str | Notice = message
     if reason in ACTION_REQUIRED_REASONS:
         kind, report = WaitKind.INTERVENTION, Notice(message, worst.slot, remedy=remedy)
-    return make_wait_plan(
-        world,
-        kind,
-        reason,
-        report,
-        pods=disconnected,
-        recheck_after=1.0 if has_exited_container else 5.0,
-    )
+    return make_wait_plan(world, kind, reason, report, pods=disconnected, recheck_after=recheck_seconds)
 
 
 def _should_skip_kubelet_backoff(world: World, pod: Pod) -> bool:
@@ -315,7 +321,7 @@ def _should_skip_kubelet_backoff(world: World, pod: Pod) -> bool:
 
 def _replace_crashed_pod(world: World, pod: Pod) -> Plan:
     status, cause = world.job.status, "its container is in crash-loop backoff"
-    actions = (DeletePod(name=pod.name, uid=pod.uid, message=cause),)
+    actions = delete_pods([pod], cause)
     message = join_sentences(
         f"Replacing pod {pod.name} because {cause}. Last exit: {pod.init_error or pod.exit_message}"
     )
@@ -349,7 +355,7 @@ def _retry_on_another_node(world: World, pod: Pod, reason: Reason, message: str)
         required=False,
     )
     message = f"{message} Retrying on another node if one is available."
-    actions = (DeletePod(name=pod.name, uid=pod.uid, message="it does not start on its node"),)
+    actions = delete_pods([pod], "it does not start on its node")
     return make_plan(world, status, starting_state(status), reason, message, actions=actions)
 
 
@@ -359,22 +365,19 @@ def _find_unreachable_pod(world: World) -> Pod | None:
         return None
     timeout_seconds = FIRST_CONNECT_TIMEOUT_SECONDS if is_store_stale(world) else UNREACHABLE_SECONDS
     waited = startup_wait_seconds(world)
-    return next(
-        (
-            pod
-            for pod in find_unreachable_pods(world)
-            if min(waited, disconnected_seconds(world, pod)) >= timeout_seconds
-        ),
-        None,
-    )
+    for pod in find_unreachable_pods(world):
+        if min(waited, disconnected_seconds(world, pod)) >= timeout_seconds:
+            return pod
+    return None
 
 
 def _replace_unreachable_pod(world: World, pod: Pod) -> Plan:
     cause = "its agent is unreachable"
     fault = Fault(reason=Reason.POD_LOST, slot=pod.slot, node=pod.node, cause=cause, fingerprint=str(Reason.POD_LOST))
-    # If the agent never connected, its node may be no better than those that were excluded earlier.
-    has_connected = pod.uid in world.agents
-    status = world.job.status if has_connected else relax_exclusions(world.job.status)
+    status = world.job.status
+    if pod.uid not in world.agents:
+        # The agent never connected, so its node may be no better than those that were excluded earlier.
+        status = relax_exclusions(status)
     status, _, note = decide_exclusion(world, status, fault)
     return make_plan(
         world,
@@ -382,6 +385,6 @@ def _replace_unreachable_pod(world: World, pod: Pod) -> Plan:
         starting_state(status),
         Reason.AGENT_UNREACHABLE,
         join_sentences(explain_pending_pod(world, pod).cause, "Replacing the pod.", note),
-        actions=(DeletePod(name=pod.name, uid=pod.uid, message=cause),),
+        actions=delete_pods([pod], cause),
         urgent=True,
     )

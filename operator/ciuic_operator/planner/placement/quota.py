@@ -22,8 +22,8 @@ from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.heartbeats import is_silent
 from ciuic_operator.model.memoization import cache_per_instance
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, CreatePod, DeletePod, Plan, PromoteSpare
-from ciuic_operator.model.plan_builders import make_blocked_plan, make_wait_plan
+from ciuic_operator.model.plan import Action, CreatePod, Plan, PromoteSpare
+from ciuic_operator.model.plan_builders import delete_pods, make_blocked_plan, make_wait_plan
 from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job, Pod, World
@@ -87,13 +87,18 @@ def _has_quota_for_new_pods(world: World, scheduler: AnyScheduler) -> bool:
 
 def find_api_error(world: World) -> str | None:
     """Return why a scheduler that the job asks for cannot be used, or None."""
-    states = (world.schedulers.get(scheduler) for scheduler in world.job.schedulers)
-    return next((state.api_error for state in states if state is not None and state.api_error), None)
+    for scheduler in world.job.schedulers:
+        state = world.schedulers.get(scheduler)
+        if state is not None and state.api_error:
+            return state.api_error
+    return None
 
 
 def list_unapplied_settings(world: World) -> list[str]:
     """Describe the scheduling settings that do not apply to the job's current pods."""
-    messages = [error] if (error := find_api_error(world)) else []
+    messages = []
+    if error := find_api_error(world):
+        messages.append(error)
     remedy = "It applies from the next admission; suspend and resume the job to queue it again."
     for scheduler in world.job.schedulers:
         if (group := world.get_group(scheduler)) is None:
@@ -128,12 +133,13 @@ def wait_for_quota(world: World) -> Plan | None:
     if is_admission_used:  # A pod of another slice would not make room.
         holders = [pod for pod in holders if is_needed(pod.quota_index)] or holders
     stopping = [pod for pod in holders if not pod.active]
-    spares = [pod for pod in world.spares if pod in holders]
     # Ranks come before spares, and a sidecar can keep a pod running after its agent has exited.
-    victims = [pod for pod in stopping if not pod.deleting] if stopping else spares[-1:]
+    victims = [pod for pod in stopping if not pod.deleting]
+    if not stopping:
+        victims = [pod for pod in world.spares if pod in holders][-1:]
     if not (stopping or victims or is_admission_used):
         return None  # Other workloads fill the ResourceQuota, or it is too small.
-    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="a new pod needs its quota") for pod in victims)
+    actions = delete_pods(victims, "a new pod needs its quota")
     name = (stopping or victims or holders)[0].name
     message = f"Waiting for pod {name} to terminate, because the quota has no room for an additional pod."
     return make_wait_plan(
@@ -160,7 +166,7 @@ def free_resource_quota(world: World, plan: Plan) -> Plan:
         is_abandoned = pod.deleting and (world.is_gone(pod) or is_silent(world, pod))
         is_counted = pod.has_terminated and "count/pods" in world.pod_rejection and plan.status.state not in TERMINAL
         if is_abandoned or is_counted:
-            actions.append(DeletePod(name=pod.name, uid=pod.uid, grace_seconds=0, message="a new pod needs its quota"))
+            actions += delete_pods([pod], "a new pod needs its quota", grace_seconds=0)
     return replace(plan, actions=tuple(actions))
 
 
@@ -197,8 +203,9 @@ def _assign_indexes(world: World, creations: list[CreatePod]) -> list[CreatePod]
         else:
             others.append(action)
     for action in others:
-        usable = (index for index in free if action.slot == SPARE or world.is_in_slice(index, action.slot))
-        if (index := next(usable, None)) is not None:
-            free.remove(index)
-            assigned.append(replace(action, quota_index=index))
+        for index in free:
+            if action.slot == SPARE or world.is_in_slice(index, action.slot):
+                free.remove(index)
+                assigned.append(replace(action, quota_index=index))
+                break
     return assigned

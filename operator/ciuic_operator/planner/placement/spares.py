@@ -18,12 +18,12 @@ from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.diagnosis.pending_pods import ACTION_REQUIRED_REASONS, explain_pending_pod
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.node_signals import Signal
-from ciuic_operator.model.plan import Action, CreatePod, DeletePod, EmitEvent, Plan, PromoteSpare
-from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, make_plan, starting_state
+from ciuic_operator.model.plan import Action, CreatePod, EmitEvent, Plan, PromoteSpare
+from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, delete_pods, make_plan, starting_state
 from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.model.world import Pod, World
-from ciuic_operator.planner.checkpoints.snapshots import find_terminating_agents, list_pods_to_move
+from ciuic_operator.planner.checkpoints.snapshots import list_pods_to_move
 from ciuic_operator.pods.builder import GRACE_SECONDS, assume_upload_seconds
 
 from .flagged_nodes import is_flagged, must_stay
@@ -72,24 +72,22 @@ def reconcile_spares(world: World, plan: Plan) -> Plan:
     if not (desired or world.spares or status.spares):
         return plan
     is_stopping = status.state in INACTIVE_STATES
-    ready_count = sum(_is_ready(world, pod) for pod in world.spares)
-    ready = f"{ready_count}/{desired}" if desired and not is_stopping else None
+    ready = None
+    if desired and not is_stopping:
+        ready = f"{sum(_is_ready(world, pod) for pod in world.spares)}/{desired}"
     status = update_status(status, spares=ready)
     if is_stopping or not status.ranks_started:
         return replace(plan, status=status)
     usable = [pod for pod in world.spares if not _needs_replacement(world, pod)]
     usable.sort(key=lambda pod: pod not in world.handoff_spares.values())
     surplus = [pod for pod in world.spares if pod not in usable[:desired]]
-    actions: list[Action] = [
-        DeletePod(name=pod.name, uid=pod.uid, message="the spare is unusable or no longer needed") for pod in surplus
-    ]
-    missing = 0 if world.pod_rejection or _is_in_recreate_delay(world) else max(0, desired - len(usable))
-    if missing and not list_outdated_fields(world.job):  # A new spare would not match the other pods.
+    actions: list[Action] = [*delete_pods(surplus, "the spare is unusable or no longer needed")]
+    missing = desired - len(usable)
+    # A spare that is built from an edited spec would not match the other pods.
+    if missing > 0 and _may_create_spares(world) and not list_outdated_fields(world.job):
         first = status.next_incarnation
         actions += [CreatePod(slot=SPARE, incarnation=first + index) for index in range(missing)]
-        actions += [
-            DeletePod(name=pod.name, uid=pod.uid, message="it has terminated") for pod in list_obsolete_pods(world)
-        ]
+        actions += delete_pods(list_obsolete_pods(world), "it has terminated")
         status = update_status(status, next_incarnation=first + missing)
         if replacements > configured:
             message = f"Starting {format_count(missing, 'replacement pod')} before attempt {status.attempt} ends."
@@ -117,7 +115,7 @@ def count_expected_spares(world: World) -> int:
     """Return the number of spares that are ready, are starting without a known problem, or are about to be created."""
     usable = [pod for pod in world.spares if not _needs_replacement(world, pod)]
     starting = sum(not pod.unschedulable for pod in _list_promotable(world))
-    if world.pod_rejection or _is_in_recreate_delay(world):
+    if not _may_create_spares(world):
         return starting
     return starting + max(0, count_replacements(world) - len(usable))
 
@@ -126,10 +124,10 @@ def check_spares(world: World, status: JobStatus) -> Detection:
     """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
     if status.state in INACTIVE_STATES:
         return None
-    if world.pod_rejection and len(world.spares) < _count_missing_nodes(world) + max(
-        world.job.watchdog_config.spares, len(list_planned_moves(world))
-    ):
-        return Notice(join_sentences(f"Cannot create a spare pod: {world.pod_rejection}"))
+    if world.pod_rejection:
+        desired = _count_missing_nodes(world) + max(world.job.watchdog_config.spares, len(list_planned_moves(world)))
+        if len(world.spares) < desired:
+            return Notice(join_sentences(f"Cannot create a spare pod: {world.pod_rejection}"))
     pod = next((pod for pod in world.spares if _describe_problem(world, pod)), None)
     if pod is None:
         return None
@@ -149,11 +147,15 @@ def _describe_problem(world: World, pod: Pod) -> str:
     if agent is None:
         reason, message, _ = explain_pending_pod(world, pod)
         may_scale_up = reason is Reason.UNSCHEDULABLE and pod_age_seconds(world, pod) < AUTOSCALER_GRACE_SECONDS
-        return message if reason in ACTION_REQUIRED_REASONS and not may_scale_up else ""
+        if reason not in ACTION_REQUIRED_REASONS or may_scale_up:
+            return ""
+        return message
     problem, preparation = describe_unusable_pod(agent.report), agent.report.preparation
     if preparation is not None and preparation.problem is not None:
         problem = preparation.problem.cause
-    return f"pod {pod.name} cannot be used: {problem}" if problem else ""
+    if not problem:
+        return ""
+    return f"pod {pod.name} cannot be used: {problem}"
 
 
 def _list_promotable(world: World) -> list[Pod]:
@@ -161,7 +163,7 @@ def _list_promotable(world: World) -> list[Pod]:
     has_unschedulable_pod = any(pod.unschedulable for pod in world.current_pods.values())
 
     def is_promotable(pod: Pod) -> bool:
-        agent, node = world.agents.get(pod.uid), world.nodes.get(pod.node or "")
+        agent, node = world.agents.get(pod.uid), world.get_node(pod)
         is_stale = agent is not None and not agent.fresh
         lost = is_stale or (node is not None and node.unreachable) or _needs_replacement(world, pod)
         # A spare that cannot start may hold the only free node. In a slot, its problem is reported and retried.
@@ -186,16 +188,17 @@ def _needs_replacement(world: World, pod: Pod) -> bool:
     """Return whether a spare is on an excluded or terminating node, or was created with outdated settings."""
     if pod.node is None and pod.unschedulable and not {*pod.excluded_nodes} <= {*world.job.excluded_nodes}:
         return True  # It may be waiting for a node that is no longer excluded.
-    node = world.nodes.get(pod.node or "")
+    node = world.get_node(pod)
     must_move = pod.node in world.job.excluded_nodes or (node is not None and node.termination is not None)
     return must_move or (pod.server_identity != world.server_identity and pod.uid not in world.agents)
 
 
-def _is_in_recreate_delay(world: World) -> bool:
-    return any(
-        pod.slot == SPARE and not pod.active and pod_age_seconds(world, pod) < RECREATE_DELAY_SECONDS
-        for pod in world.pods
-    )
+def _may_create_spares(world: World) -> bool:
+    """Return whether the API server accepts pods, and no spare has terminated right after its creation."""
+    if world.pod_rejection:
+        return False
+    ended = (pod for pod in world.pods if pod.slot == SPARE and not pod.active)
+    return all(pod_age_seconds(world, pod) >= RECREATE_DELAY_SECONDS for pod in ended)
 
 
 # Planned moves
@@ -208,7 +211,7 @@ def may_create_extra_pods(world: World) -> bool:
 
 def get_termination(world: World, pod: Pod) -> Signal | None:
     """Return the signal that announces the termination of a pod's node, if there is one."""
-    node = world.nodes.get(pod.node or "")
+    node = world.get_node(pod)
     return node.termination if node is not None else None
 
 
@@ -238,9 +241,10 @@ def has_time_to_prepare(world: World, pod: Pod) -> bool:
     termination = get_termination(world, pod)
     if termination is None:
         return True
-    report = world.reports.get(pod.slot)
-    measured_seconds = report.upload.duration_seconds if report is not None else 0.0
-    drain_seconds = GRACE_SECONDS + (measured_seconds or assume_upload_seconds(world.job))
+    upload_seconds = 0.0
+    if pod.slot in world.reports:
+        upload_seconds = world.reports[pod.slot].upload.duration_seconds
+    drain_seconds = GRACE_SECONDS + (upload_seconds or assume_upload_seconds(world.job))
     wait_seconds = (termination.notice_seconds or 0) - NOTICE_MARGIN_SECONDS - drain_seconds
     return wait_seconds > 0 and pod.node in list_recent_exclusions(world, wait_seconds, ExclusionReason.TERMINATING)
 
@@ -254,4 +258,4 @@ def count_replacements(world: World) -> int:
     existing = min(len(world.spares), len(moves) + vacant)
     if not may_create_extra_pods(world) or world.job.status.state is not State.RUNNING or not world.job.watchdog:
         return existing
-    return max(existing, sum(has_time_to_prepare(world, pod) for pod in moves) + len(find_terminating_agents(world)))
+    return max(existing, sum(has_time_to_prepare(world, pod) for pod in moves) + len(world.terminating_agents))

@@ -37,44 +37,52 @@ def assess_pods(world: World) -> Assessment:
     for slot, error in rdma_errors.items():
         others = [finding for finding in results[slot].findings if finding.code != error.code]
         results[slot] = replace(results[slot], findings=(error, *others))
+
     selection, findings = NetworkSelection(), _merge_pod_findings(world, results)
     if spec.network.interface == AUTO:
         selection = select_interface(results, [report.boot for report in world.reports.values()], previous.interface)
         findings += _check_selection(selection, previous)
+
     facts = {slot: result.facts for slot, result in enumerate(results)}
     facts |= {slot: facts[slot] | {"MTU": str(member.mtu)} for slot, member in enumerate(selection.members)}
     comparison = compare_facts(world, facts)
     findings = list(apply_mode((*findings, *comparison.findings), spec.preflight.mode))
     errors = [finding for finding in findings if finding.severity is Severity.ERROR]
+
     interface = selection.members[0].name if selection.members else None
     benchmark = BenchmarkProgress()
     if spec.preflight.benchmark and not errors and not selection.pending:
         benchmark = evaluate_benchmark(world, results, interface or "")
     findings = [*benchmark.slow.values(), *benchmark.failures, *findings]
     findings.sort(key=lambda finding: finding.severity is not Severity.ERROR)
+
+    peak_speed = previous.peak_megabits_per_second
+    if selection.candidates:
+        peak_speed = max(peak_speed, selection.candidates[0].megabits_per_second)
     status = PreflightStatus(
-        findings=tuple(
-            PreflightFinding(
-                code=finding.code, severity=finding.severity, message=finding.message, remedy=finding.remedy
-            )
-            for finding in findings[:MAX_ENTRIES]
-        ),
+        findings=tuple(map(_to_status_finding, findings[:MAX_ENTRIES])),
         facts=comparison.rows[:MAX_TABLE_ROWS],
-        interface=previous.interface if selection.pending else interface,
-        interfaces=previous.interfaces if selection.pending else selection.candidates,
+        interface=interface,
+        interfaces=selection.candidates,
         variables=_list_variables(world, results[0], interface),
         benchmark=benchmark.summary,
         replacements=previous.replacements,
-        peak_megabits_per_second=max(
-            [previous.peak_megabits_per_second, *(entry.megabits_per_second for entry in selection.candidates[:1])]
-        ),
+        peak_megabits_per_second=peak_speed,
     )
+    if selection.pending:
+        status = status.model_copy(update={"interface": previous.interface, "interfaces": previous.interfaces})
     return Assessment(
         status=status,
         selection=selection,
         benchmark=benchmark,
         errors=errors,
         node_errors={**comparison.node_errors, **rdma_errors},
+    )
+
+
+def _to_status_finding(problem: PreflightProblem) -> PreflightFinding:
+    return PreflightFinding(
+        code=problem.code, severity=problem.severity, message=problem.message, remedy=problem.remedy
     )
 
 
@@ -86,7 +94,9 @@ def _find_mixed_transports(results: Sequence[Preflight]) -> dict[int, PreflightP
         for finding in result.findings
         if finding.code == RDMA_UNAVAILABLE
     }
-    return errors if len(errors) < len(results) else {}
+    if len(errors) == len(results):
+        return {}
+    return errors
 
 
 def _merge_pod_findings(world: World, results: Sequence[Preflight]) -> list[PreflightProblem]:

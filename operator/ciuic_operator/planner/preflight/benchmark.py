@@ -51,16 +51,7 @@ def evaluate_benchmark(world: World, results: Sequence[Preflight], interface: st
     if requests := _schedule_pairs(world, results, pairs):
         return BenchmarkProgress(requests=requests)
     pods = world.current_pods
-    failures = tuple(
-        PreflightProblem(
-            code="BenchmarkFailed",
-            message=f"the benchmark failed in {describe_pods([pods[slot] for slot in pair.slots])}: {pair.error}",
-            remedy="check that the image's Python can import torch, and that the pods can reach each other",
-            severity=Severity.WARNING,
-        )
-        for pair in pairs
-        if pair.error
-    )[:2]
+    failures = tuple(_describe_failure(world, pair) for pair in pairs if pair.error)[:2]
     succeeded = [pair for pair in pairs if not pair.error]
     if not succeeded:
         return BenchmarkProgress(failures=failures)
@@ -89,6 +80,16 @@ def evaluate_benchmark(world: World, results: Sequence[Preflight], interface: st
         ),
     )
     return BenchmarkProgress(summary=summary, slow=slow, failures=failures)
+
+
+def _describe_failure(world: World, pair: _Pair) -> PreflightProblem:
+    pods = describe_pods([world.current_pods[slot] for slot in pair.slots])
+    return PreflightProblem(
+        code="BenchmarkFailed",
+        message=f"the benchmark failed in {pods}: {pair.error}",
+        remedy="check that the image's Python can import torch, and that the pods can reach each other",
+        severity=Severity.WARNING,
+    )
 
 
 def _sum_port_rates(results: Sequence[Preflight], ranks: int) -> int:
@@ -134,13 +135,12 @@ def _find_slow_devices(world: World, gigaflops: Mapping[int, float]) -> dict[int
     if training is not None and training.rank_weights is not None:
         return {}  # The job expects devices of different speeds.
     typical = median_high(gigaflops.values())
-    return {
-        slot: _build_finding(
-            world, slot, "SlowCompute", f"computes at {speed:.0f} GFLOPS, but others reach {typical:.0f}"
-        )
-        for slot, speed in gigaflops.items()
-        if speed < SLOW_RATIO * typical
-    }
+    slow = {}
+    for slot, speed in gigaflops.items():
+        if speed < SLOW_RATIO * typical:
+            problem = f"computes at {speed:.0f} GFLOPS, but others reach {typical:.0f}"
+            slow[slot] = _build_finding(world, slot, "SlowCompute", problem)
+    return slow
 
 
 def _find_slow_links(world: World, pairs: Sequence[_Pair]) -> dict[int, PreflightProblem]:
@@ -155,17 +155,13 @@ def _find_slow_links(world: World, pairs: Sequence[_Pair]) -> dict[int, Prefligh
     typical = median_high(speeds[2:] or speeds)
     best = [max(pairs[slot - 1].megabits_per_second, pairs[slot].megabits_per_second) for slot in range(count)]
     suspects = {slot for slot in range(count) if best[slot] < SLOW_RATIO * typical}
-    return {
-        slot: _build_finding(
-            world,
-            slot,
-            "SlowNetwork",
-            f"reaches at most {best[slot]:.0f} Mbit/s in all-reduce with two partners, but other pairs reach {typical:.0f}",
-        )
-        for slot in sorted(suspects)
-        # A healthy pod between two slow ones also has two slow pairs.
-        if not {(slot - 1) % count, (slot + 1) % count} <= suspects
-    }
+    slow = {}
+    for slot in sorted(suspects):
+        if {(slot - 1) % count, (slot + 1) % count} <= suspects:
+            continue  # A healthy pod between two slow ones also has two slow pairs.
+        problem = f"reaches at most {best[slot]:.0f} Mbit/s in all-reduce with two partners, but other pairs reach {typical:.0f}"
+        slow[slot] = _build_finding(world, slot, "SlowNetwork", problem)
+    return slow
 
 
 def _build_finding(world: World, slot: int, code: str, problem: str) -> PreflightProblem:

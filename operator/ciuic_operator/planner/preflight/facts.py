@@ -35,7 +35,9 @@ class Comparison(NamedTuple):
 def describe_pods(pods: Sequence[Pod]) -> str:
     """Name the first pods and their nodes, and count the others."""
     named = ", ".join(f"{pod.name} (node {pod.node or 'none'})" for pod in pods[:MAX_NAMED_PODS])
-    return f"{named} and {len(pods) - MAX_NAMED_PODS} more" if len(pods) > MAX_NAMED_PODS else named
+    if len(pods) > MAX_NAMED_PODS:
+        named += f" and {len(pods) - MAX_NAMED_PODS} more"
+    return named
 
 
 def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Comparison:

@@ -18,8 +18,15 @@ from ciuic_api.wire.preflight import GpuFact, Interface, Preflight, PreflightMod
 from ciuic_operator.diagnosis.faults import Fault, describe_preflight_failure, find_gpu_faults
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import DeletePod, Plan
-from ciuic_operator.model.plan_builders import Notice, make_blocked_plan, make_plan, make_wait_plan, starting_state
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.plan_builders import (
+    Notice,
+    delete_pods,
+    make_blocked_plan,
+    make_plan,
+    make_wait_plan,
+    starting_state,
+)
 from ciuic_operator.model.status import has_started_before, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import is_store_stale, startup_wait_seconds
@@ -146,7 +153,9 @@ def handle_unhealthy_pods(world: World) -> Plan | None:
         for slot, report in world.reports.items()
         if report.preflight is not None and report.preflight.errors
     }
-    return handle_failed_checks(world, failed) if failed else _handle_broken_gpu(world)
+    if failed:
+        return handle_failed_checks(world, failed)
+    return _handle_broken_gpu(world)
 
 
 def handle_failed_checks(world: World, failed: Mapping[int, PreflightProblem]) -> Plan:
@@ -154,15 +163,10 @@ def handle_failed_checks(world: World, failed: Mapping[int, PreflightProblem]) -
     slot, problem = next(iter(failed.items()))
     is_image_mismatch = problem.code == DRIVER_TOO_OLD.name
     if is_image_mismatch or not has_started_before(world.job.status) or len(failed) > max(1, world.job.nodes // 2):
-        return make_blocked_plan(
-            world,
-            Reason.PREFLIGHT_FAILED,
-            Notice(
-                join_sentences(f"Preflight failed: {problem.message}"),
-                slot,
-                remedy=join_sentences(problem.remedy) or None,
-            ),
+        notice = Notice(
+            join_sentences(f"Preflight failed: {problem.message}"), slot, remedy=join_sentences(problem.remedy) or None
         )
+        return make_blocked_plan(world, Reason.PREFLIGHT_FAILED, notice)
     # The same spec has passed before, so the advice to change it is left out.
     pod = world.current_pods[slot]
     return _move_failing_pod(world, pod, join_sentences(f"Preflight failed ({pod.location}): {problem.message}"))
@@ -177,9 +181,10 @@ def _handle_broken_gpu(world: World) -> Plan | None:
     escalation, pod = escalate(world, world.job.status, fault), world.current_pods[fault.slot]
     left = list_recent_exclusions(world, EXCLUSION_RETRY_SECONDS, ExclusionReason.GPU_FAULT)
     is_new = pod_age_seconds(world, pod) < startup_wait_seconds(world)
-    if fault.scope is Scope.SPEC or (escalation.note is None and is_on_every_node(world, fault)):
-        advice = "Every node would have this error." if fault.scope is Scope.SPEC else "All nodes have this error."
-        advice += " No node is excluded, and the job starts when it is gone."
+    if fault.scope is Scope.SPEC:
+        advice = "Every node would have this error. No node is excluded, and the job starts when it is gone."
+    elif escalation.note is None and is_on_every_node(world, fault):
+        advice = "All nodes have this error. No node is excluded, and the job starts when it is gone."
     elif is_new and len(left) >= MAX_NODE_CHANGES and fault.scope is not Scope.CONTAINER:
         advice = f"The job has just left {len(left)} other nodes with GPU errors, so it waits before it tries another."
     elif escalation.note is None:
@@ -204,31 +209,17 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
         return make_blocked_plan(world, Reason.PREFLIGHT_FAILED, message)
     failed = list_recent_exclusions(world, startup_wait_seconds(world), ExclusionReason.PREFLIGHT_FAILED)
     if len(failed) >= MAX_NODE_CHANGES and pod_age_seconds(world, pod) < startup_wait_seconds(world):
-        return make_blocked_plan(
-            world,
-            Reason.PREFLIGHT_FAILED,
-            Notice(
-                f"{summary} Preflight also failed on {' and '.join(failed)}.",
-                remedy="Repair one of these nodes or correct the job's spec.",
-            ),
-        )
+        cause = f"{summary} Preflight also failed on {' and '.join(failed)}."
+        remedy = "Repair one of these nodes or correct the job's spec."
+        return make_blocked_plan(world, Reason.PREFLIGHT_FAILED, Notice(cause, remedy=remedy))
     fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, cause=summary, fingerprint="checks")
     status, excluded, note = decide_exclusion(world, world.job.status, fault)
     if not excluded:
+        remedy = f"Repair node {pod.node}, and the job will resume automatically."
         return make_blocked_plan(
-            world,
-            Reason.PREFLIGHT_FAILED,
-            Notice(
-                f"{summary} No other node is free.",
-                remedy=f"Repair node {pod.node}, and the job will resume automatically.",
-            ),
+            world, Reason.PREFLIGHT_FAILED, Notice(f"{summary} No other node is free.", remedy=remedy)
         )
+    message, actions = join_sentences(summary, note), delete_pods([pod], "its preflight checks failed")
     return make_plan(
-        world,
-        status,
-        starting_state(status),
-        Reason.PREFLIGHT_FAILED,
-        join_sentences(summary, note),
-        actions=(DeletePod(name=pod.name, uid=pod.uid, message="its preflight checks failed"),),
-        urgent=True,
+        world, status, starting_state(status), Reason.PREFLIGHT_FAILED, message, actions=actions, urgent=True
     )

@@ -72,7 +72,9 @@ def select_interface(
         )
         for network in sorted(networks, key=lambda network: network is not best)
     )
-    return NetworkSelection(probes=probes, members=tuple(best.members) if best else (), candidates=candidates)
+    if best is None:
+        return NetworkSelection(probes=probes, candidates=candidates)
+    return NetworkSelection(probes=probes, members=tuple(best.members), candidates=candidates)
 
 
 def _list_networks(results: Sequence[Preflight]) -> list[_Network]:
@@ -81,7 +83,8 @@ def _list_networks(results: Sequence[Preflight]) -> list[_Network]:
         for slot, result in enumerate(results):
             member = find_counterpart(network.reference, result.interfaces)
             if member is None or not member.up:
-                network.rejection = f"{'missing' if member is None else 'down'} in pod {slot}"
+                state = "missing" if member is None else "down"
+                network.rejection = f"{state} in pod {slot}"
                 break
             network.members.append(member)
     return networks
