@@ -82,7 +82,7 @@ class StopResult(enum.Enum):
 
 
 class Obstacle(enum.Enum):
-    """Why a checkpoint is impossible."""
+    """The reason why a checkpoint is impossible."""
 
     RANKS_CANNOT_SAVE = enum.auto()
     AGENT_UNREACHABLE = enum.auto()
@@ -118,9 +118,12 @@ class Timeouts:
 def get_step_seconds(world: World) -> float:
     """Return the measured duration of a training step, or 0 if it is unknown. Slot 0 reports it even while terminating."""
     leader = world.newest_pods.get(0)
-    agent = world.agents.get(leader.uid) if leader is not None else None
-    metrics = agent.report.metrics if agent is not None else None
-    return 1 / metrics.steps_per_second if metrics is not None and metrics.steps_per_second else 0.0
+    if leader is None or leader.uid not in world.agents:
+        return 0.0
+    metrics = world.agents[leader.uid].report.metrics
+    if metrics is None or not metrics.steps_per_second:
+        return 0.0
+    return 1 / metrics.steps_per_second
 
 
 def rank_grace_seconds(world: World) -> int:
@@ -136,7 +139,8 @@ def requested_save_seconds(world: World) -> int:
     if not can_save_before_stop(world):
         return 0
     stop = world.job.status.stop
-    return POLICIES[stop.cause if stop is not None else StopCause.DRAIN].get_timeouts(world).limit // 2
+    cause = StopCause.DRAIN if stop is None else stop.cause
+    return POLICIES[cause].get_timeouts(world).limit // 2
 
 
 def final_upload_seconds(status: JobStatus) -> int:
@@ -228,7 +232,9 @@ def wait_for_checkpoint(
     pod: DrainedPod | None = None,
 ) -> Plan:
     """Build the plan that persists a stop and waits for its checkpoint. `summary` is a sentence about the cause."""
-    stop = assessment.stop if pod is None else assessment.stop.model_copy(update={"pod": pod})
+    stop = assessment.stop
+    if pod is not None:
+        stop = stop.model_copy(update={"pod": pod})
     return make_wait_plan(
         world,
         WaitKind.FINAL_CHECKPOINT,
@@ -256,17 +262,20 @@ def remove_ended_stop(world: World, plan: Plan) -> Plan:
         # The record of a stop that has timed out is kept while it is unsaved, or the next pass would begin it again.
         has_timed_out = world.now >= parse_time(stop.deadline) and find_snapshot_to_save(world) is not None
         has_ended = has_ended or status.ranks_started or not has_timed_out
-    return replace(plan, status=update_status(status, stop=None)) if has_ended else plan
+    if not has_ended:
+        return plan
+    return replace(plan, status=update_status(status, stop=None))
 
 
 def list_attempt_pods(world: World) -> list[Pod]:
     """Return the pod of each slot in the current attempt, even if it is terminating or has just terminated."""
     replaced = {entry.incarnation for entry in world.job.status.failure_history}
-    slots = range(world.job.nodes)
-    newest = (world.current_pods.get(slot) or world.newest_pods.get(slot) for slot in slots)
-    return [
-        pod for pod in newest if pod is not None and (pod.active or pod.deleting or pod.incarnation not in replaced)
-    ]
+    pods = []
+    for slot in range(world.job.nodes):
+        pod = world.current_pods.get(slot) or world.newest_pods.get(slot)
+        if pod is not None and (pod.active or pod.deleting or pod.incarnation not in replaced):
+            pods.append(pod)
+    return pods
 
 
 def _renew_record(world: World, cause: StopCause, timeouts: Timeouts, pods: list[Pod]) -> Stop:
@@ -300,7 +309,13 @@ def _is_reconnecting(world: World, pods: list[Pod]) -> bool:
 def _get_agent(world: World, pod: Pod) -> Agent | None:
     """Return a pod's agent, unless it has left with its pod. An active pod that is silent may only have lost its connection."""
     agent = world.agents.get(pod.uid)
-    return agent if agent is not None and (pod.active or agent.fresh) else None
+    if agent is not None and (pod.active or agent.fresh):
+        return agent
+    return None
+
+
+def _list_agents(world: World, pods: list[Pod]) -> list[Agent]:
+    return [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
 
 
 # Ranks
@@ -314,26 +329,24 @@ def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) 
     """
     if not world.job.capabilities.has_managed_loop:
         return None
-    agents = [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
     if world.stale_agents or (world.unreported_pods and not world.reconnecting):
         return "An agent is unreachable."
-    reports = [agent.report for agent in agents]
+    reports = [agent.report for agent in _list_agents(world, pods)]
     ranks = [rank for report in reports for rank in report.ranks]
     if any(report.attempt != world.job.status.attempt or not report.ranks for report in reports):
         return "Some ranks have not started."
     if any(rank.phase in STARTUP_PHASES for rank in ranks):
         return "Some ranks have nothing to save yet."
-    if any(report.failure for report in reports) or any(
-        rank.exit_code not in (None, STOPPED_EXIT_CODE) for rank in ranks
-    ):
+    has_crashed = any(rank.exit_code not in (None, STOPPED_EXIT_CODE) for rank in ranks)
+    if has_crashed or any(report.failure for report in reports):
         return "A rank has failed."
     running = [rank for rank in ranks if rank.exit_code is None]
     if any(rank.stalled_seconds > timeouts.ranks for rank in running):
         return "A rank is stalled."
-    has_lost_ranks = any(
-        pod.uid in world.agents and may_have_ranks(world, pod) for pod in pods if _get_agent(world, pod) is None
-    )
-    if has_lost_ranks or (running and len(agents) < world.job.nodes and not _is_reconnecting(world, pods)):
+    departed = [pod for pod in pods if pod.uid in world.agents and _get_agent(world, pod) is None]
+    has_lost_ranks = any(may_have_ranks(world, pod) for pod in departed)
+    lacks_pod = len(reports) < world.job.nodes and not _is_reconnecting(world, pods)
+    if has_lost_ranks or (running and lacks_pod):
         return "A pod left before the ranks had stopped."
     return None
 
@@ -389,7 +402,7 @@ def _assess_uploads(world: World, stop: Stop, pods: list[Pod]) -> Assessment:
     has_checkpoints = job.has_store or job.capabilities.has_checkpoint_directory
     if not has_checkpoints or stop.cause is StopCause.RESTART:  # After a restart, the same pods continue to upload.
         return Assessment(stop, StopResult.SAVED, "No ranks are running.")
-    agents = [agent for pod in pods if (agent := _get_agent(world, pod)) is not None]
+    agents = _list_agents(world, pods)
     has_all_shards = job.status.ranks_started and len(agents) == job.nodes
     is_busy = any(_has_useful_upload(world, agent, has_all_shards) for agent in agents)
     snapshot = find_snapshot_to_save(world)

@@ -14,14 +14,21 @@ recover at any time. Users who want a hard limit set the deadlines in `runPolicy
 from dataclasses import replace
 from datetime import timedelta
 
-from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State
 from ciuic_api.status.waits import Escalation, Wait, WaitKind
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import DeletePod, Plan, Waiting
-from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, make_plan, set_warning, starting_state
+from ciuic_operator.model.plan import Plan, Waiting
+from ciuic_operator.model.plan_builders import (
+    KEEP,
+    Detection,
+    Notice,
+    delete_pods,
+    make_plan,
+    set_warning,
+    starting_state,
+)
 from ciuic_operator.model.status import (
     find_warning,
     is_blocked,
@@ -35,7 +42,7 @@ from ciuic_operator.model.world import Pod, World
 
 from .checkpoints.snapshots import would_lose_snapshot
 from .placement.node_exclusion import exclude_node
-from .placement.pods import has_tried_another_node
+from .placement.pods import has_tried_another_node, name_pods
 
 SERIES_LIMIT_SECONDS = 3600
 """A job that has been waiting for this long without an alert gets one, however short each of its waits was."""
@@ -85,9 +92,8 @@ def _replace_pods(world: World, wait: Wait, pods: tuple[Pod, ...]) -> Plan | Non
     status = exclude_node(
         world, world.job.status, first.node or "", ExclusionReason.POD_NOT_STARTED, cause, required=False
     )
-    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="it is blocked") for pod in pods)
-    others = f" and {format_count(len(pods) - 1, 'other pod')}" if len(pods) > 1 else ""
-    message = f"Replacing pod {first.name}{others}, because the job has waited too long for {wait.kind.subject}."
+    actions = delete_pods(pods, "it is blocked")
+    message = f"Replacing {name_pods(pods)}, because the job has waited too long for {wait.kind.subject}."
     return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions, urgent=True)
 
 

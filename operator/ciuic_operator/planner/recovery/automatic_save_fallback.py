@@ -72,9 +72,9 @@ def check_repeated_failure(world: World, status: JobStatus, fault: Fault) -> Fal
 
 def _get_restored_automatic_save(status: JobStatus) -> CheckpointId | None:
     resume = status.resume
-    return (
-        resume.checkpoint if resume is not None and resume.is_automatic and resume.attempt == status.attempt else None
-    )
+    if resume is None or not resume.is_automatic or resume.attempt != status.attempt:
+        return None
+    return resume.checkpoint
 
 
 def _reject_automatic_saves(status: JobStatus, automatic_saves: Set[CheckpointId], cause: str) -> Fallback:
@@ -84,7 +84,9 @@ def _reject_automatic_saves(status: JobStatus, automatic_saves: Set[CheckpointId
     ]
 
     def unless_rejected(known: ObservedCheckpoint | None) -> ObservedCheckpoint | None:
-        return None if known is None or CheckpointId(known.step, known.attempt) in automatic_saves else known
+        if known is None or CheckpointId(known.step, known.attempt) in automatic_saves:
+            return None
+        return known
 
     status = update_status(
         status,

@@ -75,7 +75,9 @@ def choose_backoff_seconds(world: World, status: JobStatus, fault: Fault, *, is_
     """Return the delay after the newest failure. `is_repaired` tells whether more than the processes is replaced."""
     if not fault.counts_toward_limit:
         repeats = len(_list_outage_failures(status)) - 1
-        seconds = backoff_seconds(repeats, OUTAGE_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS) if repeats > 0 else 0
+        if repeats < 1:
+            return 0
+        seconds = backoff_seconds(repeats, OUTAGE_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         return add_jitter(seconds, f"{world.job.namespace}/{world.job.name}/{status.attempt}")
     # A hang has already waited, and waiting helps neither a killed process nor a broken GPU.
     has_error = fault.reason is Reason.RANK_FAILED or (fault.signature is not None and not fault.is_verified)

@@ -17,8 +17,8 @@ from ciuic_api.wire.messages import Rollback
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
-from ciuic_operator.model.status import find_warning, update_status
-from ciuic_operator.model.world import World, get_counting_origin
+from ciuic_operator.model.status import find_warning, list_failures_since_start, update_status
+from ciuic_operator.model.world import World, get_counting_origin, get_run
 from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, find_usable_snapshots, merge_attempts
 
 from .failure_policy import ROLLBACKS_ALLOWED, fail_without_retry, restart_or_fail
@@ -43,14 +43,16 @@ def handle_divergence(world: World) -> Plan | None:
         # A script repeats the same data at the same rate, so a second try would not help.
         allowed = int(action is DivergenceAction.ROLL_BACK and _find_finite_checkpoint(world, observed) is not None)
         fault = replace(fault, remedy=SCRIPT_REMEDY)
-    if request.to_step is not None and allowed and not _is_rollback_limit_reached(world, allowed):
+    may_roll_back = request.to_step is not None and allowed > 0
+    if may_roll_back and not _is_rollback_limit_reached(world, allowed):
         fault = replace(fault, reason=Reason.ROLLED_BACK, remedy=None, fingerprint=str(Reason.ROLLED_BACK))
         plan = restart_or_fail(world, status, fault)
         if plan.status.attempt == status.attempt:
             return plan  # The job has failed or is in backoff.
         return replace(plan, status=record_rollback(plan.status, request))
-    has_tried = request.to_step is not None and allowed
-    note = f"Rolling back {format_count(allowed, 'time')} did not help." if has_tried else ""
+    note = ""
+    if may_roll_back:
+        note = f"Rolling back {format_count(allowed, 'time')} did not help."
     plan = fail_without_retry(world, fault, note)
     if observed.cause:  # A retry must not restore what the script has saved since.
         plan = replace(plan, status=update_status(record_rollback(plan.status, request), rollbacks=status.rollbacks))
@@ -66,7 +68,10 @@ def find_rollback_request(world: World) -> Rollback | None:
         must_stop = observed.has_nan_weights and action is not DivergenceAction.WARN
     if must_stop:
         return Rollback(_describe(world, observed), observed.finite_step)
-    return next((report.rollback for report in world.attempt_reports if report.rollback is not None), None)
+    for report in world.attempt_reports:
+        if report.rollback is not None:
+            return report.rollback
+    return None
 
 
 def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
@@ -79,8 +84,7 @@ def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
 
 def _is_rollback_limit_reached(world: World, allowed: int) -> bool:
     """Return whether the job has used up its rollbacks. Resuming resets the count, because the spec may have been fixed."""
-    status = world.job.status
-    history = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
+    history = list_failures_since_start(world.job.status)
     rollback_steps = [entry.step for entry in history if entry.reason == Reason.ROLLED_BACK][-allowed:]
     return len(rollback_steps) == allowed and world.current_step - rollback_steps[0] < PROGRESS_STEPS
 
@@ -92,10 +96,16 @@ def observe_divergence(world: World) -> Divergence:
     """Return a script's evidence from the current attempt, in the job's steps. Its cause is empty if training is healthy."""
     records = []
     for report in world.attempt_reports:
-        if (record := report.divergence) is not None:
-            origin = get_counting_origin(world.job.status) if any(rank.relative_step for rank in report.ranks) else 0
-            step, finite = (None if item is None else item + origin for item in (record.step, record.finite_step))
-            records.append(replace(record, step=step, finite_step=finite))
+        record = report.divergence
+        if record is None:
+            continue
+        if any(rank.relative_step for rank in report.ranks):
+            origin = get_counting_origin(world.job.status)
+            if record.step is not None:
+                record = replace(record, step=record.step + origin)
+            if record.finite_step is not None:
+                record = replace(record, finite_step=record.finite_step + origin)
+        records.append(record)
     return merge_divergences(records) or Divergence()
 
 
@@ -108,7 +118,8 @@ def check_script(world: World, status: JobStatus) -> Detection:
     """Warn about a script's divergence. The warning stays across restarts until an attempt is seen to be healthy."""
     observed, warning = observe_divergence(world), find_warning(status, Reason.DIVERGING)
     if not observed.cause:
-        return KEEP if observed.finite_step is None or len(world.attempt_reports) < world.job.nodes else None
+        is_healthy = observed.finite_step is not None and len(world.attempt_reports) >= world.job.nodes
+        return None if is_healthy else KEEP
     if warning is not None and _find_finite_checkpoint(world, observed) is None:
         return KEEP  # It may name one from an earlier attempt, or one that the reports no longer list.
     return Notice(_describe(world, observed))
@@ -119,14 +130,19 @@ def _find_finite_checkpoint(world: World, observed: Divergence) -> CheckpointId 
     status, reports = world.job.status, world.reports
     if observed.finite_step is None:
         return None
-    run = reports[0].run if 0 in reports else None
-    known = find_usable_snapshots(status, reports, world.job.nodes).union(run.manifests if run is not None else ())
+    run = get_run(reports)
+    known = find_usable_snapshots(status, reports, world.job.nodes)
+    if run is not None:
+        known.update(run.manifests)
     own = filter_by_lineage(known - find_automatic_saves(reports), status.attempt, merge_attempts(status, run))
     return next((checkpoint for checkpoint in own if checkpoint.step <= observed.finite_step), None)
 
 
 def _describe(world: World, observed: Divergence) -> str:
-    cause = f"{observed.cause}." if observed.step is None else f"{observed.cause} (first seen at step {observed.step})."
-    if (checkpoint := _find_finite_checkpoint(world, observed)) is None:
-        return f"{cause} No checkpoint is known to be finite."
-    return f"{cause} The last finite checkpoint is at step {checkpoint.step}."
+    cause = observed.cause
+    if observed.step is not None:
+        cause += f" (first seen at step {observed.step})"
+    checkpoint = _find_finite_checkpoint(world, observed)
+    if checkpoint is None:
+        return f"{cause}. No checkpoint is known to be finite."
+    return f"{cause}. The last finite checkpoint is at step {checkpoint.step}."

@@ -8,7 +8,6 @@ script may exit with any code on SIGTERM, so the restart is attributed to the po
 from dataclasses import replace
 
 from ciuic.protocol.phases import Phase
-from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import DrainedPod, StopCause, WaitKind
@@ -23,6 +22,7 @@ from ciuic_operator.planner.checkpoints.snapshots import (
     startup_wait_seconds,
 )
 from ciuic_operator.planner.placement.flagged_nodes import should_leave_now
+from ciuic_operator.planner.placement.pods import name_pods
 from ciuic_operator.planner.placement.spares import (
     can_replace_all,
     count_expected_spares,
@@ -69,14 +69,22 @@ def _find_drained_pod(world: World) -> DrainedPod | None:
     """Return a pod that is terminating gracefully. Lost and force-deleted pods are replaced without a drain."""
     if len(world.current_pods) == world.job.nodes and not any(report.terminating for report in world.reports.values()):
         return None
-    leaving = [pod for pod in list_attempt_pods(world) if not pod.active or received_sigterm(world, pod)]
-    faults = (classify_pod_fault(world, pod.slot, pod) for pod in leaving if pod.deletion_grace_seconds != 0)
-    fault = next((fault for fault in faults if fault.reason in GRACEFUL_REASONS), None)
-    if fault is None and _have_stopped_together(world):
-        fault = next(iter(find_faults(world)), None)  # The pod terminated while the operator was away.
+    fault = _find_graceful_termination(world)
     if fault is None or fault.slot is None:
         return None
     return DrainedPod(**dict(build_problem(world, fault.reason, fault.to_notice())), incarnation=fault.incarnation)
+
+
+def _find_graceful_termination(world: World) -> Fault | None:
+    for pod in list_attempt_pods(world):
+        is_leaving = not pod.active or received_sigterm(world, pod)
+        if is_leaving and pod.deletion_grace_seconds != 0:
+            fault = classify_pod_fault(world, pod.slot, pod)
+            if fault.reason in GRACEFUL_REASONS:
+                return fault
+    if _have_stopped_together(world) and (faults := find_faults(world)):
+        return faults[0]  # The pod terminated while the operator was away.
+    return None
 
 
 def _have_stopped_together(world: World) -> bool:
@@ -86,9 +94,10 @@ def _have_stopped_together(world: World) -> bool:
 
 def _build_fault(world: World, drained: DrainedPod) -> Fault:
     """Return the cause of a drain. The kubelet explains an eviction only after the pod has failed."""
-    pod = world.newest_pods.get(drained.slot) if drained.slot is not None else None
-    if pod is not None and pod.incarnation == drained.incarnation and pod.status_reason:
-        return classify_pod_fault(world, pod.slot, pod)
+    if drained.slot is not None and drained.slot in world.newest_pods:
+        pod = world.newest_pods[drained.slot]
+        if pod.incarnation == drained.incarnation and pod.status_reason:
+            return classify_pod_fault(world, pod.slot, pod)
     return Fault(
         reason=Reason.parse(drained.reason),
         cause=drained.cause,
@@ -134,8 +143,9 @@ def move_pods(world: World) -> Plan | None:
         pods = [pod for pod in pods if get_termination(world, pod)]
         if not pods or _should_wait_for_replacements(world, pods):
             return None
-    others = f" and {format_count(len(pods) - 1, 'other pod')}" if len(pods) > 1 else ""
-    message = f"Node {pods[0].node} {_describe_node(world, pods[0])}. Draining pod {pods[0].name}{others} with a final checkpoint."
+    message = (
+        f"Node {pods[0].node} {_describe_node(world, pods[0])}. Draining {name_pods(pods)} with a final checkpoint."
+    )
     actions = tuple(
         DeletePod(name=pod.name, uid=pod.uid, message=f"its node {_describe_node(world, pod)}") for pod in pods
     )
@@ -143,7 +153,7 @@ def move_pods(world: World) -> Plan | None:
 
 
 def _describe_node(world: World, pod: Pod) -> str:
-    node = world.nodes.get(pod.node or "")
+    node = world.get_node(pod)
     if node is not None and node.termination is not None:
         return f"is about to be terminated ({node.termination.describe()})"
     if node is not None and node.fault_signal is not None:

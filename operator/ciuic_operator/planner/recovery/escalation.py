@@ -70,9 +70,8 @@ def escalate(world: World, status: JobStatus, fault: Fault, *, is_reproduced: bo
     An exception `is_reproduced` if the job has trained up to it twice. Only a node that differs from the others can explain that.
     """
     status = _forget_repairs(world, status)
-    if fault.scope is Scope.SPEC or (
-        is_reproduced and (world.job.nodes == 1 or not _may_be_local(world, status, fault))
-    ):
+    is_in_code = is_reproduced and (world.job.nodes == 1 or not _may_be_local(world, status, fault))
+    if fault.scope is Scope.SPEC or is_in_code:
         return Escalation(status)
     action = None if is_reproduced else _get_next_action(world, status, fault)
     if action is not None and fault.scope is Scope.CONTAINER:
@@ -117,7 +116,9 @@ def _list_affected_pods(world: World, fault: Fault) -> list[Pod]:
     """Return the pod of a fault, and the others with the same known error. One cause can take the GPUs from many containers."""
     slots = {fault.slot}
     if _may_have_shared_cause(fault):
-        others = (*find_gpu_faults(world), *(find_faults(world) if world.job.status.ranks_started else ()))
+        others = list(find_gpu_faults(world))
+        if world.job.status.ranks_started:
+            others += find_faults(world)
         slots.update(other.slot for other in others if other.signature is fault.signature)
     return [pod for slot, pod in sorted(world.current_pods.items()) if slot in slots and slot in world.reports]
 
@@ -130,8 +131,9 @@ def _get_next_action(world: World, status: JobStatus, fault: Fault) -> RepairAct
         return None
     actions = ACTIONS[fault.scope]
     tried = next((repair.action for repair in status.repairs if repair.slot == fault.slot), None)
-    remaining = actions[actions.index(tried) + 1 :] if tried in actions else actions
-    return remaining[0] if remaining else None
+    if tried in actions:
+        actions = actions[actions.index(tried) + 1 :]
+    return actions[0] if actions else None
 
 
 def _repeats_in_place(status: JobStatus, fault: Fault) -> bool:
@@ -143,25 +145,17 @@ def _repeats_in_place(status: JobStatus, fault: Fault) -> bool:
 
 
 def _order_repair(world: World, status: JobStatus, fault: Fault, action: RepairAction) -> Escalation:
-    pods = [
-        pod
-        for pod in _list_affected_pods(world, fault)
-        if _get_next_action(world, status, replace(fault, slot=pod.slot)) is action
-    ]
-    ordered = [
-        Repair(
-            slot=pod.slot,
-            action=action,
-            incarnation=pod.incarnation,
-            boot=world.reports[pod.slot].boot,
-            at=timestamp(world.now),
-        )
-        for pod in pods
-    ]
-    slots = {repair.slot for repair in ordered}
-    status = update_status(status, repairs=(*(entry for entry in status.repairs if entry.slot not in slots), *ordered))
-    others = f" So are those of {len(pods) - 1} other pods with the same error." if len(pods) > 1 else ""
-    return Escalation(status, NOTES[action] + others, is_untried=True)
+    """Record a repair for the pod of a fault, and for the other affected pods whose next step is the same."""
+    ordered, now = {}, timestamp(world.now)
+    for pod in _list_affected_pods(world, fault):
+        if _get_next_action(world, status, replace(fault, slot=pod.slot)) is action:
+            boot = world.reports[pod.slot].boot
+            ordered[pod.slot] = Repair(slot=pod.slot, action=action, incarnation=pod.incarnation, boot=boot, at=now)
+    kept = [repair for repair in status.repairs if repair.slot not in ordered]
+    note = NOTES[action]
+    if len(ordered) > 1:
+        note += f" So are those of {len(ordered) - 1} other pods with the same error."
+    return Escalation(update_status(status, repairs=(*kept, *ordered.values())), note, is_untried=True)
 
 
 def _forget_repairs(world: World, status: JobStatus) -> JobStatus:
@@ -173,7 +167,9 @@ def _forget_repairs(world: World, status: JobStatus) -> JobStatus:
 
 def remove_ended_repairs(world: World, plan: Plan) -> Plan:
     """Remove the repairs that have expired."""
-    return replace(plan, status=_forget_repairs(world, plan.status)) if plan.status.repairs else plan
+    if not plan.status.repairs:
+        return plan
+    return replace(plan, status=_forget_repairs(world, plan.status))
 
 
 # Carrying out repairs
@@ -182,12 +178,14 @@ def remove_ended_repairs(world: World, plan: Plan) -> Plan:
 def find_containers_to_restart(world: World) -> dict[int, str]:
     """Return the boot ID of each agent that must exit, by slot."""
     status, reports = world.job.status, world.reports
-    return {
-        repair.slot: repair.boot
-        for repair in (() if status.ranks_started else status.repairs)
-        if repair.action is RepairAction.RESTART_CONTAINER
-        if repair.slot in reports and reports[repair.slot].boot == repair.boot
-    }
+    if status.ranks_started:
+        return {}
+    boots = {}
+    for repair in status.repairs:
+        has_old_agent = repair.slot in reports and reports[repair.slot].boot == repair.boot
+        if repair.action is RepairAction.RESTART_CONTAINER and has_old_agent:
+            boots[repair.slot] = repair.boot
+    return boots
 
 
 def wait_for_containers(world: World) -> Plan | None:
@@ -202,5 +200,7 @@ def wait_for_containers(world: World) -> Plan | None:
 def replace_pods(world: World) -> Plan | None:
     """Delete the pods that are being replaced, once that loses no checkpoint."""
     ordered = {repair.incarnation for repair in world.job.status.repairs if repair.action is RepairAction.REPLACE_POD}
-    pods = [pod for pod in world.current_pods.values() if pod.incarnation in ordered] if ordered else []
+    if not ordered:
+        return None
+    pods = [pod for pod in world.current_pods.values() if pod.incarnation in ordered]
     return replace_idle_pods(world, pods, "restarting in it has not helped")

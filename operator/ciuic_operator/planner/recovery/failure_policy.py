@@ -7,13 +7,13 @@ attempt. Disruptions such as evictions are recorded but not counted, because the
 The limits read `status.failureHistory`. It is bounded, so it keeps the newest entries of each class that a limit counts.
 """
 
-from collections.abc import Sequence, Set
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
 
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import HARDWARE_REASONS, Reason
-from ciuic_api.signatures import CODE_SIGNATURES, COMMAND_NOT_FOUND, MEGATRON_RERUN_REQUESTED, RESTART_REQUESTED_BY_RANK
+from ciuic_api.signatures import CODE_SIGNATURES, COMMAND_NOT_FOUND, RESTART_REQUESTED_BY_RANK
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.goodput import Stages
 from ciuic_api.status.job import (
@@ -25,22 +25,15 @@ from ciuic_api.status.job import (
     State,
 )
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE
 from ciuic_operator.diagnosis.faults import Fault, find_faults
-from ciuic_operator.diagnosis.heartbeats import (
-    HEARTBEAT_TIMEOUT_SECONDS,
-    SUSPECT_AFTER_SECONDS,
-    PodOutage,
-    find_lost_pods,
-)
-from ciuic_operator.diagnosis.peers import blame_peer
-from ciuic_operator.diagnosis.ray_actors import attribute_failure
+from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
+from ciuic_operator.diagnosis.peers import find_root_cause, is_root_cause_pending, make_lost_pod_fault
 from ciuic_operator.model.goodput import format_timestamp
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import build_problem, fail_job, keep_state, make_plan, next_attempt
 from ciuic_operator.model.status import seconds_since, timestamp, update_last_failure, update_status
-from ciuic_operator.model.world import RECONNECT_SECONDS, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_evidence
 from ciuic_operator.planner.checkpoints.saved_progress import (
     has_stepped,
@@ -56,33 +49,35 @@ from .warm_restart import blame_warm_restart, has_used_all_restarts, is_warm, ma
 
 DEADLOCK_REPEATS = 3
 """A hang is inferred and may be a false alarm, so it gets one more try than an exception."""
-ROOT_CAUSE_WAIT_SECONDS = 5.0
-"""After a rank fails, the operator waits up to this long for reports from other pods that may reveal the root cause."""
-RERUN_WAIT_SECONDS = 30.0
-"""When Megatron asks for a rerun, all of its ranks exit. The operator waits up to this long for the one with the suspect GPU."""
 MAX_UNCOUNTED_RESTARTS = 3
 """An exit-code rule exempts this many restarts without progress. Later ones count, so that the job cannot restart forever."""
-MISSED_HEARTBEAT_SECONDS = 1.0
-"""A pod may be lost if both the operator and a peer have missed its heartbeats for this long."""
-POD_FAULT_REASONS = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reason.AGENT_RESTARTED})
 ROLLBACKS_ALLOWED = 2
 OLD_CAUSE_CHARACTERS = 300
 
 
+# Rules
+
+
 def handle_failure(world: World) -> Plan | None:
-    """Restart all ranks, or fail the job, when any rank or pod fails. Every rank holds a shard of the training state."""
+    """Restart all ranks, or fail the job, when any rank or pod fails. Every rank holds a shard of the training state.
+
+    This rule runs in every pass while the ranks are started. The death of one rank soon makes the others fail too, so it
+    first finds the root cause, for which it may wait a few seconds.
+    """
     status = world.job.status
     detected = find_faults(world)
     if not detected:
         return None
-    only_ranks_failed = all(fault.rank is not None for fault in detected)
-    if only_ranks_failed and world.has_driver_succeeded:
-        return None  # The other Ray nodes have merely lost their head.
-    if only_ranks_failed and (lost := find_lost_pods(world, SUSPECT_AFTER_SECONDS)):
-        return restart_or_fail(world, status, make_lost_pod_fault(lost))
-    if only_ranks_failed and _is_root_cause_pending(world, detected):
-        return keep_state(world)
-    fault = blame_peer(world, attribute_failure(world, _select_root_cause(world, detected)), detected)
+    if all(fault.rank is not None for fault in detected):  # No pod is known to have failed.
+        if world.has_driver_succeeded:
+            return None  # The other Ray nodes have merely lost their head.
+        lost = find_lost_pods(world, SUSPECT_AFTER_SECONDS)
+        if lost:
+            return restart_or_fail(world, status, make_lost_pod_fault(lost))
+        if is_root_cause_pending(world, detected):
+            return keep_state(world)
+
+    fault = find_root_cause(world, detected)
     if fault.exit_action is ExitAction.FAIL and not may_be_caused_by_warm_restart(world, fault):
         note = "The job is not restarted because the action for this exit code is Fail (watchdog.exitCodeRules)."
         return fail_without_retry(world, fault, note)
@@ -108,59 +103,12 @@ def _has_used_uncounted_restarts(world: World, fault: Fault) -> bool:
     return sum(entry.signature == RESTART_REQUESTED_BY_RANK.name for entry in failures) > MAX_UNCOUNTED_RESTARTS
 
 
-def _is_root_cause_pending(world: World, detected: list[Fault]) -> bool:
-    """Return whether to wait briefly for the root cause of a rank failure.
-
-    Ranks also fail when a peer is lost or evicted. A missed heartbeat or an unexplained stop signal suggests such a cause.
-    """
-    if find_lost_pods(world, MISSED_HEARTBEAT_SECONDS):
-        return True
-    failure_age_seconds = max(fault.seconds_ago for fault in detected)
-    has_older_report = any(agent.heartbeat_age_seconds > failure_age_seconds for agent in world.slot_agents.values())
-    signature = detected[0].signature
-    is_remote = signature is not None and signature.is_remote
-    if is_remote and has_older_report and failure_age_seconds < ROOT_CAUSE_WAIT_SECONDS:
-        return True
-    if signature is MEGATRON_RERUN_REQUESTED and len({fault.slot for fault in detected}) < world.job.nodes:
-        return failure_age_seconds < RERUN_WAIT_SECONDS
-    for slot in world.current_pods:
-        agent = world.slot_agents.get(slot)
-        if agent is None and world.server_uptime_seconds < RECONNECT_SECONDS:
-            return True
-        if agent is not None and not agent.connected and agent.heartbeat_age_seconds < ROOT_CAUSE_WAIT_SECONDS:
-            return True
-    stopped = [
-        rank.stalled_seconds
-        for report in world.reports.values()
-        for rank in report.ranks
-        if rank.exit_code == STOPPED_EXIT_CODE
-    ]
-    return (
-        all(fault.reason is Reason.RANK_STOPPED for fault in detected)
-        and 0 < min(stopped, default=0.0) < ROOT_CAUSE_WAIT_SECONDS
-    )
-
-
-def restart_at_once(world: World, status: JobStatus, fault: Fault) -> Plan:
-    """Record a fault that no limit counts, and begin the next attempt without a backoff."""
-    return _begin_restart(world, _record_failure(world, update_status(status, backoff=None), fault), fault)
-
-
-def fail_without_retry(world: World, fault: Fault, note: str = "") -> Plan:
-    """Record a non-retryable fault and fail the job. `note` explains why it is not retried."""
-    return fail_job(world, _record_failure(world, world.job.status, fault), fault.reason, fault.to_notice(note))
-
-
 def fall_back_from_checkpoint(world: World) -> Plan | None:
     """Restart if the restored checkpoint is a damaged automatic save, or the script cannot load it."""
     fallback = check_restored_automatic_save(world) or check_load_failure(world)
-    return _fall_back(world, fallback) if fallback is not None else None
-
-
-def _fall_back(world: World, fallback: Fallback) -> Plan:
-    plan = restart_at_once(world, fallback.status, fallback.fault)
-    # Whatever this attempt has saved does not continue the run.
-    return replace(plan, status=update_status(plan.status, parent=fallback.status.parent))
+    if fallback is None:
+        return None
+    return _fall_back(world, fallback)
 
 
 def fail_unresumed_job(world: World) -> Plan | None:
@@ -177,46 +125,17 @@ def fail_unresumed_job(world: World) -> Plan | None:
     return fail_without_retry(world, replace(fault, remedy=resume.remedy))
 
 
-def _select_root_cause(world: World, detected: list[Fault]) -> Fault:
-    """Return the most likely root cause among the faults, dated to the earliest of them, when training stopped."""
-    cause = replace(detected[0], seconds_ago=max(fault.seconds_ago for fault in detected))
-    if (
-        cause.reason is Reason.RESTORE_FAILED
-        and len({other.node for other in detected if other.reason is cause.reason}) > 1
-    ):
-        cause = replace(cause, node=None)  # Several nodes failed to restore it, so the checkpoint itself is corrupt.
-    return _mark_simultaneous(cause, {fault.node for fault in detected if fault.reason in POD_FAULT_REASONS})
-
-
-def _mark_simultaneous(cause: Fault, nodes: Set[str | None]) -> Fault:
-    """Attribute a fault to no single node if pods on several nodes failed at the same time."""
-    if len(nodes) < 2:
-        return cause
-    message = join_sentences(cause.cause, f"{len(nodes)} nodes failed at the same time.")
-    return replace(cause, node=None, nodes=len(nodes), cause=message)
-
-
-def make_lost_pod_fault(lost: tuple[PodOutage, ...]) -> Fault:
-    """Build the fault for pods whose heartbeats reach neither the operator nor their peers."""
-    pod, seconds = lost[0].pod, lost[0].seconds
-    cause = Fault(
-        reason=Reason.POD_LOST,
-        slot=pod.slot,
-        node=pod.node,
-        cause=f"The pod has sent no heartbeat to the operator or to its peers for {int(seconds)} s.",
-        fingerprint=str(Reason.POD_LOST),
-        seconds_ago=seconds,
-        reported_seconds_ago=max(0.0, seconds - HEARTBEAT_TIMEOUT_SECONDS),
-    )
-    return _mark_simultaneous(cause, {entry.pod.node for entry in lost})
+# Ending an attempt
 
 
 def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
-    """Record a fault and restart the job, after a backoff if one applies.
+    """End the current attempt because of a fault: begin the next one, wait for a backoff, or fail the job.
 
-    The job fails instead if the watchdog is disabled, the job is in a crash loop or it has exceeded its restart limit.
+    Every rule that detects a fault calls this, in each pass for as long as the fault is there. A plan that waits for a backoff
+    does not record the failure, so the pass after the backoff makes the same decisions again, and then persists them.
     """
-    job, checked = world.job, check_crash(world, status, fault)
+    # The checkpoint or the warm start may be to blame. The job is then restarted without it, and no limit counts that.
+    checked = check_crash(world, status, fault)
     if isinstance(checked, Fallback):
         return _fall_back(world, checked)
     status = checked
@@ -224,41 +143,80 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
         return restart_at_once(world, status, blame_warm_restart(fault))
     if (fallback := check_repeated_failure(world, status, fault)) is not None:
         return _fall_back(world, fallback)
+
     if (backoff_plan := continue_backoff(world, fault)) is not None:
         return backoff_plan
-    if job.status.backoff is not None:  # Backoff must not count as detection time.
-        waited = seconds_since(job.status.backoff.since, world.now)
-        since = fault.seconds_ago or waited  # Faults derived from the pod status have no timestamp.
-        fault = replace(fault, seconds_ago=since, reported_seconds_ago=max(fault.reported_seconds_ago, waited))
-    status = update_status(status, backoff=None)
-    fault = replace(fault, is_excused=is_excused_by_outage(world, _record_failure(world, status, fault), fault))
-    status = _record_failure(world, status, fault)
-    if not job.watchdog:
-        notice = fault.to_notice("The job is not restarted because the watchdog is disabled.")
-        general = Reason.WATCHDOG_OFF.entry.remedy
-        if notice.remedy is not None and general is not None:  # The fault's own remedy must not hide this one.
-            notice = notice._replace(remedy=f"{notice.remedy} {general.en}")
-        return fail_job(world, status, Reason.WATCHDOG_OFF, notice)
+
+    status, fault = _count_failure(world, status, fault)
+    if not world.job.watchdog:
+        return _fail_without_watchdog(world, status, fault)
+    return _restart_within_limits(world, status, fault)
+
+
+def _restart_within_limits(world: World, status: JobStatus, fault: Fault) -> Plan:
+    """Choose what to replace besides the processes, and restart unless a limit fails the job or a backoff delays it."""
     repeat = _describe_repeat(world, status, fault)
-    escalation = escalate(
-        world, status, fault, is_reproduced=bool(repeat) and fault.is_exception and has_stepped(world)
-    )
+    is_reproduced = bool(repeat) and fault.is_exception and has_stepped(world)
+    escalation = escalate(world, status, fault, is_reproduced=is_reproduced)
     if escalation.note is None and lacks_other_node(world, status, fault):
-        fault = replace(fault, cause=join_sentences(fault.cause, "No other node is free."))
-        status = update_last_failure(status, cause=fault.cause)
-        escalation = escalation._replace(status=update_last_failure(escalation.status, cause=fault.cause))
-    if repeat and not escalation.is_untried:
+        status, fault = _add_note(status, fault, "No other node is free.")
+
+    if repeat and not escalation.is_untried:  # A repair that has not been tried yet may still end the loop.
         return fail_job(world, status, Reason.CRASH_LOOP, fault.to_notice(repeat))
     if (failure_plan := enforce_restart_limits(world, status, fault)) is not None:
         return failure_plan
+
     delay_seconds = choose_backoff_seconds(world, status, fault, is_repaired=escalation.note is not None)
     if (backoff_plan := begin_backoff(world, fault, delay_seconds)) is not None:
         return backoff_plan
-    status = escalation.status
     if escalation.note is not None:
-        fault = replace(fault, cause=join_sentences(fault.cause, escalation.note))
-        status = update_last_failure(status, cause=fault.cause)
+        status, fault = _add_note(escalation.status, fault, escalation.note)
     return _begin_restart(world, status, fault)
+
+
+def restart_at_once(world: World, status: JobStatus, fault: Fault) -> Plan:
+    """Record a fault that no limit counts, and begin the next attempt without a backoff."""
+    return _begin_restart(world, _record_failure(world, update_status(status, backoff=None), fault), fault)
+
+
+def fail_without_retry(world: World, fault: Fault, note: str = "") -> Plan:
+    """Record a non-retryable fault and fail the job. `note` explains why it is not retried."""
+    return fail_job(world, _record_failure(world, world.job.status, fault), fault.reason, fault.to_notice(note))
+
+
+def _fall_back(world: World, fallback: Fallback) -> Plan:
+    plan = restart_at_once(world, fallback.status, fallback.fault)
+    # Whatever this attempt has saved does not continue the run.
+    return replace(plan, status=update_status(plan.status, parent=fallback.status.parent))
+
+
+def _count_failure(world: World, status: JobStatus, fault: Fault) -> tuple[JobStatus, Fault]:
+    """End the backoff, if there was one, and record the fault. It does not count if an outage excuses it."""
+    backoff = world.job.status.backoff
+    if backoff is not None:  # Backoff must not count as detection time.
+        waited = seconds_since(backoff.since, world.now)
+        since = fault.seconds_ago or waited  # Faults derived from the pod status have no timestamp.
+        fault = replace(fault, seconds_ago=since, reported_seconds_ago=max(fault.reported_seconds_ago, waited))
+    status = update_status(status, backoff=None)
+    recorded = _record_failure(world, status, fault)
+    if not is_excused_by_outage(world, recorded, fault):
+        return recorded, fault
+    fault = replace(fault, is_excused=True)
+    return _record_failure(world, status, fault), fault
+
+
+def _add_note(status: JobStatus, fault: Fault, note: str) -> tuple[JobStatus, Fault]:
+    """Append a sentence to the cause of a fault, and to its entry in the failure history."""
+    fault = replace(fault, cause=join_sentences(fault.cause, note))
+    return update_last_failure(status, cause=fault.cause), fault
+
+
+def _fail_without_watchdog(world: World, status: JobStatus, fault: Fault) -> Plan:
+    notice = fault.to_notice("The job is not restarted because the watchdog is disabled.")
+    general = Reason.WATCHDOG_OFF.entry.remedy
+    if notice.remedy is not None and general is not None:  # The fault's own remedy must not hide this one.
+        notice = notice._replace(remedy=f"{notice.remedy} {general.en}")
+    return fail_job(world, status, Reason.WATCHDOG_OFF, notice)
 
 
 def _describe_repeat(world: World, status: JobStatus, fault: Fault) -> str:
@@ -276,10 +234,13 @@ def _describe_repeat(world: World, status: JobStatus, fault: Fault) -> str:
         for entry in failures
         if entry.counts_toward_limit
     )
-    if count < (DEADLOCK_REPEATS if is_deadlock else 2):
+    required_count = DEADLOCK_REPEATS if is_deadlock else 2
+    if count < required_count:
         return ""
-    place = f" at step {last.step}, each time after starting from step {last.start_step}" if last.step else ""
-    return f"The job failed {count} times in the same way{place}."
+    summary = f"The job failed {count} times in the same way"
+    if last.step:
+        summary += f" at step {last.step}, each time after starting from step {last.start_step}"
+    return f"{summary}."
 
 
 def enforce_restart_limits(world: World, status: JobStatus, fault: Fault) -> Plan | None:
@@ -298,6 +259,7 @@ def enforce_restart_limits(world: World, status: JobStatus, fault: Fault) -> Pla
 
 
 def _begin_restart(world: World, status: JobStatus, fault: Fault) -> Plan:
+    """Count the restart and move to the next attempt. Its number in the directives makes the agents kill their ranks."""
     counts = status.restarts
     if not fault.counts_toward_limit:
         kind = "disruption"
@@ -309,6 +271,9 @@ def _begin_restart(world: World, status: JobStatus, fault: Fault) -> Plan:
     status = update_status(next_attempt(world, status), restarts=counts.model_copy(update=updates))
     plan = make_plan(world, status, State.RESTARTING, fault.reason, fault.to_notice(), urgent=True)
     return replace(plan, status=update_status(plan.status, announces_restart=True))
+
+
+# The failure history
 
 
 def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
@@ -344,9 +309,6 @@ def _record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         quarantined = Quarantined(step=fault.checkpoint.step, attempt=fault.checkpoint.attempt, message=fault.cause)
         status = update_status(status, quarantined=(*status.quarantined, quarantined))
     return status
-
-
-# The failure history
 
 
 def append_failure(history: Sequence[Failure], failure: Failure) -> tuple[Failure, ...]:

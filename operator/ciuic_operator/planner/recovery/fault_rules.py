@@ -19,22 +19,16 @@ from ciuic_api.wire.messages import Launch
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
 from ciuic_operator.diagnosis.log_rules import LogMatch, find_matches, find_missing_lines, requires_action
-from ciuic_operator.diagnosis.peers import blame_peer
+from ciuic_operator.diagnosis.peers import MISSED_HEARTBEAT_SECONDS, blame_peer, make_lost_pod_fault
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import DeletePod, Plan
-from ciuic_operator.model.plan_builders import build_problem, make_plan, next_attempt, starting_state
-from ciuic_operator.model.status import seconds_since, update_last_failure, update_status
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.plan_builders import build_problem, delete_pods, make_plan, next_attempt, starting_state
+from ciuic_operator.model.status import update_last_failure, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
-from .failure_policy import (
-    MISSED_HEARTBEAT_SECONDS,
-    enforce_restart_limits,
-    fail_without_retry,
-    make_lost_pod_fault,
-    restart_or_fail,
-)
-from .hang import collect_diagnostics, select_diagnostics_uri, wait_for_diagnostics
+from .failure_policy import enforce_restart_limits, fail_without_retry, restart_or_fail
+from .hang import attach_diagnostics, collect_diagnostics, wait_for_diagnostics
 
 TOPOLOGY_OPTIONS = {
     "torchrun": "--standalone, --nnodes and --nproc-per-node",
@@ -59,9 +53,7 @@ def handle_lost_pods(world: World) -> Plan | None:
         return None
     if status.ranks_started:
         return restart_or_fail(world, status, make_lost_pod_fault(unresponsive))
-    actions = tuple(
-        DeletePod(name=entry.pod.name, uid=entry.pod.uid, message="its heartbeats stopped") for entry in unresponsive
-    )
+    actions = delete_pods((entry.pod for entry in unresponsive), "its heartbeats stopped")
     status, _, note = decide_exclusion(world, status, make_lost_pod_fault(unresponsive))
     names = ", ".join(entry.pod.name for entry in unresponsive[:4])
     message = join_sentences(
@@ -142,8 +134,9 @@ def _switch_mode(world: World, mode: LaunchMode, cause: str) -> Plan:
     """Start a new attempt without recording a failure. It has the same parent, because this attempt has not trained."""
     before = world.job.status
     status = update_status(next_attempt(world, before), launch_mode=mode, parent=before.parent)
+    unit = "pod" if mode is LaunchMode.PER_NODE else "rank"
     message = (
-        f"{cause}, so it is started again, once per {'pod' if mode is LaunchMode.PER_NODE else 'rank'}."
+        f"{cause}, so it is started again, once per {unit}."
         f" This does not count as a restart. Set launchMode to {mode} to skip this step."
     )
     return make_plan(world, status, State.RESTARTING, Reason.LAUNCH_MODE_CHANGED, message, urgent=True)
@@ -175,49 +168,46 @@ def apply_fatal_log_rules(world: World) -> Plan | None:
 
     Matches are ignored while a pod is lost or evicted, because its peers may then log misleading errors.
     """
-    finding = next((finding for finding in find_matches(world) if finding.rule.action is LogAction.FAIL), None)
-    if finding is None or _has_another_cause(world):
-        return None
-    return _apply_action(world, finding)
+    for finding in find_matches(world):
+        if finding.rule.action is LogAction.FAIL and not _has_another_cause(world):
+            return _apply_action(world, finding)
+    return None
 
 
 def _has_another_cause(world: World) -> bool:
-    return bool(find_lost_pods(world, MISSED_HEARTBEAT_SECONDS)) or any(
-        fault.reason in DISRUPTIONS for fault in find_faults(world)
-    )
+    is_disrupted = any(fault.reason in DISRUPTIONS for fault in find_faults(world))
+    return is_disrupted or bool(find_lost_pods(world, MISSED_HEARTBEAT_SECONDS))
 
 
 def apply_log_rules(world: World) -> Plan | None:
     """Apply the first triggered log rule that restarts or fails the job. Matched lines take precedence over missing ones."""
-    matched = next((finding for finding in find_matches(world) if requires_action(world.job, finding)), None)
-    if matched is not None and not _has_another_cause(world):
-        return _apply_action(world, matched)
-    missing = next((finding for finding in find_missing_lines(world) if requires_action(world.job, finding)), None)
-    return _apply_action(world, missing) if missing is not None else None
+    for finding in find_matches(world):
+        if requires_action(world.job, finding) and not _has_another_cause(world):
+            return _apply_action(world, finding)
+    for finding in find_missing_lines(world):
+        if requires_action(world.job, finding):
+            return _apply_action(world, finding)
+    return None
 
 
 def _apply_action(world: World, finding: LogMatch) -> Plan:
-    status, uri, known_seconds = world.job.status, None, 0.0
-    if finding.rule.expects_line or finding.rule in BUILTIN_RULES:
-        status, diagnostics = collect_diagnostics(world)
-        if diagnostics is None:
-            return wait_for_diagnostics(world, status, finding.message)
-        uri, known_seconds = (
-            select_diagnostics_uri(diagnostics, finding.slot),
-            seconds_since(status.diagnostics_request_time, world.now),
-        )
-    pod = world.current_pods.get(finding.slot) if finding.slot is not None else None
+    """Restart or fail the job for a log rule. A rule that suggests a hang first gets the ranks' stack traces."""
+    status = world.job.status
     fault = Fault(
         reason=Reason.LOG_RULE_TRIGGERED,
         slot=finding.slot,
         rank=finding.rank,
-        node=pod.node if pod is not None else None,
         cause=finding.message,
         fingerprint=f"{Reason.LOG_RULE_TRIGGERED}/{finding.rule.name}",
         seconds_ago=finding.seconds_ago,
-        reported_seconds_ago=known_seconds,
-        diagnostics_uri=uri,
     )
+    if finding.slot is not None:
+        fault = replace(fault, node=world.current_pods[finding.slot].node)
+    if finding.rule.expects_line or finding.rule in BUILTIN_RULES:
+        status, diagnostics = collect_diagnostics(world)
+        if diagnostics is None:
+            return wait_for_diagnostics(world, status, finding.message)
+        fault = attach_diagnostics(world, status, fault, diagnostics)
     if finding.observation is not None:
         fault = blame_peer(world, fault.with_evidence(finding.observation), _list_logged_errors(world, fault))
     if finding.rule.action is LogAction.FAIL:

@@ -49,24 +49,20 @@ def handle_hang(world: World) -> Plan | None:
         status, diagnostics = collect_diagnostics(world)
         if diagnostics is None:
             return wait_for_diagnostics(world, status, gpu_fault.cause)
-        known_seconds = seconds_since(status.diagnostics_request_time, world.now)
-        return restart_or_fail(
-            world,
-            status,
-            replace(
-                gpu_fault,
-                reported_seconds_ago=known_seconds,
-                diagnostics_uri=select_diagnostics_uri(diagnostics, gpu_fault.slot),
-            ),
-        )
+        return restart_or_fail(world, status, attach_diagnostics(world, status, gpu_fault, diagnostics))
     stall = find_stall(world)
     if stall is None:
         return None
-    status, job = world.job.status, world.job
     summary = _describe_stall(world, stall)
     status, diagnostics = collect_diagnostics(world)
     if diagnostics is None:
         return wait_for_diagnostics(world, status, summary)
+    return _judge_stall(world, stall, summary, diagnostics)
+
+
+def _judge_stall(world: World, stall: Stall, summary: str, diagnostics: Mapping[int, Diagnostics]) -> Plan:
+    """Restart the job if the diagnostics of a stall confirm a fault, and otherwise say why it keeps waiting."""
+    job, status = world.job, world.job.status
     stacks = [stack for bundle in diagnostics.values() for stack in bundle.stacks]
     verdict = assess_stall(world, stall, stacks)
     suspect, fault = verdict.suspect, None
@@ -87,9 +83,7 @@ def handle_hang(world: World) -> Plan | None:
     if not job.restarts_on(Detector.HANG):
         message = "The job is not restarted because watchdog.notifyOnly covers hangs."
         return _report_stall(world, status, message, fault)
-    known_seconds = seconds_since(status.diagnostics_request_time, world.now)
-    uri = select_diagnostics_uri(diagnostics, fault.slot)
-    fault = replace(fault, seconds_ago=stall.seconds, reported_seconds_ago=known_seconds, diagnostics_uri=uri)
+    fault = attach_diagnostics(world, status, replace(fault, seconds_ago=stall.seconds), diagnostics)
     return restart_or_fail(world, status, fault)
 
 
@@ -112,8 +106,8 @@ def _find_stalled_gpu_fault(world: World) -> Fault | None:
     if not job.restarts_on(Detector.GPU_FAULT):
         return None
     for fault in find_gpu_faults(world):
-        ranks = world.reports[fault.slot].ranks if fault.slot is not None else ()
-        running = (rank for rank in ranks if rank.exit_code is None)
+        assert fault.slot is not None
+        running = (rank for rank in world.reports[fault.slot].ranks if rank.exit_code is None)
         stall_seconds = [
             rank.stalled_seconds for rank in running if rank.stalled_seconds >= world.phase_timeout_seconds(rank.phase)
         ]
@@ -137,19 +131,26 @@ def collect_diagnostics(world: World) -> tuple[JobStatus, dict[int, Diagnostics]
         for slot, report in world.reports.items()
         if report.diagnostics is not None and (report.diagnostics.attempt, report.diagnostics.request_id) == request
     }
+    waited_seconds = seconds_since(status.diagnostics_request_time, world.now)
     # A negative age means that the clock was set back, which is treated as a timeout.
-    is_pending = (
-        len(bundles) < world.job.nodes
-        and 0 <= seconds_since(status.diagnostics_request_time, world.now) < DIAGNOSTICS_TIMEOUT_SECONDS
-    )
-    return status, None if is_pending else bundles
+    if len(bundles) < world.job.nodes and 0 <= waited_seconds < DIAGNOSTICS_TIMEOUT_SECONDS:
+        return status, None
+    return status, bundles
+
+
+def attach_diagnostics(world: World, status: JobStatus, fault: Fault, diagnostics: Mapping[int, Diagnostics]) -> Fault:
+    """Add the URI of the diagnostics to a fault. The operator has known of the fault since it requested them."""
+    known_seconds = seconds_since(status.diagnostics_request_time, world.now)
+    uri = select_diagnostics_uri(diagnostics, fault.slot)
+    return replace(fault, reported_seconds_ago=known_seconds, diagnostics_uri=uri)
 
 
 def select_diagnostics_uri(diagnostics: Mapping[int, Diagnostics], slot: int | None) -> str | None:
     """Return the URI of a diagnostics bundle, preferring the one from the suspect slot."""
     uris = {source_slot: bundle.uri for source_slot, bundle in diagnostics.items() if bundle.uri}
-    preferred = uris.get(slot) if slot is not None else None
-    return preferred or next(iter(uris.values()), None)
+    if slot in uris:
+        return uris[slot]
+    return next(iter(uris.values()), None)
 
 
 def wait_for_diagnostics(world: World, status: JobStatus, summary: str) -> Plan:
@@ -186,9 +187,12 @@ def _describe_stall(world: World, stall: Stall) -> str:
     duration = f"{int(stall.seconds)} s"
     if stall.seconds >= stall.limit_seconds:
         duration = f"{duration} (timeout {int(stall.limit_seconds)} s)"
-    step = f"{'about ' if world.job.status.approximate_step else ''}step {world.current_step}"
-    phase = "" if stall.phase is Phase.STEP else f", in the {stall.phase} phase"
-    summary = f"No rank has made progress for {duration} at {step}{phase}."
+    position = f"step {world.current_step}"
+    if world.job.status.approximate_step:
+        position = f"about {position}"
+    if stall.phase is not Phase.STEP:
+        position += f", in the {stall.phase} phase"
+    summary = f"No rank has made progress for {duration} at {position}."
     if stall.phase is Phase.SCRIPT:
         summary = f"No rank has written output or shown other activity for {duration}."
     sentences = (summary, gpu_usage.describe_idle_gpus(world.attempt_reports), describe_ended_rank(world))
@@ -226,9 +230,8 @@ def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribut
     spec = world.job.spec
     if not world.job.capabilities.has_managed_loop or world.job.watchdog_config.timeouts.data_seconds is not None:
         return False
-    if len({rank // spec.ranks_per_node for rank in hang_attribution.find_ranks_waiting_for_storage(stacks)}) >= min(
-        2, world.job.nodes
-    ):
+    blocked_slots = {rank // spec.ranks_per_node for rank in hang_attribution.find_ranks_waiting_for_storage(stacks)}
+    if len(blocked_slots) >= min(2, world.job.nodes):
         return True
     ranks = (rank for report in world.reports.values() for rank in report.ranks if rank.exit_code is None)
     return suspect is None and all(rank.phase == Phase.DATA for rank in ranks)
@@ -239,12 +242,10 @@ def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Sus
     job = world.job
     if job.restarts_on(Detector.HANG) and not job.restarts_on(Detector.GPU_FAULT):
         return None
-    suspect_rank = suspect.rank if suspect is not None else None
     for slot, report in world.reports.items():
-        if (driver := gpu_faults.describe_unresponsive_driver(report)) and suspect_rank in (
-            None,
-            *(rank.rank for rank in report.ranks),
-        ):
+        driver = gpu_faults.describe_unresponsive_driver(report)
+        is_suspected = suspect is None or suspect.rank in (None, *(rank.rank for rank in report.ranks))
+        if driver is not None and is_suspected:
             pod = world.current_pods[slot]
             message = join_sentences(driver.cause, summary)
             return Fault(
@@ -271,23 +272,23 @@ def _find_network_fault(world: World, stall: Stall, summary: str) -> Fault | Non
     if partition is None:
         return None
     fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, cause="", fingerprint="partition")
-    pod = world.current_pods[partition.isolated_slot] if partition.isolated_slot is not None else None
-    tried = {entry.node for entry in previous if pod is not None and entry.slot == pod.slot}
-    if pod is None or (tried and (pod.node not in tried or not world.free_nodes)):
-        # If moving the pod did not help or is not possible, no single node is blamed.
-        names = " and ".join(
-            f"{entry.name} (node {entry.node})" for entry in map(world.current_pods.__getitem__, partition.slots)
-        )
-        return replace(fault, nodes=2, cause=f"Pods {names} cannot reach each other. {summary}")
-    message = f"A pod is connected to the operator, but its peers cannot reach it. {summary}"
-    return replace(fault, slot=pod.slot, node=pod.node, cause=message)
+    if partition.isolated_slot is not None:
+        pod = world.current_pods[partition.isolated_slot]
+        tried = {entry.node for entry in previous if entry.slot == pod.slot}
+        if not tried or (pod.node in tried and world.free_nodes):
+            message = f"A pod is connected to the operator, but its peers cannot reach it. {summary}"
+            return replace(fault, slot=pod.slot, node=pod.node, cause=message)
+    # If moving the pod did not help or is not possible, no single node is blamed.
+    return replace(fault, nodes=2, cause=f"Pods {partition.name_pods(world)} cannot reach each other. {summary}")
 
 
 def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspect | None) -> Fault:
-    if suspect is None or suspect.rank is None:
-        cause = suspect.explanation if suspect is not None else "No suspect rank was identified."
-        fingerprint = suspect.fingerprint if suspect is not None else "Hang/unknown"
-        return Fault(reason=Reason.HANG, slot=None, cause=join_sentences(summary, cause), fingerprint=fingerprint)
+    if suspect is None:
+        cause = join_sentences(summary, "No suspect rank was identified.")
+        return Fault(reason=Reason.HANG, slot=None, cause=cause, fingerprint="Hang/unknown")
+    if suspect.rank is None:
+        cause = join_sentences(summary, suspect.explanation)
+        return Fault(reason=Reason.HANG, slot=None, cause=cause, fingerprint=suspect.fingerprint)
     slot = suspect.rank // world.job.spec.ranks_per_node
     pod = world.current_pods[slot]
     return Fault(

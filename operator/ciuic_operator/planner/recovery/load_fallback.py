@@ -22,11 +22,11 @@ from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.status.job import FINGERPRINT_MAX, JobStatus
 from ciuic_api.status.resume import CAUSE_MAX, MAX_QUARANTINED, LoadFallback, ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import CheckpointUse, PinOrders
+from ciuic_api.wire.messages import PinOrders
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.plan_builders import Notice
-from ciuic_operator.model.status import update_status
+from ciuic_operator.model.status import get_restored_step, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import list_evidence
 from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision, select_checkpoint
@@ -36,8 +36,8 @@ from .automatic_save_fallback import Fallback
 
 def find_load_failure(world: World) -> Fault | None:
     """Return the evidence that the script cannot load the restored checkpoint, for a cause other than its environment."""
-    for report in world.attempt_reports:
-        evidence = report.checkpoint_use.resume if report.checkpoint_use is not None else None
+    for use in world.checkpoint_uses:
+        evidence = use.resume
         if evidence is None or evidence.load_failure is None or evidence.checkpoint != world.job.status.restored:
             continue
         cause = join_sentences(
@@ -53,8 +53,10 @@ def find_load_failure(world: World) -> Fault | None:
 def check_load_failure(world: World) -> Fallback | None:
     """Decide between a retry and an older checkpoint. An automatic save has its own fallback, which comes before this one."""
     status, fault = world.job.status, find_load_failure(world)
-    series = _extend_series(world, fault, is_crash=False) if fault is not None else None
-    if fault is None or series is None:
+    if fault is None:
+        return None
+    series = _extend_series(world, fault, is_crash=False)
+    if series is None:
         return None
     status = update_status(status, load_fallback=series)
     if series.checkpoint in series.abandoned:
@@ -86,7 +88,7 @@ def check_crash(world: World, status: JobStatus, fault: Fault) -> Fallback | Job
 def _has_continued(world: World) -> bool:
     status = world.job.status
     if world.job.capabilities.has_managed_loop:
-        return (world.completed_step or 0) > (status.restored.step if status.restored else 0)
+        return (world.completed_step or 0) > get_restored_step(status)
     has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt == status.attempt
     return has_saved or world.has_script_stepped or any(pod.has_continued for pod in list_evidence(world))
 
@@ -99,10 +101,8 @@ def _may_be_caused_by_checkpoint(world: World, fault: Fault, restored: Checkpoin
         return False  # The cause is known, such as a missing package.
     if not job.has_store:
         return False  # The job could not return to the newer checkpoint if the guess is wrong.
-    if any(
-        (entry.attempt, entry.fingerprint) == (restored.attempt, _identify(fault))
-        for entry in job.status.failure_history
-    ):
+    endings = {(entry.attempt, entry.fingerprint) for entry in job.status.failure_history}
+    if (restored.attempt, _identify(fault)) in endings:
         return False  # The attempt that wrote the checkpoint has ended with this error without loading it.
     if series is not None and series.abandoned:
         is_rewritten = restored.attempt >= series.attempt and restored.step <= series.abandoned[0].step
@@ -111,11 +111,7 @@ def _may_be_caused_by_checkpoint(world: World, fault: Fault, restored: Checkpoin
     if job.capabilities.has_managed_loop or build_resume_args(job.spec):
         return True
     # The files of a program that was not seen to train may be results, which must not be rolled back.
-    return any(use.newest is not None and use.newest.is_training_state for use in _list_uses(world))
-
-
-def _list_uses(world: World) -> list[CheckpointUse]:
-    return [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
+    return any(use.newest is not None and use.newest.is_training_state for use in world.checkpoint_uses)
 
 
 def _identify(fault: Fault) -> str:
@@ -142,14 +138,17 @@ def _extend_series(world: World, fault: Fault, *, is_crash: bool) -> LoadFallbac
     else:
         is_given_up = is_same_error or (series is not None and series.checkpoint == checkpoint)
     has_differed = series is not None and (series.have_errors_differed or not is_same_error)
-    uses = _list_uses(world)
+    uses = world.checkpoint_uses
+    have_errors_differed = has_differed and (bool(abandoned) or not is_crash)
+    if is_given_up:
+        abandoned += (checkpoint,)
     return LoadFallback(
         attempt=status.attempt,
         checkpoint=checkpoint,
         cause=fault.cause[:CAUSE_MAX],
         fingerprint=_identify(fault),
-        have_errors_differed=has_differed and (bool(abandoned) or not is_crash),
-        abandoned=(*abandoned, checkpoint) if is_given_up else abandoned,
+        have_errors_differed=have_errors_differed,
+        abandoned=abandoned,
         is_crash=is_crash,
         are_disks_new=len(uses) == world.job.nodes and all(use.is_directory_new for use in uses),
     )
@@ -213,8 +212,9 @@ def has_abandoned_resumes(status: JobStatus) -> bool:
 
 
 def check_abandoned_resumes(world: World, status: JobStatus) -> Notice | None:
-    series = status.load_fallback
-    return Notice(_describe(series)) if series is not None and series.is_final else None
+    if status.load_fallback is None or not status.load_fallback.is_final:
+        return None
+    return Notice(_describe(status.load_fallback))
 
 
 def reconsider_checkpoints(status: JobStatus) -> JobStatus:
@@ -233,9 +233,8 @@ def order_pins(status: JobStatus, *, is_resume_judged: bool) -> PinOrders:
     if resume is None or not is_resume_judged:
         return PinOrders(abandoned=abandoned)
     restored = resume.base if resume.is_automatic else resume.checkpoint
-    return PinOrders(
-        pending=restored if resume.outcome is ResumeOutcome.PENDING else None,
-        unverified=restored if resume.outcome not in (ResumeOutcome.PENDING, ResumeOutcome.VERIFIED) else None,
-        verified=restored if resume.outcome is ResumeOutcome.VERIFIED else None,
-        abandoned=abandoned,
-    )
+    if resume.outcome is ResumeOutcome.PENDING:
+        return PinOrders(pending=restored, abandoned=abandoned)
+    if resume.outcome is ResumeOutcome.VERIFIED:
+        return PinOrders(verified=restored, abandoned=abandoned)
+    return PinOrders(unverified=restored, abandoned=abandoned)

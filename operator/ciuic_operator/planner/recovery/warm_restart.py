@@ -21,7 +21,7 @@ from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import ForkPoint
 from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.status import follows_failure, update_last_failure, update_status
+from ciuic_operator.model.status import follows_failure, list_failures_since_start, update_last_failure, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.saved_progress import find_stuck_failures
 
@@ -36,16 +36,20 @@ def choose_start(world: World, status: JobStatus) -> JobStatus:
     is_recovery = failure is not None and follows_failure(status, failure)
     if not is_recovery and not status.lineage:
         return update_status(status, start=None)
-    cause = (
-        _find_setting(world, status) or (_find_doubt(world, status) if is_recovery else None) or _find_obstacle(world)
-    )
+    cause = _find_setting(world, status)
+    if not cause and is_recovery:
+        cause = _find_doubt(world, status)
+    cause = cause or _find_obstacle(world)
     kind = StartKind.COLD if cause else StartKind.WARM
     cause = cause or _find_delay(world)
     start = Start(attempt=status.attempt, kind=kind, cause=cause and cause[:START_CAUSE_MAX])
-    return update_status(update_last_failure(status, start=start) if is_recovery else status, start=start)
+    if is_recovery:
+        status = update_last_failure(status, start=start)
+    return update_status(status, start=start)
 
 
 def _find_setting(world: World, status: JobStatus) -> str | None:
+    """Return the setting or property of the job that rules out a warm restart, or None."""
     spec = world.job.spec
     if spec.prefork is Prefork.NEVER:
         return "prefork is Never."
@@ -53,12 +57,14 @@ def _find_setting(world: World, status: JobStatus) -> str | None:
         return "startupHook is Disabled."
     if spec.command is not None and has_run_out_of_memory(status):
         return "The job has run out of memory, so its workers run without parents."
-    return None if spec.vendor.forkable else f"Ranks are not forked on the accelerator {spec.accelerator}."
+    if not spec.vendor.forkable:
+        return f"Ranks are not forked on the accelerator {spec.accelerator}."
+    return None
 
 
 def _find_doubt(world: World, status: JobStatus) -> str | None:
     """Return why the latest failures of a custom command call for a cold restart, or None."""
-    history = [entry for entry in status.failure_history if entry.at >= (status.start_time or "")]
+    history = list_failures_since_start(status)
     if world.job.spec.command is None or not history:
         return None
     last = history[-1]
@@ -119,8 +125,8 @@ def should_keep_warm(world: World) -> bool:
 
 def has_run_out_of_memory(status: JobStatus) -> bool:
     """Return whether the job lacks memory. A parent keeps its own copy of each page that its worker has changed."""
-    recent = (entry for entry in status.failure_history if entry.at >= (status.start_time or ""))
-    return any(entry.signature in (OUT_OF_MEMORY.name, NODE_OUT_OF_MEMORY.name) for entry in recent)
+    failures = list_failures_since_start(status)
+    return any(entry.signature in (OUT_OF_MEMORY.name, NODE_OUT_OF_MEMORY.name) for entry in failures)
 
 
 def is_warm(status: JobStatus) -> bool:
