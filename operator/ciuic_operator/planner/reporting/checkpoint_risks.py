@@ -19,7 +19,7 @@ from ciuic_operator.model.plan import EmitEvent, Plan
 from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
 from ciuic_operator.model.status import find_warning, is_overdue, update_last_failure, update_status
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, saves_on_request
+from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, get_save_cost_milliseconds, saves_on_request
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
@@ -63,7 +63,8 @@ def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
         return KEEP
     if _saves_checkpoints(status, use):
         return None
-    if use.running_seconds < (EARLY_NOTICE_SECONDS if world.has_script_stepped else STARTUP_SECONDS):
+    patience_seconds = EARLY_NOTICE_SECONDS if world.has_script_stepped else STARTUP_SECONDS
+    if use.running_seconds < patience_seconds:
         return KEEP
     cause = "No checkpoints are being saved yet, which is normal while the script starts."
     return Notice(cause, remedy=_describe_remedy(world))
@@ -71,10 +72,11 @@ def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
 
 def check_findings(world: World, status: JobStatus) -> Detection:
     """Report the settings that weaken the script's checkpoints. A script that is still starting has not shown them yet."""
-    uses = [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
+    uses = world.checkpoint_uses
     findings = list(dict.fromkeys(finding for use in uses for finding in use.findings))[:MAX_FINDINGS]
     if not findings:
-        return None if len(uses) == world.job.nodes and world.has_script_stepped else KEEP
+        have_all_trained = len(uses) == world.job.nodes and world.has_script_stepped
+        return None if have_all_trained else KEEP
     return Notice(
         join_sentences(*(finding.cause for finding in findings)),
         remedy=join_sentences(*(finding.remedy for finding in findings)) or None,
@@ -84,14 +86,13 @@ def check_findings(world: World, status: JobStatus) -> Detection:
 
 def check_automatic_saves(world: World, status: JobStatus) -> Notice | None:
     """Report automatic saves that have worked and then stopped. `status.checkpoints.saves` explains those that never began."""
-    before = world.job.status.saves.automatic if world.job.status.saves is not None else None
-    after = status.saves.automatic if status.saves is not None else None
-    if after is None or after.limitation is None or status.state is not State.RUNNING:
+    if status.saves is None or status.saves.automatic is None or status.state is not State.RUNNING:
         return None
-    has_worked = before is not None and before.cost_milliseconds is not None
-    if not has_worked and find_warning(status, Reason.AUTOMATIC_SAVES_STOPPED) is None:
+    limitation = status.saves.automatic.limitation
+    has_worked = get_save_cost_milliseconds(world.job.status) is not None
+    if limitation is None or not (has_worked or find_warning(status, Reason.AUTOMATIC_SAVES_STOPPED)):
         return None
-    return Notice(after.limitation.cause, remedy=after.limitation.remedy)
+    return Notice(limitation.cause, remedy=limitation.remedy)
 
 
 def check_outputs(world: World, status: JobStatus) -> Detection:
@@ -111,7 +112,7 @@ def check_outputs(world: World, status: JobStatus) -> Detection:
 
 def _check_lack_of_outputs(world: World, status: JobStatus) -> Notice | None:
     """Say where outputs must be written if every pod has found none. A job without `spec.code` has no such directory."""
-    uses = [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
+    uses = world.checkpoint_uses
     if status.state is not State.COMPLETE or world.job.spec.code is None or len(uses) < world.job.nodes:
         return None
     if not all(use.has_no_outputs and not _saves_checkpoints(status, use) for use in uses):
@@ -125,8 +126,8 @@ def _check_lack_of_outputs(world: World, status: JobStatus) -> Notice | None:
 
 
 def _get_checkpoint_use(world: World, status: JobStatus) -> CheckpointUse | None:
-    leader = world.reports.get(0)
-    return leader.checkpoint_use if leader is not None and leader.attempt == status.attempt else None
+    leader = world.get_leader_report(status.attempt)
+    return leader.checkpoint_use if leader is not None else None
 
 
 def _saves_checkpoints(status: JobStatus, use: CheckpointUse) -> bool:
@@ -149,7 +150,9 @@ def _describe_remedy(world: World) -> str:
         remedy += f", with names that match {checkpoint.pattern}"
     if checkpoint.completion_marker is not None:
         return f"{remedy}, and that each save ends with a file that matches {checkpoint.completion_marker}."
-    return f"{remedy}." if checkpoint.pattern else f"{remedy}. If it does, name its checkpoints in checkpoint.pattern."
+    if checkpoint.pattern:
+        return f"{remedy}."
+    return f"{remedy}. If it does, name its checkpoints in checkpoint.pattern."
 
 
 # Grace periods

@@ -33,13 +33,14 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import Notice, set_warning
 from ciuic_operator.model.status import (
     find_warning,
+    get_lineage_tip,
     replace_warning,
     set_observed_generation,
     timestamp,
     update_last_failure,
     update_status,
 )
-from ciuic_operator.model.world import RECONNECT_SECONDS, World, find_ray_leader, get_counting_origin
+from ciuic_operator.model.world import RECONNECT_SECONDS, World, find_ray_leader, get_counting_origin, get_run
 from ciuic_operator.planner.checkpoints.requests import update_saves
 from ciuic_operator.planner.checkpoints.resume import assess_resume
 from ciuic_operator.planner.checkpoints.selection import (
@@ -48,7 +49,7 @@ from ciuic_operator.planner.checkpoints.selection import (
     get_rejected_automatic_saves,
     merge_attempts,
 )
-from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHealth, find_terminating_agents
+from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHealth
 from ciuic_operator.planner.placement.flagged_nodes import refresh_exclusions
 from ciuic_operator.planner.placement.node_exclusion import update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
@@ -59,7 +60,10 @@ MAX_METRIC_VALUE = 1e15
 
 
 def aggregate_reports(world: World) -> JobStatus:
-    """Return the job status updated with the steps, metrics, checkpoints and readiness that the agents report."""
+    """Return the job status updated with the steps, metrics, checkpoints and readiness that the agents report.
+
+    This is the first step of every pass, so that all rules see the same facts. Nothing is persisted yet.
+    """
     world = world.with_status(_update_resume(world))  # The step numbers depend on it.
     status, reports = refresh_exclusions(world), world.reports
     connected = sum(agent.connected for agent in world.slot_agents.values())
@@ -67,32 +71,56 @@ def aggregate_reports(world: World) -> JobStatus:
     status = set_observed_generation(update_status(status, ready=ready), world.job.generation)
     if not status.ranks_started and status.state is not State.FAILED:
         status = accept_restart_request(world.job, status)
-    current_reports = world.attempt_reports
+    status = _update_steps(world, status)
+    status = _update_checkpoints(world, status)
+    status = update_saves(world.with_status(status))
+    status = update_status(status, on_restart=preview_restart(world.job, status, reports.get(0)))
+    status = _update_phase_durations(world, status)
+    status = _update_diagnostics_uris(status, reports)
+    status = _update_adapters(status, world.attempt_reports)
+    status = _update_straggler(world, status)
+    is_reconnecting = connected < world.job.nodes and world.server_uptime_seconds < RECONNECT_SECONDS
+    if is_reconnecting or not reports:
+        return status  # Upload health is unknown.
+    return _update_upload_warning(world, status)
+
+
+def _update_steps(world: World, status: JobStatus) -> JobStatus:
+    """Record the highest step, and the metrics of the pod that reports them."""
     if world.completed_step is not None:
         floor = 0 if _reveals_first_step(world) else status.highest_step
         status = update_status(status, highest_step=max(floor, world.completed_step))
-    leader = find_ray_leader(current_reports) or reports.get(0)
-    if leader is not None and leader in current_reports and leader.metrics is not None:
-        script_steps = max((rank.total_steps for rank in leader.ranks), default=0)
-        status = _update_metrics(status, leader, world.total_steps or script_steps or None)
-    terminating = {slot: agent.report for slot, agent in find_terminating_agents(world).items()}
-    status = _update_checkpoints(world, status, {**world.handoff_reports, **terminating, **reports})
-    status = update_saves(world.with_status(status))
-    status = update_status(status, on_restart=preview_restart(world.job, status, reports.get(0)))
-    status = _update_phase_durations(world, status, current_reports)
-    status = _update_diagnostics_uris(status, reports)
-    status = _update_adapters(status, current_reports)
+    leader = find_ray_leader(world.attempt_reports) or world.get_leader_report(status.attempt)
+    if leader is None or leader.metrics is None or not status.ranks_started:
+        return status
+    status = _update_measurements(status, leader.metrics)
+    if leader.metrics.is_step_from_log:
+        return status
+
+    step, steps_per_second = leader.metrics.step, leader.metrics.steps_per_second
+    is_counted = any(rank.relative_step for rank in leader.ranks)
+    if is_counted:
+        step += get_counting_origin(status)
+    total = world.total_steps or max((rank.total_steps for rank in leader.ranks), default=0) or None
     status = update_status(
         status,
-        slow_rank=detect_straggler(status.slow_rank, current_reports, world.now) if status.ranks_started else None,
+        step=step,
+        total_steps=total,
+        approximate_step=is_counted or None,
+        skipped_steps=leader.metrics.skipped_steps,
     )
-    status = update_straggler_exclusions(world, status)
-    all_connected = connected == world.job.nodes
-    if not all_connected and world.server_uptime_seconds < RECONNECT_SECONDS:
-        return status  # Agents are still reconnecting after an operator restart.
-    if not reports:
-        return status  # Upload health is unknown.
-    return _update_upload_warning(world, status, _assess_uploads(world, status, reports.values()))
+    if (use := leader.checkpoint_use) is not None and use.stage > 1:
+        status = update_status(status, stage=use.stage, stage_step=max(0, step - use.stage_offset))
+    if total is not None and steps_per_second:
+        status = update_status(status, eta_seconds=_to_bounded_int((total - step) / steps_per_second))
+    return status
+
+
+def _update_straggler(world: World, status: JobStatus) -> JobStatus:
+    straggler = None
+    if status.ranks_started:
+        straggler = detect_straggler(status.slow_rank, world.attempt_reports, world.now)
+    return update_straggler_exclusions(world, update_status(status, slow_rank=straggler))
 
 
 def _reveals_first_step(world: World) -> bool:
@@ -113,11 +141,10 @@ def _update_adapters(status: JobStatus, reports: Iterable[Report]) -> JobStatus:
 
 def _update_resume(world: World) -> JobStatus:
     status = update_status(world.job.status, resume=assess_resume(world))
-    leader = world.reports.get(0)
-    use = leader.checkpoint_use if leader is not None and leader.attempt == status.attempt else None
-    if use is None or not status.ranks_started:
+    leader = world.get_leader_report(status.attempt)
+    if leader is None or leader.checkpoint_use is None or not status.ranks_started:
         return status
-    if not use.step_is_known:
+    if not leader.checkpoint_use.step_is_known:
         return update_status(status, counts_saves=True, step=None, approximate_step=None)
     newest = status.last_checkpoint
     is_silent = not world.has_script_stepped and all(rank.first_step is None for rank in world.ranks)
@@ -126,68 +153,56 @@ def _update_resume(world: World) -> JobStatus:
     return update_status(status, counts_saves=None)
 
 
-def _assess_uploads(world: World, status: JobStatus, reports: Iterable[Report]) -> Notice | None:
-    """Describe checkpoint uploads that are slow or failing."""
+def _update_upload_warning(world: World, status: JobStatus) -> JobStatus:
+    """Update CheckpointStale, which the rules read. Its text has counters, so it changes only if slow uploads start to fail."""
     stale = find_warning(status, Reason.CHECKPOINT_STALE)
-    was_slow = stale is not None and UploadHealth.SLOW in stale.findings
-    uploads = [report.upload for report in reports]
-    failing = {
-        slot: entry.upload for slot, entry in world.reports.items() if entry.upload.failing_seconds > STALE_SECONDS
-    }
-    if failing:
-        slot = max(failing, key=lambda slot: failing[slot].failing_seconds)
-        is_local = 2 * len(failing) <= len(uploads)
-        scope = f" in {len(failing)} of {len(uploads)} pods" if is_local else ""
-        upload = failing[slot]
-        cause = f"Checkpoint uploads have been failing{scope} for {int(upload.failing_seconds)} s: {upload.message}"
-        return Notice(join_sentences(cause), slot if is_local else None, findings=(UploadHealth.FAILING,))
+    findings = stale.findings if stale is not None else ()
+    notice = _check_failing_uploads(world) or _check_slow_uploads(world, status, was_slow=UploadHealth.SLOW in findings)
+    if notice is not None and (UploadHealth.FAILING in findings or findings == notice.findings):
+        return status
+    return set_warning(world, status, Reason.CHECKPOINT_STALE, notice)
+
+
+def _check_failing_uploads(world: World) -> Notice | None:
+    """Describe the longest upload failure. Its pod is named only if at least half of the pods can upload."""
+    reports = world.reports
+    failing = {slot: report.upload for slot, report in reports.items() if report.upload.failing_seconds > STALE_SECONDS}
+    if not failing:
+        return None
+    slot = max(failing, key=lambda slot: failing[slot].failing_seconds)
+    detail = f"for {int(failing[slot].failing_seconds)} s: {failing[slot].message}"
+    if 2 * len(failing) > len(reports):
+        return Notice(
+            join_sentences(f"Checkpoint uploads have been failing {detail}"), findings=(UploadHealth.FAILING,)
+        )
+    cause = f"Checkpoint uploads have been failing in {len(failing)} of {len(reports)} pods {detail}"
+    return Notice(join_sentences(cause), slot, findings=(UploadHealth.FAILING,))
+
+
+def _check_slow_uploads(world: World, status: JobStatus, *, was_slow: bool) -> Notice | None:
+    """Describe uploads that succeed, but do not keep up with the checkpoints."""
+    uploads = [report.upload for report in world.reports.values()]
     if world.job.capabilities.has_checkpoint_directory:  # Only the script knows its checkpoint interval.
         if any(upload.pending > 1 and (was_slow or upload.waiting_seconds > STALE_SECONDS) for upload in uploads):
             cause = "The script saves checkpoints faster than they are uploaded to the store."
             return Notice(cause, findings=(UploadHealth.SLOW,))
         return None
-    checkpoint, committed = world.job.spec.checkpoint, status.last_committed
-    steps_behind = (status.step or 0) - (committed.step if committed is not None else 0)
+    checkpoint, steps_behind = world.job.spec.checkpoint, status.step or 0
+    if status.last_committed is not None:
+        steps_behind -= status.last_committed.step
     # One late upload does not clear the warning. The store must have the newest checkpoint or be less than a minute behind.
-    metrics = world.reports[0].metrics if 0 in world.reports else None
-    steps_per_second = (metrics.steps_per_second if metrics is not None else None) or 0.0
-    slow = was_slow and steps_behind >= STALE_SECONDS * steps_per_second
-    if checkpoint is None or steps_behind < (1 if slow else 2) * checkpoint.every_steps:
+    leader, steps_per_second = world.reports.get(0), 0.0
+    if leader is not None and leader.metrics is not None:
+        steps_per_second = leader.metrics.steps_per_second or 0.0
+    is_still_slow = was_slow and steps_behind >= STALE_SECONDS * steps_per_second
+    tolerated_intervals = 1 if is_still_slow else 2
+    if checkpoint is None or steps_behind < tolerated_intervals * checkpoint.every_steps:
         return None
-    waiting = max([upload.waiting_seconds for upload in uploads], default=0.0)
-    if waiting > STALE_SECONDS or slow:
+    waiting = max(upload.waiting_seconds for upload in uploads)
+    if waiting > STALE_SECONDS or is_still_slow:
         message = f"The newest stored checkpoint is {steps_behind} steps old, and no upload has finished for {int(waiting)} s."
         return Notice(message, findings=(UploadHealth.SLOW,))
     return None
-
-
-def _update_upload_warning(world: World, status: JobStatus, notice: Notice | None) -> JobStatus:
-    """Update CheckpointStale, which the rules read. Its text has counters, so it changes only if slow uploads start to fail."""
-    stale = find_warning(status, Reason.CHECKPOINT_STALE)
-    if (
-        stale is not None
-        and notice is not None
-        and (UploadHealth.FAILING in stale.findings or stale.findings == notice.findings)
-    ):
-        return status
-    return set_warning(world, status, Reason.CHECKPOINT_STALE, notice)
-
-
-def _update_metrics(status: JobStatus, leader: Report, total: int | None) -> JobStatus:
-    metrics = leader.metrics
-    assert metrics is not None
-    status = _update_measurements(status, metrics)
-    if metrics.is_step_from_log:
-        return status
-    is_counted = any(rank.relative_step for rank in leader.ranks)
-    step = metrics.step + get_counting_origin(status) if is_counted else metrics.step
-    status = update_status(status, step=step, total_steps=total, skipped_steps=metrics.skipped_steps)
-    status = update_status(status, approximate_step=is_counted or None)
-    if (use := leader.checkpoint_use) is not None and use.stage > 1:
-        status = update_status(status, stage=use.stage, stage_step=max(0, step - use.stage_offset))
-    if total is not None and metrics.steps_per_second:
-        status = update_status(status, eta_seconds=_to_bounded_int((total - step) / metrics.steps_per_second))
-    return status
 
 
 def _update_measurements(status: JobStatus, metrics: Metrics) -> JobStatus:
@@ -211,8 +226,10 @@ def clear_stale_metrics(plan: Plan) -> Plan:
     status = plan.status
     if status.state is State.RUNNING and plan.reason is not Reason.NO_PROGRESS:
         return plan
-    slow = None if status.state in (*TERMINAL, State.SUSPENDED) else status.slow_rank
-    return replace(plan, status=update_status(status, tokens_per_second=None, eta_seconds=None, slow_rank=slow))
+    status = update_status(status, tokens_per_second=None, eta_seconds=None)
+    if status.state in (*TERMINAL, State.SUSPENDED):
+        status = update_status(status, slow_rank=None)
+    return replace(plan, status=status)
 
 
 def _format_loss(loss: float) -> str:
@@ -224,27 +241,23 @@ def _to_bounded_int(number: float) -> int | None:
     return int(number) if abs(number) < MAX_METRIC_VALUE else None
 
 
-def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Report]) -> JobStatus:
-    if status.attempt == 0:
+def _update_checkpoints(world: World, status: JobStatus) -> JobStatus:
+    """Record the newest checkpoint in the store, and the newest one anywhere. Only those on the lineage count."""
+    tip = get_lineage_tip(status)
+    if status.attempt == 0 or tip is None:
         return status
-    run = reports[0].run if 0 in reports else None
-    tip = status.attempt if status.ranks_started else status.parent
-    if tip is None:
-        return status
-    attempts = merge_attempts(status, run)
-    committed = list(run.manifests) if run is not None else []
-    # Slot 1 commits a checkpoint if it uploads the replicas of slot 0.
-    uploads = (reports[slot].upload for slot in (0, 1) if slot in reports)
-    committed += [upload.committed for upload in uploads if upload.committed is not None]
-    best = next(iter(filter_by_lineage(set(committed) - get_rejected_automatic_saves(status), tip, attempts)), None)
+    reports = {**world.handoff_reports, **world.terminating_reports, **world.reports}
+    attempts = merge_attempts(status, get_run(reports))
+
+    committed = filter_by_lineage(_find_commits(reports) - get_rejected_automatic_saves(status), tip, attempts)
     previous = status.last_committed
-    is_abandoned = previous is not None and not is_on_lineage(
-        CheckpointId(previous.step, previous.attempt), tip, attempts
-    )
-    if best is not None and (previous is None or best.step > previous.step or is_abandoned):
-        status = update_status(status, last_committed=_make_checkpoint_record(best, Tier.STORE, world))
+    if previous is not None and not is_on_lineage(CheckpointId(previous.step, previous.attempt), tip, attempts):
+        previous = None  # A rollback has abandoned it.
+    if committed and (previous is None or committed[0].step > previous.step):
+        status = update_status(status, last_committed=_make_checkpoint_record(committed[0], Tier.STORE, world))
     if 0 in reports and (stored := reports[0].upload.stored) is not None:
         status = update_status(status, stored=StoreUsage(count=stored.count, size_bytes=stored.size_bytes))
+
     nodes = world.job.nodes
     lacks_pod = len(world.current_pods) < nodes or any(pod.node is None for pod in world.unreported_pods.values())
     if len(reports) == nodes or (lacks_pod and not world.reconnecting):
@@ -252,6 +265,17 @@ def _update_checkpoints(world: World, status: JobStatus, reports: dict[int, Repo
         tier = Tier.AUTOMATIC if snapshot in find_automatic_saves(reports) else world.job.local_tier
         status = update_status(status, last_checkpoint=_select_newest_checkpoint(world, status, snapshot, tier))
     return status
+
+
+def _find_commits(reports: Mapping[int, Report]) -> set[CheckpointId]:
+    """Return the checkpoints in the store: those of its last scan, and those that were committed since."""
+    commits: set[CheckpointId] = set()
+    if (run := get_run(reports)) is not None:
+        commits.update(run.manifests)
+    for slot in (0, 1):  # Slot 1 commits a checkpoint if it uploads the replicas of slot 0.
+        if slot in reports and (committed := reports[slot].upload.committed) is not None:
+            commits.add(committed)
+    return commits
 
 
 def _select_newest_checkpoint(
@@ -264,12 +288,13 @@ def _select_newest_checkpoint(
     if snapshot is None or (committed is not None and committed.step >= snapshot.step):
         return committed
     record = _make_checkpoint_record(snapshot, tier, world)
-    return previous if previous is not None and previous.model_copy(update={"at": record.at}) == record else record
+    if previous is not None and previous.model_copy(update={"at": record.at}) == record:
+        return previous  # It keeps the time at which it was first seen.
+    return record
 
 
-def _update_phase_durations(world: World, status: JobStatus, reports: list[Report]) -> JobStatus:
-    spec = world.job.spec
-    key = hash_timing_fields(spec)
+def _update_phase_durations(world: World, status: JobStatus) -> JobStatus:
+    reports, key = world.attempt_reports, hash_timing_fields(world.job.spec)
     if status.phase_durations_hash != key:
         status = update_status(status, phase_durations=(), longest_pause_seconds=None, phase_durations_hash=key)
     pause_seconds = update_longest_pause(
@@ -283,13 +308,12 @@ def _update_phase_durations(world: World, status: JobStatus, reports: list[Repor
 
 def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -> JobStatus:
     """Attach diagnostics URIs to the last failure and the NoProgress warning, ignoring those from earlier stalls."""
-    failure, stalled, number = (
-        status.last_failure,
-        find_warning(status, Reason.NO_PROGRESS),
-        status.diagnostics_request_id,
-    )
+    failure, number = status.last_failure, status.diagnostics_request_id
+    stalled = find_warning(status, Reason.NO_PROGRESS)
     if failure is not None:
-        numbers = {0, number} if failure.reason in (*INFERRED_REASONS, Reason.GPU_FAULT) else {0}
+        numbers = {0}  # An agent collects these by itself when a rank fails.
+        if failure.reason in (*INFERRED_REASONS, Reason.GPU_FAULT):
+            numbers.add(number)
         if uri := _find_diagnostics_uri(reports, failure, failure.attempt, numbers):
             status = update_last_failure(status, diagnostics_uri=uri)
     if stalled is not None and (uri := _find_diagnostics_uri(reports, stalled, status.attempt, {number})):
@@ -302,14 +326,13 @@ def _find_diagnostics_uri(
     reports: Mapping[int, Report], subject: Problem, attempt: int, numbers: Set[int]
 ) -> str | None:
     """Find a diagnostics URI for a failure or stall. Only the suspect slot's URI can replace one that is already recorded."""
-    bundles = {
-        slot: report.diagnostics
-        for slot, report in reports.items()
-        if report.diagnostics is not None
-        and report.diagnostics.attempt == attempt
-        and report.diagnostics.request_id in numbers
-        and (subject.diagnostics_uri is None or slot == subject.slot)
-    }
+    bundles = {}
+    for slot, report in reports.items():
+        bundle = report.diagnostics
+        if bundle is None or bundle.attempt != attempt or bundle.request_id not in numbers:
+            continue
+        if subject.diagnostics_uri is None or slot == subject.slot:
+            bundles[slot] = bundle
     return select_diagnostics_uri(bundles, subject.slot)
 
 

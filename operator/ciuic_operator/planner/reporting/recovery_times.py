@@ -12,7 +12,13 @@ from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES
 from ciuic_operator.model import goodput
 from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.status import follows_failure, parse_time, update_last_failure, update_status
+from ciuic_operator.model.status import (
+    follows_failure,
+    get_restored_step,
+    parse_time,
+    update_last_failure,
+    update_status,
+)
 from ciuic_operator.model.world import World, find_completed_step, get_counting_origin
 from ciuic_operator.planner.checkpoints.selection import select_tier
 
@@ -39,8 +45,9 @@ def _count_lost_steps(world: World, before: JobStatus, after: JobStatus) -> int 
     """Return how many steps must be repeated if this plan starts ranks that resume exactly, otherwise None."""
     if before.ranks_started or not after.ranks_started or not world.job.capabilities.has_managed_loop:
         return None
-    step = after.restored.step if after.restored is not None else 0
-    return goodput.count_lost_steps(before.goodput, step) if before.goodput is not None else 0
+    if before.goodput is None:
+        return 0
+    return goodput.count_lost_steps(before.goodput, get_restored_step(after))
 
 
 def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
@@ -49,20 +56,17 @@ def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
     PodLost and GpuFault are exempt, because a delayed report may show a step that completed before the fault.
     """
     entry = after.last_failure
-    if (
-        entry is None
-        or entry.false_positive
-        or entry.reason not in INFERRED_REASONS
-        or after.attempt != entry.attempt + 1
-    ):
+    if entry is None or entry.false_positive or entry.reason not in INFERRED_REASONS:
+        return after
+    if after.attempt != entry.attempt + 1:
         return after
     if entry.reason == Reason.LOG_RULE_TRIGGERED and entry.slot is not None:
         return after  # Ranks can keep making progress after logging a real error.
     reports = [report for report in world.reports.values() if report.attempt == entry.attempt]
-    if (
-        len(reports) < world.job.nodes
-        or (find_completed_step(reports) or 0) + _find_origin(after, reports) <= entry.step
-    ):
+    if len(reports) < world.job.nodes:
+        return after
+    completed_step = (find_completed_step(reports) or 0) + _find_origin(after, reports)
+    if completed_step <= entry.step:
         return after
     counts = after.restarts.model_copy(update={"false_positive": after.restarts.false_positive + 1})
     return update_last_failure(update_status(after, restarts=counts), false_positive=True)
@@ -87,23 +91,27 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
     # A script without a restored checkpoint may load its own, so its starting point is unknown.
     starts_from_checkpoint = after.restored is not None and after.ranks_started and not world.job.status.ranks_started
     if lost is not None or starts_from_checkpoint:
-        start = {"restored": after.restored, "tier": _find_slowest_tier(world, after), "lost_steps": lost}
-        entry = entry.model_copy(update=start)
+        after = update_last_failure(
+            after, restored=after.restored, tier=_find_slowest_tier(world, after), lost_steps=lost
+        )
     finished_count = _count_finished_stages(world, after)
-    stages = _fill_stage_durations(recorded, finished_count, goodput.milliseconds_since(failed_at, world.now))
-    seconds = goodput.milliseconds_since(failed_at, world.now) // 1000 if finished_count == len(STAGES) else None
-    entry = entry.model_copy(update={"stages": stages, "recovered_seconds": seconds})
-    return update_status(after, failure_history=(*after.failure_history[:-1], entry))
+    elapsed_milliseconds = goodput.milliseconds_since(failed_at, world.now)
+    stages = _fill_stage_durations(recorded, finished_count, elapsed_milliseconds)
+    seconds = elapsed_milliseconds // 1000 if finished_count == len(STAGES) else None
+    return update_last_failure(after, stages=stages, recovered_seconds=seconds)
 
 
 def _find_slowest_tier(world: World, after: JobStatus) -> Tier:
     if after.restored is None:
         return Tier.NONE
-    checkpoint = after.restored
     nodes = world.job.nodes
-    tiers = {select_tier(checkpoint, slot, world.reports, nodes) for slot in range(nodes)}
-    local_tier = Tier.AUTOMATIC if after.resume is not None and after.resume.is_automatic else world.job.local_tier
-    return next((slowest for slowest in (Tier.STORE, Tier.PEER) if slowest in tiers), local_tier)
+    tiers = {select_tier(after.restored, slot, world.reports, nodes) for slot in range(nodes)}
+    for tier in (Tier.STORE, Tier.PEER):
+        if tier in tiers:
+            return tier
+    if after.resume is not None and after.resume.is_automatic:
+        return Tier.AUTOMATIC
+    return world.job.local_tier
 
 
 def _count_finished_stages(world: World, after: JobStatus) -> int:
@@ -147,24 +155,26 @@ def _is_first_step(before: JobStatus, after: JobStatus) -> bool:
 
 
 def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobStatus:
+    """Record the steps, restores and suspensions of this pass, and compute the job's ETTR from the result."""
     record, completed = before.goodput, world.completed_step or 0
     if record is None:
         if not after.ranks_started:
             return after
-        start = after.restored.step if after.restored is not None else 0
-        record = goodput.start_accounting(world.now, max(start, completed))
-    failure = _find_new_failure(before, after)
-    until = parse_time(failure.failed_at) if failure is not None and failure.failed_at else world.now
+        record = goodput.start_accounting(world.now, max(get_restored_step(after), completed))
+    failure, until = _find_new_failure(before, after), world.now
+    if failure is not None and failure.failed_at:
+        until = parse_time(failure.failed_at)
     capabilities = world.job.capabilities
-    if not capabilities.has_managed_loop and record.attempt != before.attempt and world.has_script_stepped:
+    is_start_known = capabilities.has_managed_loop or record.attempt == before.attempt
+    if not is_start_known and world.has_script_stepped:
         record, after = _record_script_resume(world, record, after)
-        record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
-    elif capabilities.has_managed_loop or record.attempt == before.attempt:
+        is_start_known = True
+    if is_start_known:
         record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
     if after.ranks_started and not before.ranks_started:
         record = goodput.record_resumption(record, world.now)
         if capabilities.has_managed_loop:
-            record = goodput.record_restore(record, after.restored.step if after.restored is not None else 0)
+            record = goodput.record_restore(record, get_restored_step(after))
     if after.reason == Reason.CRASH_LOOP and failure is not None:  # The last attempt has only repeated an earlier one.
         record = goodput.record_restore(record, failure.start_step)
     if after.state is State.SUSPENDED:
@@ -172,11 +182,9 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
     # A script may never report a step, and a restored run may already be complete.
     if (not capabilities.has_managed_loop or after.state is State.COMPLETE) and len(record.marks) == 1:
         return update_status(after, goodput=record)
-    at = (
-        record.marks[-1].elapsed_milliseconds
-        if _is_training(record, after)
-        else goodput.elapsed_milliseconds(record, world.now)
-    )
+    at = record.marks[-1].elapsed_milliseconds
+    if not _is_training(record, after):
+        at = goodput.elapsed_milliseconds(record, world.now)
     return update_status(
         after,
         goodput=record,
@@ -200,12 +208,13 @@ def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tu
         step = min(step, get_counting_origin(after))
     step = max(first_steps, default=step)
     lost = goodput.count_lost_steps(record, step) if record.attempt else 0
-    history = tuple(
-        entry.model_copy(update={"lost_steps": lost}) if entry.attempt + 1 == world.job.status.attempt else entry
-        for entry in after.failure_history
-    )
+    history = []
+    for entry in after.failure_history:
+        if entry.attempt + 1 == world.job.status.attempt:
+            entry = entry.model_copy(update={"lost_steps": lost})
+        history.append(entry)
     record = goodput.record_restore(record, step).model_copy(update={"step_offset": 0})
-    return record, update_status(after, lost_steps=after.lost_steps + lost, failure_history=history)
+    return record, update_status(after, lost_steps=after.lost_steps + lost, failure_history=tuple(history))
 
 
 def _count_approximate_loss(world: World, after: JobStatus) -> JobStatus:
@@ -221,9 +230,10 @@ def _count_approximate_loss(world: World, after: JobStatus) -> JobStatus:
 
 def _find_new_failure(before: JobStatus, after: JobStatus) -> Failure | None:
     """Return the failure that this status update adds, if any. Each attempt has at most one failure."""
-    newest = after.last_failure
-    recorded = before.failure_history[-1].attempt if before.failure_history else 0
-    return newest if newest is not None and newest.attempt > recorded else None
+    newest, recorded = after.last_failure, before.last_failure
+    if newest is None or (recorded is not None and newest.attempt <= recorded.attempt):
+        return None
+    return newest
 
 
 def _is_training(record: Goodput, after: JobStatus) -> bool:

@@ -15,6 +15,7 @@ WORD_MAX = 256
 
 
 def preview_restart(job: Job, status: JobStatus, leader: Report | None) -> RestartPreview | None:
+    """Describe what a restart of a custom script would run and load, so that a mistake shows before the first failure."""
     settings = job.spec.checkpoint
     if settings is None or job.spec.command is None or status.last_checkpoint is None or status.state is State.COMPLETE:
         return None
@@ -41,5 +42,7 @@ def preview_restart(job: Job, status: JobStatus, leader: Report | None) -> Resta
 
 def _shorten(text: str, limit: int) -> str:
     """Leave out the middle, because the end of a command has the resume arguments."""
+    if len(text) <= limit:
+        return text
     half = (limit - 1) // 2
-    return text if len(text) <= limit else f"{text[:half]}…{text[-half:]}"
+    return f"{text[:half]}…{text[-half:]}"

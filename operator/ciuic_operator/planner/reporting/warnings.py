@@ -7,12 +7,15 @@ a `Notice` to raise or update its warning, None to clear it, or `KEEP` to leave 
 Events and alerts follow from the change in the status, so a detector sends neither. An event is emitted whenever the text
 of a warning changes, which is why a detector returns `KEEP` instead of a new measurement.
 
+To add a warning, add its entry to the catalog, write its detector here, and list that in `DETECTORS`.
+
 Some warnings have no detector here, because they belong to a decision: `progress` sets CheckpointStale, `hang` sets
-NoProgress, `waits` sets WaitOverdue, `startup` sets SettingsChanged, `completion` sets NothingToTrain, and
-`unmanaged` sets Unmanaged.
+NoProgress, `waits` sets WaitOverdue, `startup` sets SettingsChanged, `completion` sets NothingToTrain and
+ExitedWithoutTraining, and `unmanaged` sets Unmanaged.
 """
 
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -22,7 +25,7 @@ from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, State
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.messages import RankWarning, WarningReason
+from ciuic_api.wire.messages import WarningReason
 from ciuic_operator.diagnosis.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
 from ciuic_operator.diagnosis.heartbeats import (
     RECONNECT_GRACE_SECONDS,
@@ -77,8 +80,8 @@ def update_warnings(world: World, plan: Plan) -> Plan:
         detection = detect(world, status)
         if detection is not None or status.warnings:
             status = set_warning(world, status, reason, detection)
-    events = _list_warning_events(world.job.status, status)
-    return _emit_diagnostics_events(world, replace(plan, status=status, actions=(*plan.actions, *events)))
+    events = (*_list_warning_events(world.job.status, status), *_list_diagnostics_events(world.job.status, status))
+    return replace(plan, status=status, actions=(*plan.actions, *events))
 
 
 def _list_warning_events(before: JobStatus, after: JobStatus) -> Iterator[EmitEvent]:
@@ -89,30 +92,24 @@ def _list_warning_events(before: JobStatus, after: JobStatus) -> Iterator[EmitEv
             yield EmitEvent(reason=Reason.parse(warning.reason), message=warning.describe())
 
 
-def _emit_diagnostics_events(world: World, plan: Plan) -> Plan:
-    """Emit an event with the diagnostics URI, which usually becomes known after the failure or stall was reported."""
-    before, after = world.job.status, plan.status
+def _list_diagnostics_events(before: JobStatus, after: JobStatus) -> Iterator[EmitEvent]:
+    """Yield an event for each new diagnostics URI, which usually becomes known after the failure or stall was reported."""
     sources = [
         (before.last_failure, after.last_failure, "the failure"),
-        (
-            find_warning(before, Reason.NO_PROGRESS),
-            find_warning(after, Reason.NO_PROGRESS),
-            "the stall",
-        ),
+        (find_warning(before, Reason.NO_PROGRESS), find_warning(after, Reason.NO_PROGRESS), "the stall"),
     ]
     for previous, current, subject in sources:
-        if (
-            current is None
-            or current.diagnostics_uri is None
-            or (previous is not None and previous.diagnostics_uri == current.diagnostics_uri)
-        ):
+        if current is None or current.diagnostics_uri is None:
+            continue
+        if previous is not None and previous.diagnostics_uri == current.diagnostics_uri:
             continue
         attempt = current.attempt if isinstance(current, Failure) else after.attempt
         # A final period would be copied as part of the URI.
         message = f"Diagnostics for {subject} in attempt {attempt} were saved to {current.diagnostics_uri}"
-        event = EmitEvent(reason=Reason.parse(current.reason), message=message)
-        plan = replace(plan, actions=(*plan.actions, event))
-    return plan
+        yield EmitEvent(reason=Reason.parse(current.reason), message=message)
+
+
+# Detectors
 
 
 def _check_replication(world: World, status: JobStatus) -> Notice | None:
@@ -135,8 +132,9 @@ def _check_receivers(world: World, status: JobStatus) -> Notice | None:
     unknown = sorted({route.receiver for route in world.job.spec.alerts or ()} - world.receivers)
     if not unknown:
         return None
-    known = ", ".join(sorted(world.receivers))
-    allowed = f"may use only these receivers: {known}" if known else "has no receivers"
+    allowed = "has no receivers"
+    if world.receivers:
+        allowed = f"may use only these receivers: {', '.join(sorted(world.receivers))}"
     return Notice(f"spec.alerts names {', '.join(unknown)}, but namespace {world.job.namespace} {allowed}.")
 
 
@@ -162,12 +160,16 @@ def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
         elif adapter.state is AdapterState.FAILED and adapter.name not in disabled:
             messages.append(adapter.message)
             remedy = f"Correct the adapter, or add {adapter.name} to disabledAdapters."
-    return Notice(join_sentences(*messages[:MAX_FINDINGS]), remedy=remedy) if messages else None
+    if not messages:
+        return None
+    return Notice(join_sentences(*messages[:MAX_FINDINGS]), remedy=remedy)
 
 
 def _check_unknown_fields(world: World, status: JobStatus) -> Notice | None:
+    if not world.job.unknown_fields:
+        return None
     fields = ", ".join(f"spec.{field}" for field in world.job.unknown_fields[:MAX_FINDINGS])
-    return Notice(f"This version of the operator does not know {fields}.") if fields else None
+    return Notice(f"This version of the operator does not know {fields}.")
 
 
 def _check_log_rules(world: World, status: JobStatus) -> Notice | None:
@@ -191,8 +193,10 @@ def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
     if not affected:
         return None
     slot, problems = max(affected, key=lambda entry: len(entry[1]))
-    others = " Other pods are also under resource pressure." if len(affected) > 1 else ""
-    return Notice(f"A pod {', and '.join(problems)}.{others}", slot)
+    cause = f"A pod {', and '.join(problems)}."
+    if len(affected) > 1:
+        cause += " Other pods are also under resource pressure."
+    return Notice(cause, slot)
 
 
 def _check_volumes(world: World, status: JobStatus) -> Notice | None:
@@ -225,37 +229,32 @@ def _check_gpus(world: World, status: JobStatus) -> Notice | None:
     return first._replace(cause=join_sentences(first.cause, *notes), findings=tuple(faults)[:MAX_FINDINGS])
 
 
-def _join_trainer_warnings(world: World, reasons: frozenset[str], steps: int | None = None) -> str:
-    """Join rank 0's warnings with the given reasons from the current attempt, optionally only from the last `steps` steps."""
-    leader, status = world.reports.get(0), world.job.status
-    if leader is None or not status.ranks_started or leader.attempt != status.attempt:
-        return ""
+def _check_trainer_warnings(world: World, reasons: Collection[str], max_age_steps: float = math.inf) -> Notice | None:
+    """Report the warnings with the given reasons that rank 0 has sent in the current attempt."""
+    leader = world.get_leader_report(world.job.status.attempt)
+    if leader is None or not leader.warnings or not world.job.status.ranks_started:
+        return None
     current_step = max((rank.step for rank in leader.ranks), default=0)
-
-    def is_recent(warning: RankWarning) -> bool:
-        return steps is None or current_step - warning.step <= steps
-
-    return join_sentences(
-        *(warning.message for warning in leader.warnings if warning.reason in reasons and is_recent(warning))
-    )
+    recent = [warning for warning in leader.warnings if current_step - warning.step <= max_age_steps]
+    cause = join_sentences(*(warning.message for warning in recent if warning.reason in reasons))
+    return Notice(cause) if cause else None
 
 
 def _check_skipped_steps(world: World, status: JobStatus) -> Notice | None:
-    cause = _join_trainer_warnings(world, GUARD_WARNINGS, RECENT_STEPS)
-    return Notice(cause) if cause else None
+    return _check_trainer_warnings(world, GUARD_WARNINGS, RECENT_STEPS)
 
 
 def _check_divergence(world: World, status: JobStatus) -> Detection:
     if world.job.spec.command is not None:
         return divergence.check_script(world, status)
-    cause = _join_trainer_warnings(world, frozenset({WarningReason.DIVERGING}), RECENT_STEPS)
-    return Notice(cause) if cause else None
+    return _check_trainer_warnings(world, {WarningReason.DIVERGING}, RECENT_STEPS)
 
 
 def _check_startup_warning(reason: WarningReason, world: World, status: JobStatus) -> Detection:
     """Report a warning that the trainer sends when it starts. It is kept across a restart until training resumes."""
-    if cause := _join_trainer_warnings(world, frozenset({reason})):
-        return Notice(cause)
+    notice = _check_trainer_warnings(world, {reason})
+    if notice is not None:
+        return notice
     is_known = status.state in (State.RUNNING, *TERMINAL) and 0 in world.reports
     return None if is_known else KEEP
 
@@ -273,7 +272,9 @@ def _remember_script(world: World, status: JobStatus) -> JobStatus:
     """Record the first entry script that is reported. An edit of the spec is a deliberate change, and starts over."""
     generation = status.revision.generation if status.revision else 0
     if status.known_script is not None:
-        return status if status.known_script.generation == generation else update_status(status, known_script=None)
+        if status.known_script.generation != generation:
+            return update_status(status, known_script=None)
+        return status
     for report in world.attempt_reports:
         if report.entry_script is not None:
             known = KnownScript(digest=report.entry_script.digest, attempt=report.attempt, generation=generation)
@@ -312,13 +313,13 @@ def _check_straggler(world: World, status: JobStatus) -> Detection:
 
 def _check_heartbeats(world: World, status: JobStatus) -> Detection:
     """Report agents that stop sending heartbeats during training."""
-    if status.ranks_started and world.unreported_pods and world.server_uptime_seconds <= UNREACHABLE_SECONDS:
-        return (
-            KEEP  # A restarted operator cannot tell whether an agent is unreachable until the full timeout has passed.
-        )
-    is_running = status.ranks_started and status.state not in TERMINAL
-    unreachable = find_disconnected_pods(world) if is_running else []
-    if not unreachable:
+    if not status.ranks_started:
+        return None
+    # A restarted operator cannot tell whether an agent is unreachable until the full timeout has passed.
+    if world.unreported_pods and world.server_uptime_seconds <= UNREACHABLE_SECONDS:
+        return KEEP
+    unreachable = find_disconnected_pods(world)
+    if not unreachable or status.state in TERMINAL:
         return None
     subject = "Several pods have" if len(unreachable) > 1 else "A pod has"
     cause = f"{subject} sent no heartbeat to the operator for more than a minute, so hangs cannot be detected."
@@ -329,19 +330,15 @@ def _check_partition(world: World, status: JobStatus) -> Detection:
     """Report pods that cannot reach each other, without waiting for the much longer hang timeout."""
     if not status.ranks_started:
         return None
-    before, partition = (
-        find_warning(status, Reason.NETWORK_PARTITION),
-        find_partition(world, UNREACHABLE_SECONDS),
-    )
+    before = find_warning(status, Reason.NETWORK_PARTITION)
+    partition = find_partition(world, UNREACHABLE_SECONDS)
     if before is not None and (partition is not None or world.stale_agents):
         return KEEP  # Reporting a different pair would emit another event.
-    if partition is None or any(
-        world.slot_agents[slot].stable_seconds < RECONNECT_GRACE_SECONDS for slot in partition.slots
-    ):
+    if partition is None:
         return None
-    names = " and ".join(
-        f"{pod.name} (node {pod.node})" for pod in map(world.current_pods.__getitem__, partition.slots)
-    )
+    if any(world.slot_agents[slot].stable_seconds < RECONNECT_GRACE_SECONDS for slot in partition.slots):
+        return None
+    names = partition.name_pods(world)
     message = (
         f"Pods {names} have been unable to reach each other for more than a minute. Training may stall, and in-memory"
         " checkpoints are not replicated between them."
@@ -354,9 +351,9 @@ def _check_operator(world: World, status: JobStatus) -> Notice | None:
     if not world.other_operator_pods:
         return None
     addresses = ", ".join(sorted({pod.server_identity for pod in world.other_operator_pods}))
-    names = ", ".join(pod.name for pod in world.other_operator_pods[:4]) + (
-        ", ..." if len(world.other_operator_pods) > 4 else ""
-    )
+    names = ", ".join(pod.name for pod in world.other_operator_pods[:4])
+    if len(world.other_operator_pods) > 4:
+        names += ", ..."
     return Notice(
         f"The agents of {names} are bound to another installation of the operator at {addresses}. Training continues, but"
         " failures are not detected."
