@@ -18,7 +18,7 @@ from ciuic_operator.model.status import seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.pods.builder import termination_grace_seconds
 
-from .snapshots import find_terminating_agents, find_uploadable_snapshot, list_pods_to_move, uses_snapshots
+from .snapshots import find_uploadable_snapshot, list_pods_to_move, uses_snapshots
 
 REQUEST_TIMEOUT_SECONDS = 3600
 UPLOADS_PER_DRAIN = 2
@@ -86,11 +86,12 @@ def prefers_automatic_save(world: World) -> bool:
         return True
     granted = (pod.deletion_grace_seconds for pod in world.newest_pods.values() if pod.deletion_grace_seconds)
     grace_seconds = min(granted, default=termination_grace_seconds(world.job))
-    return any(
-        upload.failing_seconds
-        or max(UPLOADS_PER_DRAIN * upload.duration_seconds, upload.waiting_seconds) > grace_seconds
-        for upload in (report.upload for report in _list_reports(world))
-    )
+    for report in _list_reports(world):
+        upload = report.upload
+        needed_seconds = max(UPLOADS_PER_DRAIN * upload.duration_seconds, upload.waiting_seconds)
+        if upload.failing_seconds or needed_seconds > grace_seconds:
+            return True
+    return False
 
 
 def _have_staying_peers(world: World) -> bool:
@@ -103,7 +104,7 @@ def _have_staying_peers(world: World) -> bool:
 
 def _list_reports(world: World) -> list[Report]:
     """Return the reports of the current attempt, including those of terminating pods."""
-    reports = {slot: agent.report for slot, agent in find_terminating_agents(world).items()} | dict(world.reports)
+    reports = world.terminating_reports | dict(world.reports)
     return [report for report in reports.values() if report.attempt == world.job.status.attempt]
 
 
@@ -162,20 +163,19 @@ def _has_own_loop(world: World) -> bool:
 
 def _describe_saves(world: World, answers: list[SaveReport]) -> SaveStatus:
     limitation = next((answer.limitation for answer in answers if answer.limitation), None)
-    on_request = all(answer.accepts_requests for answer in answers)
-    return SaveStatus(
-        on_request=on_request,
-        limitation=_to_limitation(limitation),
-        automatic=_describe_automatic_saves(world, answers) if on_request else None,
-    )
+    if not all(answer.accepts_requests for answer in answers):
+        return SaveStatus(on_request=False, limitation=_to_limitation(limitation))
+    automatic = _describe_automatic_saves(world, answers)
+    return SaveStatus(on_request=True, limitation=_to_limitation(limitation), automatic=automatic)
 
 
 def _describe_automatic_saves(world: World, answers: list[SaveReport]) -> AutomaticSaveStatus | None:
     checkpoint, before, first = world.job.spec.checkpoint, world.job.status.saves, answers[0]
     if checkpoint is None or not checkpoint.save_overhead_fraction:
         return None
-    if obstacle := next((answer.automatic_obstacle for answer in answers if answer.automatic_obstacle), None):
-        return AutomaticSaveStatus(limitation=_to_limitation(obstacle))
+    for answer in answers:
+        if answer.automatic_obstacle:
+            return AutomaticSaveStatus(limitation=_to_limitation(answer.automatic_obstacle))
     if not first.has_automatic_saves:
         return AutomaticSaveStatus(limitation=NO_AUTOMATIC_SAVES)
     if not first.interval_seconds:
@@ -192,7 +192,9 @@ def _describe_automatic_saves(world: World, answers: list[SaveReport]) -> Automa
 
 
 def _to_limitation(finding: Finding | None) -> SaveLimitation | None:
-    return SaveLimitation(cause=finding.cause, remedy=finding.remedy or None) if finding is not None else None
+    if finding is None:
+        return None
+    return SaveLimitation(cause=finding.cause, remedy=finding.remedy or None)
 
 
 def _count_unsaved_steps(world: World) -> int | None:
@@ -209,7 +211,9 @@ def _count_unsaved_steps(world: World) -> int | None:
 
 def get_pending_request(status: JobStatus) -> SaveRequest | None:
     request = status.save_request
-    return request if request is not None and request.outcome is SaveOutcome.PENDING else None
+    if request is None or request.outcome is not SaveOutcome.PENDING:
+        return None
+    return request
 
 
 def _advance_request(world: World, answers: list[SaveReport]) -> SaveRequest | None:
@@ -237,7 +241,9 @@ def _advance_request(world: World, answers: list[SaveReport]) -> SaveRequest | N
             return _fail(request, INTERRUPTED)
     if uses_snapshots(job):
         return _select_snapshot(world, request)
-    return request if request.step is not None else _read_answer(status, request, answers)
+    if request.step is None:
+        return _read_answer(status, request, answers)
+    return request
 
 
 def _select_snapshot(world: World, request: SaveRequest) -> SaveRequest:
@@ -245,8 +251,9 @@ def _select_snapshot(world: World, request: SaveRequest) -> SaveRequest:
     if request.snapshot and all(request.snapshot in report.local_checkpoints for report in world.reports.values()):
         return request
     snapshot = find_uploadable_snapshot(world)
-    is_usable = snapshot is not None and snapshot.step >= (request.step or 0)
-    return request.model_copy(update={"snapshot": snapshot if is_usable else None})
+    if snapshot is not None and snapshot.step < (request.step or 0):
+        snapshot = None
+    return request.model_copy(update={"snapshot": snapshot})
 
 
 def _read_answer(status: JobStatus, request: SaveRequest, answers: list[SaveReport]) -> SaveRequest:
@@ -256,7 +263,9 @@ def _read_answer(status: JobStatus, request: SaveRequest, answers: list[SaveRepo
     saved_steps = [step for step in steps if step is not None]
     if saved_steps:
         return request.model_copy(update={"step": max(saved_steps)})
-    return _fail(request, NO_AGREEMENT) if steps else request
+    if steps:
+        return _fail(request, NO_AGREEMENT)
+    return request
 
 
 def _fail(request: SaveRequest, limitation: SaveLimitation) -> SaveRequest:

@@ -100,8 +100,17 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
             return doubt(f"No process in pod {unread[0]} was seen to read checkpoint {checkpoint.step}.", every_rank)
         if step == 0:
             return doubt(f"The script has read checkpoint {checkpoint.step}, but it counts its steps from 0.", remedy)
-    worst = max(evidence, key=lambda pod: pod.state or 0)
-    verdict = worst.state if not has_step_proof or step == saved_step else None  # It may have loaded a later save.
+    return _judge_state(evidence, step, saved_step)
+
+
+def _judge_state(evidence: Sequence[ResumeEvidence], step: int | None, saved_step: int | None) -> Judgment:
+    """Judge a script that is known to have loaded its checkpoint, by comparing its training state with the saved one."""
+    checkpoint, worst = evidence[0].checkpoint, max(evidence, key=lambda pod: pod.state or 0)
+    verdict, summary = worst.state, f"Every pod has read checkpoint {checkpoint.step}."
+    if step is not None and saved_step is not None:
+        summary = f"Training continued from step {step}."
+        if step != saved_step:
+            verdict = None  # It may have loaded a later save.
     if verdict in (StateVerdict.SUSPECT, StateVerdict.MISMATCH):
         cause = join_sentences(f"The state differs from that of checkpoint {checkpoint.step}.", worst.state_cause)
         outcome = ResumeOutcome.MISMATCH if verdict is StateVerdict.MISMATCH else ResumeOutcome.UNVERIFIED
@@ -111,26 +120,21 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
             f"The script has read checkpoint {checkpoint.step}, but its save was not seen to finish. With"
             " checkpoint.completionMarker, it can be verified."
         )
-        return doubt(cause, None)
-    cause = (
-        f"Training continued from step {step}."
-        if has_step_proof
-        else f"Every pod has read checkpoint {checkpoint.step}."
-    )
+        return Judgment(ResumeOutcome.UNVERIFIED, cause, step=step)
     if verdict is StateVerdict.MATCH:
-        cause += " The trainable weights, the optimizer's state and the learning rate equal the saved ones."
+        cause = f"{summary} The trainable weights, the optimizer's state and the learning rate equal the saved ones."
         return Judgment(ResumeOutcome.VERIFIED, cause, step=step)
     obstacle = worst.state_cause or "The training state could not be compared."
-    return Judgment(ResumeOutcome.LOADED, join_sentences(cause, obstacle), step=step)
+    return Judgment(ResumeOutcome.LOADED, join_sentences(summary, obstacle), step=step)
 
 
 def _merge_first_steps(evidence: Sequence[ResumeEvidence]) -> Mapping[int, int]:
     """Return the first step of each rank, unless all of them may have begun a later stage of the script."""
     first_steps = {rank: step for pod in evidence for rank, step in pod.first_steps.items()}
-    may_be_later_stage = not any(first_steps.values()) and not any(
-        pod.is_stage_known for pod in evidence if pod.first_steps
-    )
-    return {} if may_be_later_stage else first_steps
+    is_stage_known = any(pod.is_stage_known for pod in evidence if pod.first_steps)
+    if is_stage_known or any(first_steps.values()):
+        return first_steps
+    return {}
 
 
 def _get_saved_step(evidence: Sequence[ResumeEvidence]) -> int | None:
@@ -151,11 +155,8 @@ def _describe_remedy(job: Job) -> str:
 
 def begin_resume(job: Job, status: JobStatus, selection: CheckpointSelection) -> JobStatus:
     """Record the resume of the attempt whose ranks are being started. A first start at step 0 has none."""
-    if (
-        selection.checkpoint is None
-        and not status.failure_history
-        and selection.reason is not Reason.CHECKPOINT_NOT_KEPT
-    ):
+    is_first_start = not status.failure_history and selection.reason is not Reason.CHECKPOINT_NOT_KEPT
+    if selection.checkpoint is None and is_first_start:
         return update_status(status, resume=None)
     resume = ResumeStatus(
         attempt=status.attempt,
@@ -191,16 +192,18 @@ def assess_resume(world: World) -> ResumeStatus | None:
 def list_evidence(world: World) -> list[ResumeEvidence]:
     """Return what the pods of the current attempt have observed about the restored checkpoint, in slot order."""
     resume = world.job.status.resume
-    uses = [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
-    return [use.resume for use in uses if use.resume and resume and use.resume.checkpoint == resume.checkpoint]
+    if resume is None:
+        return []
+    return [use.resume for use in world.checkpoint_uses if use.resume and use.resume.checkpoint == resume.checkpoint]
 
 
 def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
     evidence, remedy = list_evidence(world), _describe_remedy(world.job)
-    uses = [report.checkpoint_use for report in world.attempt_reports if report.checkpoint_use is not None]
-    findings = [finding for use in uses for finding in use.findings if finding.affects_resume]
+    findings = [finding for use in world.checkpoint_uses for finding in use.findings if finding.affects_resume]
+    failure = find_disagreement(evidence)
     # An earlier start that has a known cause is reported with that cause. Another attempt would not change it.
-    failure = find_disagreement(evidence) or (None if findings else find_earlier_start(evidence, remedy))
+    if failure is None and not findings:
+        failure = find_earlier_start(evidence, remedy)
     if failure is not None:
         return _apply(resume, failure)
     if not evidence or resume.outcome is ResumeOutcome.FAILED:
@@ -213,7 +216,9 @@ def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
     if any(continued) and resume.continued_time is None:
         resume = resume.model_copy(update={"continued_time": timestamp(world.now)})
     is_settled = all(continued) or seconds_since(resume.continued_time, world.now) >= SETTLE_SECONDS
-    return _apply(resume, judgment) if is_settled else resume
+    if not is_settled:
+        return resume
+    return _apply(resume, judgment)
 
 
 def _apply(resume: ResumeStatus, judgment: Judgment) -> ResumeStatus:
@@ -233,15 +238,16 @@ def conclude_resume(plan: Plan) -> Plan:
     has_ended = resume.attempt != status.attempt or status.state in (*TERMINAL, State.SUSPENDED)
     if has_ended and resume.outcome is ResumeOutcome.PENDING:
         resume = _apply(resume, Judgment(ResumeOutcome.UNVERIFIED, "The attempt ended before it was seen to continue."))
-    cause = resume.cause[:HISTORY_CAUSE_MAX] if resume.cause and resume.outcome not in CONTINUED else None
+    cause = None
+    if resume.cause and resume.outcome not in CONTINUED:
+        cause = resume.cause[:HISTORY_CAUSE_MAX]
     result = ResumeResult(attempt=resume.attempt, outcome=resume.outcome, cause=cause, step=resume.step)
-    history = tuple(
-        entry.model_copy(update={"resume": result})
-        if entry.resume is not None and entry.resume.attempt == resume.attempt and entry.resume != result
-        else entry
-        for entry in status.failure_history
-    )
-    return replace(plan, status=update_status(status, resume=resume, failure_history=history))
+    history = []
+    for entry in status.failure_history:
+        if entry.resume is not None and entry.resume.attempt == resume.attempt and entry.resume != result:
+            entry = entry.model_copy(update={"resume": result})
+        history.append(entry)
+    return replace(plan, status=update_status(status, resume=resume, failure_history=tuple(history)))
 
 
 def check_resume(outcome: ResumeOutcome, world: World, status: JobStatus) -> Detection:

@@ -10,6 +10,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, JobStatus
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_operator.diagnosis.faults import DISRUPTIONS
+from ciuic_operator.model.status import get_restored_step
 from ciuic_operator.model.world import World
 
 SETBACK_REASONS = DISRUPTIONS - {Reason.AUTOMATIC_SAVE_UNUSABLE, Reason.LOAD_FAILED, Reason.WARM_RESTART_FAILED}
@@ -29,7 +30,7 @@ def measure_progress(world: World, status: JobStatus) -> Progress:
     """Compare what the current attempt has started from and has saved with what was saved before the last failure."""
     # A script's first step also reveals checkpoints that it keeps by itself.
     first_steps = [rank.first_step for rank in world.ranks if rank.first_step is not None]
-    start_step = min(first_steps, default=status.restored.step if status.restored is not None else 0)
+    start_step = min(first_steps, default=get_restored_step(status))
     # A save in the pods counts too, because a store that is full or unreachable commits nothing.
     known = (status.last_checkpoint, status.last_committed)
     saved_step = max([start_step, *(save.step for save in known if save and save.attempt == status.attempt)])
@@ -59,7 +60,9 @@ def list_failures_without_progress(status: JobStatus) -> list[Failure]:
 def find_stuck_failures(status: JobStatus) -> list[Failure]:
     """Return the job's last two failures of its own if the second came without progress and at no later step."""
     own = [entry for entry in list_failures_without_progress(status) if entry.reason not in DISRUPTIONS][-2:]
-    return own if len(own) == 2 and own[1].step <= own[0].step else []
+    if len(own) == 2 and own[1].step <= own[0].step:
+        return own
+    return []
 
 
 def has_stepped(world: World) -> bool:

@@ -9,14 +9,16 @@ checkpoints before it. An unusable automatic save never fails the job.
 """
 
 import enum
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import JobStatus, ObservedCheckpoint
+from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_api.wire.messages import Holder, Report, RunState, StoreState, Tier
 from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.world import get_run
 
 
 class StartDecision(enum.StrEnum):
@@ -39,7 +41,8 @@ class CheckpointSelection:
 
 def merge_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ...]:
     """Merge the attempt records from the status and from the store. The status takes precedence because it is written first."""
-    links = {link.attempt: link for link in (*(run.attempts if run else ()), *status.lineage)}
+    stored = run.attempts if run is not None else ()
+    links = {link.attempt: link for link in (*stored, *status.lineage)}
     return tuple(links[number] for number in sorted(links))
 
 
@@ -52,7 +55,9 @@ def select_tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Repor
     if slot in reports and checkpoint in reports[slot].local_checkpoints:
         return Tier.MEMORY
     peer = reports.get((slot + 1) % nodes)
-    return Tier.PEER if peer is None or checkpoint in peer.replica_checkpoints else Tier.STORE
+    if peer is None or checkpoint in peer.replica_checkpoints:
+        return Tier.PEER
+    return Tier.STORE
 
 
 def list_holders(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) -> tuple[Holder, ...]:
@@ -63,15 +68,18 @@ def list_holders(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes:
         if tier is Tier.STORE and slot not in reports:
             tier = Tier.MEMORY  # The pod has yet to reconnect.
         report = {Tier.MEMORY: reports.get(slot), Tier.PEER: reports.get((slot + 1) % nodes)}.get(tier)
-        holders.append(Holder(tier=tier, listener=report.listener if report is not None else None))
+        listener = report.listener if report is not None else None
+        holders.append(Holder(tier=tier, listener=listener))
     return tuple(holders)
 
 
 def find_automatic_saves(reports: Mapping[int, Report]) -> set[CheckpointId]:
     """Return the automatic saves in the pods and in the store, whether they are complete or not."""
-    run = reports[0].run if 0 in reports else None
-    in_pods = {checkpoint for report in reports.values() for checkpoint in report.automatic_checkpoints}
-    return in_pods.union(run.automatic_manifests if run is not None else ())
+    saves = {checkpoint for report in reports.values() for checkpoint in report.automatic_checkpoints}
+    run = get_run(reports)
+    if run is not None:
+        saves.update(run.automatic_manifests)
+    return saves
 
 
 def get_rejected_automatic_saves(status: JobStatus) -> set[CheckpointId]:
@@ -105,8 +113,12 @@ def find_complete_snapshots(reports: Mapping[int, Report], nodes: int) -> set[Ch
 
 def _find_slot_snapshots(reports: Mapping[int, Report], nodes: int, slot: int) -> set[CheckpointId]:
     report, peer = reports.get(slot), reports.get((slot + 1) % nodes)
-    local = {*report.local_checkpoints} if report is not None else set()
-    return local | {*peer.replica_checkpoints} if peer is not None else local
+    snapshots: set[CheckpointId] = set()
+    if report is not None:
+        snapshots.update(report.local_checkpoints)
+    if peer is not None:
+        snapshots.update(peer.replica_checkpoints)
+    return snapshots
 
 
 def select_checkpoint(
@@ -114,93 +126,127 @@ def select_checkpoint(
 ) -> CheckpointSelection:
     """Select the checkpoint to restore, or decide that the job must wait for the store or fail.
 
-    `reports` must contain one report per slot, sent after the ranks of the previous attempt exited.
+    This is called once per attempt, just before its ranks start. `reports` must contain one report per slot, sent after the
+    ranks of the previous attempt exited.
     """
     run = reports[0].run
-    store = run.store if run is not None else None
     attempts = merge_attempts(status, run)
-    unusable = get_quarantined(status)
-    manifests = set(run.manifests) - unusable if run is not None and has_store and store is StoreState.OK else set()
-    snapshots = find_usable_snapshots(status, reports, nodes)
-    usable = manifests | snapshots
-    candidates = filter_by_lineage(usable, status.parent, attempts) if status.parent is not None else []
-    max_step = status.rollback.to_step if status.rollback is not None else None
-    eligible = [checkpoint for checkpoint in candidates if max_step is None or checkpoint.step <= max_step]
-    newest = next(iter(eligible), None)
-    committed = status.last_committed
-    automatic_saves = find_automatic_saves(reports)
-
-    def start_from(
-        checkpoint: CheckpointId, source: str, refused: tuple[str, ...], note: str = ""
-    ) -> CheckpointSelection:
-        if checkpoint not in automatic_saves:
-            return _start_from(local_tier, checkpoint, source, refused, note)
-        base = next((item for item in candidates if item < checkpoint and item not in automatic_saves), None)
-        return replace(_start_from(Tier.AUTOMATIC, checkpoint, source, refused, note), is_automatic=True, base=base)
-
-    if has_store and store is not StoreState.OK:
-        required_step = committed.step if committed is not None and _is_on_lineage(committed, status, attempts) else 0
-        if max_step is not None:
-            required_step = min(required_step, max_step)
-        if newest is not None and newest.step >= required_step:
-            return start_from(newest, _describe_source(newest, reports, nodes, local_tier), refused=())
-        cause = run.message if run is not None and run.message else "pod 0 has not connected to it yet"
-        reason = Reason.STORE_REFUSED if store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
-        message = join_sentences(f"Training cannot resume until checkpoint storage is available: {cause}")
-        return CheckpointSelection(verdict=StartDecision.WAIT, reason=reason, message=message)
-    newest = newest or next(reversed(candidates), None)
-    refused = run.refused if run is not None else ()
-    if newest is not None:
-        skipped = max_step is None and committed is not None and committed.step > newest.step
-        note = "A newer checkpoint was committed but cannot be used." if skipped else ""
-        if max_step is not None and newest.step > max_step:
-            note = f"No checkpoint of step {max_step} or earlier remains, so this is the oldest one."
-        return start_from(newest, _describe_source(newest, reports, nodes, local_tier), refused, note)
-    if (abandoned := _find_abandoned_checkpoint(manifests, status, attempts)) is not None:
-        return start_from(
-            abandoned, "the store", refused, "The job had rolled back past this checkpoint, but no older one remains."
+    is_store_readable = run is not None and run.store is StoreState.OK
+    manifests: set[CheckpointId] = set()
+    if run is not None and has_store and is_store_readable:
+        manifests = set(run.manifests) - get_quarantined(status)
+    candidates: list[CheckpointId] = []  # The newest comes first.
+    if status.parent is not None:
+        candidates = filter_by_lineage(
+            manifests | find_usable_snapshots(status, reports, nodes), status.parent, attempts
         )
-    # An attempt record in the store tells a new job that checkpoints existed. A restarting job relies on its status instead,
-    # because it may have been interrupted between writing the record and committing the checkpoint.
-    has_earlier_attempts = run is not None and bool(run.attempts) and status.parent is None
-    if (
-        committed is not None
-        or has_earlier_attempts
-        or (run is not None and (run.refused or (unusable - automatic_saves) & {*run.manifests}))
-    ):
+    max_step = math.inf if status.rollback is None else status.rollback.to_step
+    eligible = [checkpoint for checkpoint in candidates if checkpoint.step <= max_step]
+
+    def start_from(checkpoint: CheckpointId, note: str = "", source: str = "") -> CheckpointSelection:
+        source = source or _describe_source(checkpoint, reports, nodes, local_tier)
+        automatic_saves = find_automatic_saves(reports)
+        if checkpoint not in automatic_saves:
+            return _start_from(local_tier, checkpoint, source, note)
+        base = next((item for item in candidates if item < checkpoint and item not in automatic_saves), None)
+        return replace(_start_from(Tier.AUTOMATIC, checkpoint, source, note), is_automatic=True, base=base)
+
+    if has_store and not is_store_readable:
+        # Without the store, a snapshot is good enough only if the store is not known to have a newer checkpoint.
+        if eligible and eligible[0].step >= min(get_committed_step(status, status.parent, attempts), max_step):
+            return start_from(eligible[0])
+        return _wait_for_store(run)
+
+    note = ""
+    if run is not None and run.refused:
+        note = f"Skipped unusable checkpoints: {'; '.join(run.refused)}"
+    if eligible:
+        committed = status.last_committed
+        if status.rollback is None and committed is not None and committed.step > eligible[0].step:
+            note = note or "A newer checkpoint was committed but cannot be used."
+        return start_from(eligible[0], note)
+    if candidates:
+        note = note or f"No checkpoint of step {max_step} or earlier remains, so this is the oldest one."
+        return start_from(candidates[-1], note)
+    abandoned = _find_abandoned_checkpoint(manifests, status, attempts)
+    if abandoned is not None:
+        note = note or "The job had rolled back past this checkpoint, but no older one remains."
+        return start_from(abandoned, note, source="the store")
+    return _decide_without_checkpoint(status, reports, has_store, local_tier)
+
+
+def get_store_reason(run: RunState | None) -> Reason:
+    """Return the reason of a job that cannot use its store."""
+    if run is not None and run.store is StoreState.REFUSED:
+        return Reason.STORE_REFUSED
+    return Reason.WAITING_FOR_STORE
+
+
+def _wait_for_store(run: RunState | None) -> CheckpointSelection:
+    cause = "pod 0 has not connected to it yet"
+    if run is not None and run.message:
+        cause = run.message
+    message = join_sentences(f"Training cannot resume until checkpoint storage is available: {cause}")
+    return CheckpointSelection(verdict=StartDecision.WAIT, reason=get_store_reason(run), message=message)
+
+
+def _decide_without_checkpoint(
+    status: JobStatus, reports: Mapping[int, Report], has_store: bool, local_tier: Tier
+) -> CheckpointSelection:
+    """Start from the beginning, unless that would silently discard checkpoints that the run is known to have had."""
+    run = reports[0].run
+    if _has_had_checkpoints(status, reports):
         summary = _describe_lost_checkpoints(status, run)
         details = _describe_restore_errors(status, run)
         message = f"{summary}, but no checkpoint can be restored. Details: {details}."
         return CheckpointSelection(verdict=StartDecision.FAIL, reason=Reason.CHECKPOINTS_LOST, message=message)
-    if (lost := status.last_checkpoint) is not None and not has_store:
+    reason = Reason.STARTED
+    if status.last_checkpoint is not None and not has_store:
+        reason = Reason.CHECKPOINT_NOT_KEPT
         message = (
-            f"Checkpoint {lost.step} is no longer in the checkpoint directory of every pod, and there is no"
+            f"Checkpoint {status.last_checkpoint.step} is no longer in the checkpoint directory of every pod, and there is no"
             " checkpoint.path to restore it from. The script starts as its first attempt did."
         )
-        return CheckpointSelection(verdict=StartDecision.START, reason=Reason.CHECKPOINT_NOT_KEPT, message=message)
-    if not has_store and local_tier is not Tier.DIRECTORY:
+    elif not has_store and local_tier is not Tier.DIRECTORY:
         verb = "Restarting" if status.parent is not None else "Starting"
         message = f"{verb} the custom script. The operator does not manage its checkpoints."
-        return CheckpointSelection(verdict=StartDecision.START, reason=Reason.STARTED, message=message)
-    if status.parent is not None:
-        message = "No checkpoint is available yet. Restarting from step 0."
-        return CheckpointSelection(verdict=StartDecision.START, reason=Reason.NO_CHECKPOINT_YET, message=message)
-    return CheckpointSelection(
-        verdict=StartDecision.START, reason=Reason.STARTED, message="Starting a new run from step 0."
-    )
+    elif status.parent is not None:
+        reason, message = Reason.NO_CHECKPOINT_YET, "No checkpoint is available yet. Restarting from step 0."
+    else:
+        message = "Starting a new run from step 0."
+    return CheckpointSelection(verdict=StartDecision.START, reason=reason, message=message)
 
 
-def _is_on_lineage(committed: ObservedCheckpoint, status: JobStatus, attempts: Sequence[Attempt]) -> bool:
-    """Return whether a committed checkpoint is still on the lineage, which a rollback may have changed."""
-    checkpoint = CheckpointId(committed.step, committed.attempt)
-    return status.parent is not None and is_on_lineage(checkpoint, status.parent, attempts)
+def _has_had_checkpoints(status: JobStatus, reports: Mapping[int, Report]) -> bool:
+    run = reports[0].run
+    if status.last_committed is not None:
+        return True
+    if run is None:
+        return False
+    # An attempt record in the store tells a new job that checkpoints existed. A restarting job relies on its status instead,
+    # because it may have been interrupted between writing the record and committing the checkpoint.
+    has_earlier_attempts = bool(run.attempts) and status.parent is None
+    unusable = get_quarantined(status) - find_automatic_saves(reports)
+    return has_earlier_attempts or bool(run.refused) or not unusable.isdisjoint(run.manifests)
+
+
+def get_committed_step(status: JobStatus, tip: int | None, attempts: Sequence[Attempt]) -> int:
+    """Return the step of the last committed checkpoint, or 0 if there is none on the lineage of attempt `tip`."""
+    committed = status.last_committed
+    if committed is None or tip is None:
+        return 0
+    if not is_on_lineage(CheckpointId(committed.step, committed.attempt), tip, attempts):
+        return 0
+    return committed.step
 
 
 def _find_abandoned_checkpoint(
     manifests: Collection[CheckpointId], status: JobStatus, attempts: Sequence[Attempt]
 ) -> CheckpointId | None:
     """Return the oldest checkpoint that a rollback abandoned, as a last resort. It is the least likely to have diverged."""
-    ancestors = find_fork_steps(status.parent, attempts) if status.parent is not None else {}
+    if status.parent is None:
+        return None
+    ancestors = find_fork_steps(status.parent, attempts)
     return min((checkpoint for checkpoint in manifests if checkpoint.attempt in ancestors), default=None)
 
 
@@ -213,13 +259,14 @@ def _describe_lost_checkpoints(status: JobStatus, run: RunState | None) -> str:
 
 
 def _describe_restore_errors(status: JobStatus, run: RunState | None) -> str:
-    refused = list(run.refused) if run is not None else []
     errors = [
         f"checkpoint {entry.step} of attempt {entry.attempt} cannot be read" for entry in reversed(status.quarantined)
     ]
     if errors:
         errors.append(f"last error: {status.quarantined[-1].message}")
-    return "; ".join([*errors, *refused]) or "the store has no usable checkpoint"
+    if run is not None:
+        errors += run.refused
+    return "; ".join(errors) or "the store has no usable checkpoint"
 
 
 def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int, local_tier: Tier) -> str:
@@ -227,20 +274,20 @@ def _describe_source(checkpoint: CheckpointId, reports: Mapping[int, Report], no
     tiers = {slot: select_tier(checkpoint, slot, reports, nodes) for slot in range(nodes)}
     if Tier.STORE in tiers.values():
         return "the store"
-    is_automatic = checkpoint in find_automatic_saves(reports)
-    place = "the pods" if is_automatic else {Tier.DIRECTORY: "the checkpoint directory"}.get(local_tier, "memory")
+    if checkpoint in find_automatic_saves(reports):
+        place = "the pods"
+    elif local_tier is Tier.DIRECTORY:
+        place = "the checkpoint directory"
+    else:
+        place = "memory"
     peer_slots = [str(slot) for slot, source in tiers.items() if source == Tier.PEER]
     if not peer_slots:
         return place
-    pods = f"pod {peer_slots[0]}" if len(peer_slots) == 1 else f"pods {', '.join(peer_slots[:8])}"
-    return f"{place}, using peer replicas for {pods}"
+    noun = "pod" if len(peer_slots) == 1 else "pods"
+    return f"{place}, using peer replicas for {noun} {', '.join(peer_slots[:8])}"
 
 
-def _start_from(
-    local_tier: Tier, checkpoint: CheckpointId, source: str, refused: tuple[str, ...], note: str = ""
-) -> CheckpointSelection:
-    if refused:
-        note = f"Skipped unusable checkpoints: {'; '.join(refused)}"
+def _start_from(local_tier: Tier, checkpoint: CheckpointId, source: str, note: str) -> CheckpointSelection:
     summary = f"Resuming from step {checkpoint.step} (from {source})."
     if local_tier is Tier.DIRECTORY:  # The script has yet to show that it resumes, and at which step.
         summary = f"Restoring checkpoint {checkpoint.step} from {source}."

@@ -18,14 +18,17 @@ from ciuic_api.wire.messages import AgentState, Handoff, Report, StopSave, Tier
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
-from ciuic_operator.model.status import find_warning, is_overdue, seconds_since
-from ciuic_operator.model.world import Agent, Job, Pod, World
+from ciuic_operator.model.status import find_warning, get_lineage_tip, is_overdue, seconds_since
+from ciuic_operator.model.world import Job, Pod, World, get_run
 
 from .saved_progress import find_stuck_failures
 from .selection import find_complete_snapshots, find_usable_snapshots, get_quarantined, merge_attempts
 
 STALE_SECONDS = 60.0
 """Uploads that have been failing for longer than this are reported, and pod replacement stops waiting for them."""
+
+
+# Where the newest snapshot is
 
 
 def find_unsaved_snapshot(world: World) -> CheckpointId | None:
@@ -36,23 +39,18 @@ def find_unsaved_snapshot(world: World) -> CheckpointId | None:
     return CheckpointId(newest.step, newest.attempt)
 
 
-def find_terminating_agents(world: World) -> Mapping[int, Agent]:
-    """Return, by slot, the connected agents of terminating pods that have no replacement yet. They can still upload."""
-    terminating = (pod for pod in world.pods if pod.deleting and pod.slot in range(world.job.nodes))
-    unreplaced = (pod for pod in terminating if world.newest_pods[pod.slot] is pod and pod.uid in world.agents)
-    return {pod.slot: agent for pod in unreplaced if (agent := world.agents[pod.uid]).fresh}
-
-
 def find_uploadable_snapshot(world: World) -> CheckpointId | None:
     """Return the newest memory-only snapshot if every pod can upload its own shard."""
-    newest, agents = find_unsaved_snapshot(world), {**find_terminating_agents(world), **world.slot_agents}.values()
-    if newest is None or len(agents) < world.job.nodes:
+    newest = find_unsaved_snapshot(world)
+    if newest is None:
         return None
-    is_complete = all(
-        newest in agent.report.local_checkpoints and agent.heartbeat_age_seconds < UNREACHABLE_SECONDS
-        for agent in agents
-    )
-    return newest if is_complete else None
+    agents = {**world.terminating_agents, **world.slot_agents}
+    if len(agents) < world.job.nodes:
+        return None
+    for agent in agents.values():
+        if newest not in agent.report.local_checkpoints or agent.heartbeat_age_seconds >= UNREACHABLE_SECONDS:
+            return None
+    return newest
 
 
 def find_replicated_snapshot(world: World) -> CheckpointId | None:
@@ -60,7 +58,9 @@ def find_replicated_snapshot(world: World) -> CheckpointId | None:
     newest = find_unsaved_snapshot(world)
     if newest is None or find_uploadable_snapshot(world) is not None:
         return None
-    return newest if newest in find_complete_snapshots(_get_reachable_reports(world), world.job.nodes) else None
+    if newest not in find_complete_snapshots(_get_reachable_reports(world), world.job.nodes):
+        return None
+    return newest
 
 
 def _get_reachable_reports(world: World) -> dict[int, Report]:
@@ -79,7 +79,12 @@ def find_snapshot_to_save(world: World) -> CheckpointId | None:
     if snapshot is None or snapshot in get_quarantined(status) or status.state is State.COMPLETE:
         return None
     # A later attempt or a resubmitted job resumes from this snapshot, so it must not come from a diverged model.
-    return snapshot if all(report.rollback is None for report in world.attempt_reports) else None
+    if any(report.rollback is not None for report in world.attempt_reports):
+        return None
+    return snapshot
+
+
+# When to upload it
 
 
 def select_snapshot_to_flush(world: World) -> CheckpointId | None:
@@ -87,19 +92,33 @@ def select_snapshot_to_flush(world: World) -> CheckpointId | None:
     status, snapshot = world.job.status, find_snapshot_to_save(world)
     if snapshot is None:
         return None
-    agents = (*find_terminating_agents(world).values(), *world.slot_agents.values())
-    has_saved_for_stop = all(agent.report.saves and agent.report.saves.stop is StopSave.SAVED for agent in agents)
-    if has_saved_for_stop and any(agent.fresh and agent.report.is_collecting for agent in agents):
-        return None  # A newer save is about to appear, and would have to wait for this upload.
+    if _is_newer_save_coming(world):
+        return None  # It would have to wait for this upload.
     if status.capacity_wait is not None:  # The job may shrink or release its pods, and the wait itself can be long.
         return snapshot
     if status.state is State.FAILED or (status.stop is not None and not has_running_ranks(world)):
         return find_final_snapshot(world)
-    # During backoff, the failed attempt is still marked as started.
-    is_idle = not status.ranks_started or status.backoff is not None
-    if status.stop is not None:  # No final snapshot will follow if a rank in a terminating pod has failed.
-        is_idle |= any(agent.report.failure is not None for agent in find_terminating_agents(world).values())
-    return find_uploadable_snapshot(world) if is_idle and _may_lose_pod(world) else None
+    if _is_training_over(world) and _may_lose_pod(world):
+        return find_uploadable_snapshot(world)
+    return None
+
+
+def _is_newer_save_coming(world: World) -> bool:
+    """Return whether all ranks have saved for a stop, and an agent is still collecting their files."""
+    agents = (*world.terminating_agents.values(), *world.slot_agents.values())
+    has_saved_for_stop = all(agent.report.saves and agent.report.saves.stop is StopSave.SAVED for agent in agents)
+    return has_saved_for_stop and any(agent.fresh and agent.report.is_collecting for agent in agents)
+
+
+def _is_training_over(world: World) -> bool:
+    """Return whether the ranks of the current attempt will write no further snapshot."""
+    status = world.job.status
+    if (
+        not status.ranks_started or status.backoff is not None
+    ):  # During backoff, the failed attempt is still marked as started.
+        return True
+    has_failed = any(report.failure is not None for report in world.terminating_reports.values())
+    return status.stop is not None and has_failed
 
 
 def list_replica_uploaders(world: World, snapshot: CheckpointId) -> list[int]:
@@ -118,7 +137,7 @@ def has_running_ranks(world: World) -> bool:
     """Return whether any rank of the current attempt runs, even in a terminating pod."""
     if not world.job.status.ranks_started:
         return False
-    reports = (*world.attempt_reports, *(agent.report for agent in find_terminating_agents(world).values()))
+    reports = (*world.attempt_reports, *world.terminating_reports.values())
     return any(rank.exit_code is None for report in reports for rank in report.ranks)
 
 
@@ -127,9 +146,12 @@ def _may_lose_pod(world: World) -> bool:
     wait = world.job.status.wait
     if wait is not None and wait.kind.escalation is Escalation.REPLACE_PODS and is_overdue(wait, world.now):
         return True
-    if find_terminating_agents(world) or list_pods_to_move(world):
+    if world.terminating_agents or list_pods_to_move(world):
         return True
     return any(describe_unusable_pod(report) for report in world.reports.values())
+
+
+# Whether pods can be given up
 
 
 class UploadHealth(enum.StrEnum):
@@ -142,7 +164,9 @@ class UploadHealth(enum.StrEnum):
 def list_pods_to_move(world: World) -> list[Pod]:
     """Return the pods whose nodes are excluded or about to be terminated."""
     nodes = {*world.job.excluded_nodes, *(name for name, node in world.nodes.items() if node.termination)}
-    return [pod for pod in world.current_pods.values() if pod.node in nodes] if nodes else []
+    if not nodes:
+        return []
+    return [pod for pod in world.current_pods.values() if pod.node in nodes]
 
 
 def is_store_stale(world: World) -> bool:
@@ -160,10 +184,10 @@ def are_uploads_failing(world: World) -> bool:
 def startup_wait_seconds(world: World) -> float:
     """Return how long the job has waited to start its ranks since its last state change or failure."""
     status = world.job.status
-    failed_at = status.last_failure.at if status.last_failure is not None else None
-    return min(
-        (seconds_since(since, world.now) for since in (status.state_since, failed_at) if since is not None), default=0.0
-    )
+    times = [status.state_since]
+    if status.last_failure is not None:
+        times.append(status.last_failure.at)
+    return min((seconds_since(since, world.now) for since in times if since is not None), default=0.0)
 
 
 def would_lose_snapshot(world: World, pods: Collection[Pod]) -> bool:
@@ -174,10 +198,11 @@ def would_lose_snapshot(world: World, pods: Collection[Pod]) -> bool:
     status, deleted_slots = world.job.status, {pod.slot for pod in pods}
     remaining = {slot: report for slot, report in world.reports.items() if slot not in deleted_slots}
     remaining |= world.handoff_reports
-    tip = status.attempt if status.ranks_started else status.parent
-    attempts = merge_attempts(status, world.reports[0].run if 0 in world.reports else None)
+    tip = get_lineage_tip(status)
+    if tip is None:
+        return True
     snapshots = find_usable_snapshots(status, remaining, world.job.nodes)
-    restorable = filter_by_lineage(snapshots, tip, attempts) if tip is not None else []
+    restorable = filter_by_lineage(snapshots, tip, merge_attempts(status, get_run(world.reports)))
     return not restorable or restorable[0] < newest
 
 
@@ -187,12 +212,10 @@ def is_pod_unhealthy(world: World, pod: Pod) -> bool:
     if agent is None:
         return False
     is_unreachable = not agent.connected and agent.heartbeat_age_seconds >= UNREACHABLE_SECONDS
-    if describe_failed_gpu(agent.report) or (is_unreachable and pod.running_since is None and pod.waiting_reason):
+    cannot_start = is_unreachable and pod.running_since is None and bool(pod.waiting_reason)
+    if describe_failed_gpu(agent.report) or cannot_start:
         return True
-    failed_nodes = {
-        exclusion.node for exclusion in status.excluded_nodes if exclusion.required and not exclusion.terminating
-    }
-    return pod.node in failed_nodes and bool(find_stuck_failures(status))
+    return pod.node in world.job.failed_nodes and bool(find_stuck_failures(status))
 
 
 # Handoffs
@@ -213,25 +236,28 @@ def _find_handoff_snapshot(job: Job, report: Report) -> CheckpointId | None:
     if report.state is not AgentState.EXITED or report.is_collecting:
         return None
     newest = max(report.local_checkpoints, default=None)
-    return newest if newest in report.automatic_checkpoints or not job.capabilities.has_checkpoint_directory else None
+    if job.capabilities.has_checkpoint_directory and newest not in report.automatic_checkpoints:
+        return None
+    return newest
 
 
 def assign_handoffs(world: World) -> Mapping[str, Handoff]:
     """Return the final snapshots that spares should copy, keyed by the UID of the spare."""
     if not world.spares or not shares_snapshots(world.job):
         return {}
-    idle = [
-        pod
-        for pod in world.reachable_spares
-        if pod not in world.handoff_spares.values() and not describe_unusable_pod(world.agents[pod.uid].report)
-    ]
+    idle = []
+    for pod in world.reachable_spares:
+        is_busy = pod in world.handoff_spares.values()
+        if not is_busy and not describe_unusable_pod(world.agents[pod.uid].report):
+            idle.append(pod)
     handoffs = {}
-    for slot, agent in sorted(find_terminating_agents(world).items()):
-        report, final = agent.report, _find_handoff_snapshot(world.job, agent.report)
+    for slot, report in sorted(world.terminating_reports.items()):
+        final = _find_handoff_snapshot(world.job, report)
         if final is None or report.listener is None:
             continue
         unassigned = (pod for pod in idle if pod.uid not in handoffs)
-        if spare := world.handoff_spares.get(slot) or world.match_spares([slot], unassigned).get(slot):
+        spare = world.handoff_spares.get(slot) or world.match_spares([slot], unassigned).get(slot)
+        if spare is not None:
             handoffs[spare.uid] = Handoff(slot=slot, checkpoint=final, source=report.listener)
     return handoffs
 
@@ -241,13 +267,12 @@ def is_handoff_complete(world: World) -> bool:
     nodes = world.job.nodes
     if not shares_snapshots(world.job) or len(world.current_pods) == nodes or world.stale_agents:
         return False
-    reports = [agent.report for agent in (*find_terminating_agents(world).values(), *world.slot_agents.values())]
+    reports = [*world.terminating_reports.values(), *world.reports.values()]
     if any(report.state is not AgentState.EXITED or report.is_collecting for report in reports):
         return False
     final = max((checkpoint for report in reports for checkpoint in report.local_checkpoints), default=None)
-    if world.job.capabilities.has_checkpoint_directory and all(
-        final not in item.automatic_checkpoints for item in reports
-    ):
+    is_automatic = any(final in report.automatic_checkpoints for report in reports)
+    if world.job.capabilities.has_checkpoint_directory and not is_automatic:
         return False
     staying = {slot: report for slot, report in world.reports.items() if not report.terminating}
     return final in find_complete_snapshots({**world.handoff_reports, **staying}, nodes)

@@ -15,8 +15,8 @@ from ciuic_api.schedulers.adapter import AnyScheduler, GroupOperation
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, ChangeGroup, DeletePod, EmitEvent, Plan
-from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_blocked_plan, make_wait_plan
+from ciuic_operator.model.plan import Action, ChangeGroup, EmitEvent, Plan
+from ciuic_operator.model.plan_builders import clear_stall, delete_pods, keep_state, make_blocked_plan, make_wait_plan
 from ciuic_operator.model.status import seconds_since, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.pods import pod_age_seconds
@@ -37,8 +37,10 @@ STOPPED_STATES = (State.SUSPENDING, State.SUSPENDED)
 def handle_eviction(world: World) -> Plan | None:
     """Take the next step toward stopping the pods of a job from which a scheduler has withdrawn its admission."""
     eviction = _find_eviction(world)
-    holders = list_quota_holders(world) if eviction is not None else []
-    if eviction is None or not holders:
+    if eviction is None:
+        return None
+    holders = list_quota_holders(world)
+    if not holders:
         return None
     reason, summary = eviction
     plan: Plan | None
@@ -49,11 +51,8 @@ def handle_eviction(world: World) -> Plan | None:
     if plan is None:
         return None
     # The tenant chooses the grace period, and a sidecar can use all of it.
-    shortened = (
-        DeletePod(name=pod.name, uid=pod.uid, grace_seconds=UPLOAD_LIMIT_SECONDS, message="the job is evicted")
-        for pod in holders
-        if (pod.deletion_grace_seconds or 0) > UPLOAD_LIMIT_SECONDS
-    )
+    lingering = [pod for pod in holders if (pod.deletion_grace_seconds or 0) > UPLOAD_LIMIT_SECONDS]
+    shortened = delete_pods(lingering, "the job is evicted", grace_seconds=UPLOAD_LIMIT_SECONDS)
     return replace(plan, actions=(*plan.actions, *shortened))
 
 
@@ -61,12 +60,10 @@ def _delete_remaining_pods(world: World, holders: list[Pod], reason: Reason, sum
     """Delete the pods that a cleanup policy or a finalizer keeps running. The job's result does not change."""
     if not world.job.deleting and assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING:
         return keep_state(world)
-    actions: list[Action] = [
-        DeletePod(name=pod.name, uid=pod.uid, message="the job is evicted") for pod in holders if not pod.deleting
-    ]
+    actions: tuple[Action, ...] = delete_pods((pod for pod in holders if not pod.deleting), "the job is evicted")
     if actions:
-        actions.append(EmitEvent(reason=reason, message=join_sentences(summary, "Deleting its remaining pods.")))
-    return keep_state(world, actions=tuple(actions), recheck_after=RECHECK_SECONDS)
+        actions += (EmitEvent(reason=reason, message=join_sentences(summary, "Deleting its remaining pods.")),)
+    return keep_state(world, actions=actions, recheck_after=RECHECK_SECONDS)
 
 
 def _find_eviction(world: World) -> tuple[Reason, str] | None:
@@ -122,9 +119,11 @@ def wait_for_admission(world: World) -> Plan:
         return plan
     reason, message = _explain_wait(world)
     is_new = status.attempt == 0 and status.state is State.PENDING and not world.pods
-    state = State.PENDING if is_new and reason is not Reason.QUEUED else State.SUSPENDED
-    # The watch reports every change of a queued group.
-    recheck_seconds = 60.0 if reason is Reason.QUEUED else RECHECK_SECONDS
+    state, recheck_seconds = State.SUSPENDED, RECHECK_SECONDS
+    if reason is Reason.QUEUED:
+        recheck_seconds = 60.0  # The watch reports every change of a queued group.
+    elif is_new:
+        state = State.PENDING
     kind = ADMISSION_WAITS.get(reason, WaitKind.INTERVENTION)
     status = clear_stall(world, status)
     plan = make_wait_plan(world, kind, reason, message, status=status, state=state, recheck_after=recheck_seconds)
@@ -179,71 +178,71 @@ def reconcile_groups(world: World, plan: Plan) -> Plan:
     """Add the actions that bring the job's groups in line with a plan, and record which groups may exist."""
     if not world.schedulers:
         return plan
-    changes = [change for scheduler in world.schedulers if (change := _plan_change(world, plan.status, scheduler))]
-    created = {change.scheduler for change in changes if change.operation is GroupOperation.CREATE}
     recorded = world.job.status.schedulers
-    schedulers = tuple(
-        scheduler.name
-        for scheduler, state in sorted(world.schedulers.items(), key=lambda item: item[0].name)
-        if state.group is not None
-        or scheduler in created
-        or (scheduler.name in recorded and (state.api_error or scheduler in world.job.schedulers))
-    )
-    needs_retry = changes or plan.reason is Reason.SCHEDULER_UNAVAILABLE
+    changes, names = [], []
+    for scheduler, state in world.schedulers.items():
+        operation = _choose_operation(world, plan.status, scheduler)
+        if operation is not None:
+            changes.append(ChangeGroup(scheduler=scheduler, operation=operation))
+        may_still_exist = scheduler.name in recorded and (state.api_error or scheduler in world.job.schedulers)
+        if state.group is not None or operation is GroupOperation.CREATE or may_still_exist:
+            names.append(scheduler.name)
+    schedulers = tuple(sorted(names))
+    recheck_seconds = plan.recheck_after
+    if changes or plan.reason is Reason.SCHEDULER_UNAVAILABLE:
+        recheck_seconds = min(recheck_seconds, RECHECK_SECONDS)
     return replace(
         plan,
         status=update_status(plan.status, schedulers=schedulers),
         urgent=plan.urgent or schedulers != recorded,
         actions=(*plan.actions, *changes),
-        recheck_after=min(plan.recheck_after, RECHECK_SECONDS) if needs_retry else plan.recheck_after,
+        recheck_after=recheck_seconds,
     )
 
 
-def _plan_change(world: World, status: JobStatus, scheduler: AnyScheduler) -> ChangeGroup | None:
+def _choose_operation(world: World, status: JobStatus, scheduler: AnyScheduler) -> GroupOperation | None:
+    """Return the next change to the job's group in one scheduler. Quota is given up only when all pods have stopped."""
     job, group = world.job, world.get_group(scheduler)
     if world.schedulers[scheduler].api_error or (group is not None and group.deleting):
         return None
     is_idle = _is_idle(world, status)
-    operation = None
+    if group is None:
+        is_wanted = is_idle and not job.deleting and status.state not in TERMINAL and _needs_group(world, scheduler)
+        return GroupOperation.CREATE if is_wanted else None
     if job.deleting:  # A finalizer can keep the job, and therefore its group, for any time.
-        if is_idle and group is not None and group.eviction is not None:
-            operation = GroupOperation.DELETE
-    elif status.state in TERMINAL:
-        if is_idle and group is not None and not group.finished and job.status.state in TERMINAL:
-            operation = GroupOperation.FINISH if scheduler.has_quota else GroupOperation.DELETE
-    elif is_idle and not _needs_group(world, scheduler):
-        operation = GroupOperation.DELETE if group is not None else None
-    elif group is None:
-        operation = GroupOperation.CREATE if is_idle else None
-    elif is_idle and is_outdated(world, scheduler, group):
-        operation = GroupOperation.DELETE
-    elif is_idle and group.reserved and group.eviction is not None:
-        operation = GroupOperation.RELEASE
-    elif scheduler in job.schedulers:
-        is_ready = _are_pods_ready(world, status)
-        operation = scheduler.plan_update(job.scheduler_request, group, is_idle=is_idle, is_ready=is_ready)
-        if operation is GroupOperation.RESIZE and (job.pod_error or job.claims.error):
-            return None  # The group's resources are computed from a pod.
-    return ChangeGroup(scheduler=scheduler, operation=operation) if operation is not None else None
+        return GroupOperation.DELETE if is_idle and group.eviction is not None else None
+    if status.state in TERMINAL:
+        if not is_idle or group.finished or job.status.state not in TERMINAL:
+            return None
+        return GroupOperation.FINISH if scheduler.has_quota else GroupOperation.DELETE
+    if is_idle and (not _needs_group(world, scheduler) or is_outdated(world, scheduler, group)):
+        return GroupOperation.DELETE
+    if is_idle and group.reserved and group.eviction is not None:
+        return GroupOperation.RELEASE
+    if scheduler not in job.schedulers:
+        return None
+    is_ready = _are_pods_ready(world, status)
+    operation = scheduler.plan_update(job.scheduler_request, group, is_idle=is_idle, is_ready=is_ready)
+    if operation is GroupOperation.RESIZE and (job.pod_error or job.claims.error):
+        return None  # The group's resources are computed from a pod.
+    return operation
 
 
 def _is_idle(world: World, status: JobStatus) -> bool:
     """Return whether all pods have stopped, so that quota can be given up. A pod may outlast its processes."""
     if not list_quota_holders(world):
         return True
-    suspended_seconds = seconds_since(status.state_since, world.now) if status.state is State.SUSPENDED else 0.0
-    return suspended_seconds > (0 if world.job.pod_error else termination_grace_seconds(world.job))
+    if status.state is not State.SUSPENDED:
+        return False
+    grace_seconds = 0 if world.job.pod_error else termination_grace_seconds(world.job)
+    return seconds_since(status.state_since, world.now) > grace_seconds
 
 
 def _needs_group(world: World, scheduler: AnyScheduler) -> bool:
     """Return whether a job without pods should have a group. It may reserve nodes, so earlier schedulers come first."""
     job = world.job
-    if (
-        scheduler not in job.schedulers
-        or job.spec.run_policy.suspend
-        or find_spec_error(world)
-        or find_api_error(world)
-    ):
+    is_requested = scheduler in job.schedulers and not job.spec.run_policy.suspend
+    if not is_requested or find_spec_error(world) or find_api_error(world):
         return False
     return all(is_admitted(world, earlier) for earlier in job.schedulers[: job.schedulers.index(scheduler)])
 

@@ -20,8 +20,9 @@ from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod, find_faults
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import DeletePod, Plan, PromoteSpare
+from ciuic_operator.model.plan import Plan, PromoteSpare
 from ciuic_operator.model.plan_builders import (
+    delete_pods,
     keep_state,
     make_blocked_plan,
     make_plan,
@@ -43,12 +44,11 @@ QUOTA_TIMEOUT_SECONDS = 30.0
 def track_capacity_wait(world: World, plan: Plan) -> Plan:
     """Record in a plan's status since when the job has lacked pods. The timer restarts whenever it gains one."""
     status, wait = plan.status, plan.status.capacity_wait
-    if (
-        status.ranks_started
-        or status.state not in (State.PENDING, State.RESTARTING)
-        or status.nodes != world.job.status.nodes
-    ):
-        return plan if wait is None else replace(plan, status=update_status(status, capacity_wait=None))
+    is_preparing = not status.ranks_started and status.state in (State.PENDING, State.RESTARTING)
+    if not is_preparing or status.nodes != world.job.status.nodes:
+        if wait is None:
+            return plan
+        return replace(plan, status=update_status(status, capacity_wait=None))
     if wait is not None and wait.retry_time is not None:
         return plan
     pods, is_unhealthy = world.current_pods, _has_unhealthy_pod(world)
@@ -61,8 +61,9 @@ def track_capacity_wait(world: World, plan: Plan) -> Plan:
     # A refusal is forgotten after a minute and on an operator restart, until the next pod creation fails.
     refused = len(pods) < world.job.nodes and (bool(world.pod_rejection) or wait.refused)
     held = len(pods) if refused else scheduled
-    since = timestamp(world.now) if held > wait.held_pods else wait.since
-    wait = wait.model_copy(update={"since": since, "held_pods": max(held, wait.held_pods), "refused": refused})
+    if held > wait.held_pods:
+        wait = wait.model_copy(update={"since": timestamp(world.now), "held_pods": held})
+    wait = wait.model_copy(update={"refused": refused})
     return replace(plan, status=update_status(status, capacity_wait=wait))
 
 
@@ -94,7 +95,9 @@ def end_capacity_wait(world: World) -> Plan | None:
         return None
     assessment = assess_checkpoint(world, StopCause.SHORTAGE)
     if assessment.outcome is StopResult.SAVED:
-        return _shrink_job(world, nodes) if nodes is not None else _release_pods(world, wait)
+        if nodes is None:
+            return _release_pods(world, wait)
+        return _shrink_job(world, nodes)
     if world.stale_agents or assessment.obstacle is Obstacle.SHARDS_MISSING:
         return None  # Other rules replace an unreachable pod, after which its shards no longer count.
     if assessment.outcome is StopResult.PENDING:
@@ -170,8 +173,7 @@ def _keep_released(world: World, wait: CapacityWait) -> Plan:
         f"Waiting until {wait.retry_time} to request {format_count(world.job.nodes, 'pod')} again, because the {source}"
         f" had room for only {min(wait.held_pods, world.job.nodes - 1)}."
     )
-    cause = "the job cannot get all of its pods"
-    actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message=cause) for pod in world.active_pods)
+    actions = delete_pods(world.active_pods, "the job cannot get all of its pods")
     return make_wait_plan(world, WaitKind.INTERVENTION, Reason.PODS_RELEASED, message, status=status, actions=actions)
 
 
@@ -183,8 +185,10 @@ def _select_size(job: Job, available: int) -> int | None:
     spec = job.spec
     if spec.elastic is None or spec.training is None:
         return None
-    sizes = range(min(available, spec.nodes), spec.elastic.min_nodes - 1, -1)
-    return next((nodes for nodes in sizes if spec.training.supports_world_size(nodes * spec.ranks_per_node)), None)
+    for nodes in range(min(available, spec.nodes), spec.elastic.min_nodes - 1, -1):
+        if spec.training.supports_world_size(nodes * spec.ranks_per_node):
+            return nodes
+    return None
 
 
 def _is_usable(world: World, pod: Pod) -> bool:
@@ -201,7 +205,8 @@ def _resize(world: World, nodes: int) -> JobStatus:
         status = next_attempt(world, before)
         if not before.ranks_started:
             status = update_status(status, unused_attempts=before.unused_attempts + 1)
-    return update_status(status, nodes=nodes if nodes < world.job.spec.nodes else None, capacity_wait=None)
+    reduced_nodes = nodes if nodes < world.job.spec.nodes else None
+    return update_status(status, nodes=reduced_nodes, capacity_wait=None)
 
 
 # Shrinking
@@ -210,7 +215,9 @@ def _resize(world: World, nodes: int) -> JobStatus:
 def _find_smaller_size(world: World) -> int | None:
     """Return the number of pods on which a waiting job could start now, or None if it has too few or lacks none."""
     usable = sum(_is_usable(world, pod) for pod in world.current_pods.values())
-    return _select_size(world.job, usable) if usable < world.job.nodes else None
+    if usable >= world.job.nodes:
+        return None
+    return _select_size(world.job, usable)
 
 
 def _shrink_job(world: World, nodes: int) -> Plan:
@@ -255,7 +262,9 @@ def restore_full_size(world: World) -> Plan | None:
 
 def _find_larger_size(world: World) -> int | None:
     nodes = _select_size(world.job, world.job.nodes + len(list_warm_spares(world)))
-    return nodes if nodes is not None and nodes > world.job.nodes else None
+    if nodes is None or nodes <= world.job.nodes:
+        return None
+    return nodes
 
 
 def begin_growth(world: World) -> Plan | None:

@@ -8,7 +8,6 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import AgentState, Report
 from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.hang_detection import find_stall
@@ -25,9 +24,9 @@ from ciuic_operator.model.plan_builders import (
     set_warning,
 )
 from ciuic_operator.model.status import has_ever_worked, seconds_since, timestamp, update_status
-from ciuic_operator.model.world import World, find_saved_checkpoint
+from ciuic_operator.model.world import World, find_saved_checkpoint, get_run
 from ciuic_operator.planner.checkpoints.resume import describe_finished_run, list_evidence
-from ciuic_operator.planner.checkpoints.selection import merge_attempts
+from ciuic_operator.planner.checkpoints.selection import get_committed_step, merge_attempts
 from ciuic_operator.planner.recovery.failure_policy import restart_at_once, restart_or_fail
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
@@ -57,8 +56,8 @@ def clean_up_finished_job(world: World) -> Plan:
     actions: list[Action] = []
     if ttl is not None and elapsed_seconds >= ttl and not is_uploading:
         actions.append(DeleteJob())
+    is_late = elapsed_seconds > EXIT_TIMEOUT_SECONDS and not is_uploading
     for pod in world.pods:
-        is_late = elapsed_seconds > EXIT_TIMEOUT_SECONDS and not is_uploading
         is_overdue = policy is not CleanPodPolicy.NONE and not pod.has_terminated and is_late
         if pod.deleting:
             continue
@@ -122,8 +121,8 @@ def enforce_deadlines(world: World) -> Plan | None:
     # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
     if limit is not None and status.state is State.PENDING and age_seconds > limit and not has_ever_worked(status):
         summary = f"The pods were not ready after {int(age_seconds)} s, which exceeds runPolicy.startupDeadlineSeconds."
-        message = join_sentences(status.problem.cause if status.problem else status.message, summary)
-        return fail_job(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, message)
+        cause = status.problem.cause if status.problem else status.message
+        return fail_job(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, join_sentences(cause, summary))
     return None
 
 
@@ -133,15 +132,8 @@ def complete_job(world: World) -> Plan | None:
     steps = world.total_steps or 0
     exports = world.job.spec.training is not None and world.job.spec.training.export is not None
     # Only a successful exit shows that the export is complete.
-    if not exports and 0 < steps <= _get_committed_step(world):
-        detected = find_faults(world)
-        if (
-            (detected and not any(fault.checkpoint for fault in detected))
-            or find_stall(world)
-            or find_unreachable_pods(world)
-        ):
-            # The result is safe, so a pod that crashes, hangs or disconnects during shutdown needs no restart.
-            return _mark_complete(world, "Training finished and the final checkpoint is in the store.")
+    if not exports and 0 < steps <= _get_committed_step(world) and _has_failed_during_shutdown(world):
+        return _mark_complete(world, "Training finished and the final checkpoint is in the store.")
     if len(reports) < world.job.nodes:
         return None
     is_stopping = status.stop is not None or any(report.terminating for report in reports.values())
@@ -160,6 +152,13 @@ def complete_job(world: World) -> Plan | None:
     return _mark_complete(world, _describe_success(world))
 
 
+def _has_failed_during_shutdown(world: World) -> bool:
+    """Return whether a pod has crashed, hangs or has disconnected. That needs no restart once the result is safe."""
+    detected = find_faults(world)
+    has_crashed = bool(detected) and not any(fault.checkpoint for fault in detected)
+    return has_crashed or find_stall(world) is not None or bool(find_unreachable_pods(world))
+
+
 def _describe_success(world: World) -> str:
     if world.uses_ray:
         return "The Ray driver exited successfully."
@@ -173,13 +172,8 @@ def _describe_success(world: World) -> str:
 
 
 def _get_committed_step(world: World) -> int:
-    """Return the step of the last committed checkpoint, or 0 if there is none or a rollback abandoned it."""
-    committed, reports = world.job.status.last_committed, world.reports
-    if committed is None:
-        return 0
-    attempts = merge_attempts(world.job.status, reports[0].run if 0 in reports else None)
-    is_ancestor = is_on_lineage(CheckpointId(committed.step, committed.attempt), world.job.status.attempt, attempts)
-    return committed.step if is_ancestor else 0
+    status = world.job.status
+    return get_committed_step(status, status.attempt, merge_attempts(status, get_run(world.reports)))
 
 
 def _mark_complete(world: World, message: str) -> Plan:

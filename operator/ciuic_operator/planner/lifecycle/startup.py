@@ -4,18 +4,19 @@ import zlib
 
 from ciuic_api.names import default_run
 from ciuic_api.reasons import Reason, suggest_run_choices
-from ciuic_api.status.job import MAX_LINEAGE_LINKS, State
+from ciuic_api.status.job import MAX_LINEAGE_LINKS, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
 from ciuic_api.wire.fingerprint import omit_field
 from ciuic_api.wire.lineage import MAX_SKIPS, Attempt, CheckpointId, collect_skips_since, select_run_id, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Preparation, Report, RunState, StoreState
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import DeletePod, Plan
+from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.plan_builders import (
     KEEP,
     Detection,
     Notice,
+    delete_pods,
     fail_job,
     make_blocked_plan,
     make_plan,
@@ -24,9 +25,14 @@ from ciuic_operator.model.plan_builders import (
     starting_state,
 )
 from ciuic_operator.model.status import append_lineage_link, update_status
-from ciuic_operator.model.world import World
+from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.checkpoints.resume import begin_resume
-from ciuic_operator.planner.checkpoints.selection import StartDecision, merge_attempts
+from ciuic_operator.planner.checkpoints.selection import (
+    CheckpointSelection,
+    StartDecision,
+    get_store_reason,
+    merge_attempts,
+)
 from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight
 from ciuic_operator.planner.recovery.load_fallback import select_with_fallback
 from ciuic_operator.planner.recovery.warm_restart import choose_start
@@ -109,7 +115,9 @@ def _check_changed_settings(world: World, run: RunState | None, restored: Checkp
     job = world.job
     if restored is None:
         return None
-    differences = run.changed_settings if run is not None else ()
+    if run is None:
+        return KEEP
+    differences = run.changed_settings
     if job.has_explicit_run:  # Corrected code is the usual reason to continue another job's run.
         differences = omit_field(differences, "code")
     # The built-in trainer applies its spec to a checkpoint, and the user who has edited the job knows about the change.
@@ -124,8 +132,10 @@ def _check_changed_settings(world: World, run: RunState | None, restored: Checkp
 
 def needs_run_grant(world: World) -> bool:
     """Return whether a new job has found its checkpoint run to be unclaimed, or may take it over."""
-    agent = world.slot_agents.get(0) if world.job.status.attempt == 0 and world.job.has_store else None
-    run = agent.report.run if agent is not None and agent.connected else None
+    agent = world.slot_agents.get(0)
+    if world.job.status.attempt > 0 or not world.job.has_store or agent is None or not agent.connected:
+        return False
+    run = agent.report.run
     if run is None or run.store is not StoreState.OK:
         return False
     return run.owner is None or bool(get_takeover_uid(world, run.owner))
@@ -161,33 +171,33 @@ def _list_writers(run: RunState) -> list[int]:
 def _find_unused_attempt(world: World, run: RunState | None) -> int:
     used_numbers = [0, *(report.attempt for report in world.reports.values())]
     if run is not None:
-        used_numbers += [
-            run.owner.attempt if run.owner else 0,
-            run.highest_attempt,
-            run.run_start - 1,
-            *_list_writers(run),
-        ]
+        used_numbers += [run.highest_attempt, run.run_start - 1, *_list_writers(run)]
+        if run.owner is not None:
+            used_numbers.append(run.owner.attempt)
     return max(used_numbers) + 1
 
 
 def _number_first_attempt(world: World, run: RunState | None) -> Plan:
-    status = world.job.status
-    parent: int | None = None
+    status = update_status(world.job.status, attempt=_find_unused_attempt(world, run), parent=None)
     if run is not None:
-        if run.manifests or run.refused:
-            # Manifests count as well as attempt records, because a partially copied run may lack some records.
-            # Records without manifests set no parent: deleted checkpoints would look as if they had never been written.
-            parent = max(_list_writers(run), default=None)
-        # If the status was deleted during training, the ranks may have committed checkpoints since slot 0 scanned the run.
-        committed = (report.upload.committed for report in world.reports.values())
-        parent = max([commit.attempt for commit in committed if commit is not None], default=parent)
-    status = update_status(status, attempt=_find_unused_attempt(world, run), parent=parent)
-    if run is not None:
+        parent = _find_first_parent(world, run)
         links = trace_lineage(parent, run.attempts)[-MAX_LINEAGE_LINKS:] if parent is not None else []
-        status = update_status(status, lineage=tuple(links), run_start=run.run_start or None)
+        status = update_status(status, parent=parent, lineage=tuple(links), run_start=run.run_start or None)
     return make_plan(
         world, status, State.PENDING, Reason.WAITING_FOR_AGENTS, f"Preparing attempt {status.attempt}.", urgent=True
     )
+
+
+def _find_first_parent(world: World, run: RunState) -> int | None:
+    """Return the newest earlier attempt that has written to the run, or None if the run has no checkpoints."""
+    # If the status was deleted during training, the ranks may have committed checkpoints since slot 0 scanned the run.
+    committed = [report.upload.committed for report in world.reports.values()]
+    if any(committed):
+        return max(commit.attempt for commit in committed if commit is not None)
+    if not run.manifests and not run.refused:
+        return None  # With a parent, deleted checkpoints would look as if they had never been written.
+    # Manifests count as well as attempt records, because a partially copied run may lack some records.
+    return max(_list_writers(run), default=None)
 
 
 def _list_preparations(world: World) -> dict[int, Preparation]:
@@ -220,32 +230,30 @@ def wait_for_code(world: World) -> Plan | None:
     if not preparations:
         return None
     first = preparations[min(preparations)]
-    message = f"{first.message}: {first.detail}" if first.detail else first.message
+    message = first.message
+    if first.detail:
+        message += f": {first.detail}"
     pods = [world.current_pods[slot] for slot in preparations]
     return make_wait_plan(world, WaitKind.CODE, Reason.PREPARING_CODE, f"{message}.", pods=pods, recheck_after=2.0)
 
 
 def wait_for_quiescence(world: World) -> Plan | None:
-    """Wait until every agent reports that its old ranks have exited and its preflight checks have passed."""
+    """Wait until every agent reports that its old ranks have exited and its preflight checks have passed.
+
+    An agent kills its ranks when a directive has a new attempt number. Until all have done so, a rank could still write a
+    snapshot, so no checkpoint can be selected yet.
+    """
     status, reports = world.job.status, world.reports
     if status.attempt == 0:
         message = "Waiting for pod 0 to scan the store for existing checkpoints."
         return _wait_for_store(world, Reason.WAITING_FOR_AGENTS, message)
-    stuck = [
-        pod
-        for slot, pod in world.current_pods.items()
-        if (failure := reports[slot].failure) is not None and failure.reason == RANKS_REMAIN
-    ]
+    stuck = []
+    for slot, pod in world.current_pods.items():
+        failure = reports[slot].failure
+        if failure is not None and failure.reason == RANKS_REMAIN:
+            stuck.append(pod)
     if stuck:
-        actions = tuple(
-            DeletePod(
-                name=pod.name,
-                uid=pod.uid,
-                grace_seconds=STUCK_POD_GRACE_SECONDS,
-                message="its old ranks cannot be killed",
-            )
-            for pod in stuck
-        )
+        actions = delete_pods(stuck, "its old ranks cannot be killed", grace_seconds=STUCK_POD_GRACE_SECONDS)
         message = f"Replacing pod {stuck[0].name} because processes from an earlier attempt cannot be killed."
         return make_plan(world, status, starting_state(status), Reason.PREPARING_PODS, message, actions=actions)
     pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, slot, status.attempt)]
@@ -271,64 +279,86 @@ def _is_quiesced(report: Report, slot: int, attempt: int) -> bool:
 
 
 def start_ranks(world: World) -> Plan:
-    """Start the ranks once the pods have passed preflight together."""
+    """Select the checkpoint to restore, record it in the lineage and allow the agents to start their ranks.
+
+    This is the last rule before an attempt runs, so every slot has a connected agent without ranks. The agents start theirs
+    when they receive the directives that follow from `ranksStarted`.
+    """
     checked = run_preflight(world)
-    return checked if isinstance(checked, Plan) else _start_checked_ranks(checked)
-
-
-def _start_checked_ranks(world: World) -> Plan:
-    """Select the checkpoint to restore, record it in the lineage and allow the agents to start their ranks."""
-    job, status, reports = world.job, world.job.status, world.reports
-    run = reports[0].run
-    if job.has_store and run is not None and run.store is StoreState.OK:
-        refusal = _check_run_owner(world, run)
-        if refusal is not None:
-            return refusal
-    if job.has_store and (run is None or run.scanned_attempt != status.attempt):
-        message = "Scanning the store for the latest checkpoints."
-        return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, message)
-    never_ran = not status.lineage or all(link.attempt != status.parent for link in status.lineage)
-    if job.has_store and never_ran and run is not None and run.store is not StoreState.OK:
-        reason = Reason.STORE_REFUSED if run.store is StoreState.REFUSED else Reason.WAITING_FOR_STORE
-        return make_blocked_plan(
-            world, reason, join_sentences(f"Training cannot start until checkpoint storage is available: {run.message}")
-        )
-    is_taking_over = run is not None and run.owner is not None and run.owner.uid != job.uid
-    if job.has_store and (never_ran or is_taking_over) and (run is None or run.claimed_attempt != status.attempt):
-        message = "Recording in the store that this job owns the checkpoint run."
-        return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, message)
+    if isinstance(checked, Plan):
+        return checked
+    world = checked
+    job, status, run = world.job, world.job.status, world.reports[0].run
+    if job.has_store and (plan := _wait_for_claimed_run(world, run)) is not None:
+        return plan
     if run is not None and run.store is StoreState.OK:
-        status = update_status(status, store_limitation=None if run.has_create_if_absent else NO_CREATE_IF_ABSENT)
+        limitation = None if run.has_create_if_absent else NO_CREATE_IF_ABSENT
+        status = update_status(status, store_limitation=limitation)
+
     status, selection = select_with_fallback(world, status)
     if selection.verdict == StartDecision.FAIL:
         return fail_job(world, status, selection.reason, Notice(selection.message))
     if selection.verdict == StartDecision.WAIT:
         return make_blocked_plan(world, selection.reason, selection.message)
+
+    status = _mark_started(job, status, selection)
+    status = begin_resume(job, status, selection)
+    status = choose_start(world, status)
+    status = set_warning(world, status, Reason.SETTINGS_CHANGED, _check_changed_settings(world, run, status.restored))
+    if job.spec.command is not None and status.launch_mode is None:
+        status = update_status(status, launch_mode=job.spec.initial_launch_mode)
+    status = _extend_lineage(job, status, run)
+    state = State.RESTARTING if status.state is State.RESTARTING else State.STARTING
+    return make_plan(world, status, state, selection.reason, selection.message, urgent=True)
+
+
+def _wait_for_claimed_run(world: World, run: RunState | None) -> Plan | None:
+    """Wait until slot 0 has scanned the store in this attempt and, if the job is new to the run, has claimed it."""
+    status = world.job.status
+    if run is not None and run.store is StoreState.OK:
+        refusal = _check_run_owner(world, run)
+        if refusal is not None:
+            return refusal
+    if run is None or run.scanned_attempt != status.attempt:
+        return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, "Scanning the store for the latest checkpoints.")
+    never_ran = all(link.attempt != status.parent for link in status.lineage)
+    if never_ran and run.store is not StoreState.OK:
+        message = join_sentences(f"Training cannot start until checkpoint storage is available: {run.message}")
+        return make_blocked_plan(world, get_store_reason(run), message)
+    is_taking_over = run.owner is not None and run.owner.uid != world.job.uid
+    if (never_ran or is_taking_over) and run.claimed_attempt != status.attempt:
+        message = "Recording in the store that this job owns the checkpoint run."
+        return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, message)
+    return None
+
+
+def _mark_started(job: Job, status: JobStatus, selection: CheckpointSelection) -> JobStatus:
+    """Record that the ranks may start, and set the job's step back to that of the selected checkpoint."""
     restored = selection.checkpoint
     if selection.reason in (Reason.NO_CHECKPOINT_YET, Reason.CHECKPOINT_NOT_KEPT, Reason.RESUME_ABANDONED):
         status = update_status(status, highest_step=0, last_checkpoint=None)
     elif restored is not None:
         status = update_status(status, highest_step=min(status.highest_step, restored.step))
-    initial_step = 0 if job.capabilities.has_managed_loop else None  # A custom script may never report steps.
-    step = restored.step if restored and not status.counts_saves else initial_step
-    status = update_status(status, ranks_started=True, restored=restored, step=step, stage=None, stage_step=None)
-    status = update_status(
-        status, approximate_step=(step is not None and not job.capabilities.has_managed_loop) or None
-    )
-    status = begin_resume(job, status, selection)
-    status = choose_start(world, status)
-    status = set_warning(world, status, Reason.SETTINGS_CHANGED, _check_changed_settings(world, run, restored))
-    if job.spec.command is not None and status.launch_mode is None:
-        status = update_status(status, launch_mode=job.spec.initial_launch_mode)
-    attempts = merge_attempts(status, run)
-    skips = list(collect_skips_since(selection.checkpoint, attempts))
-    if status.rollback is not None:
-        skips += [status.rollback.skip] if status.rollback.skip is not None else []
-        status = update_status(status, rollback=None)
-    if selection.checkpoint is not None:
+    step = None  # A custom script may never report steps.
+    if restored is not None and not status.counts_saves:
+        step = restored.step
+    elif job.capabilities.has_managed_loop:
+        step = 0
+    is_approximate = step is not None and not job.capabilities.has_managed_loop
+    status = update_status(status, step=step, approximate_step=is_approximate or None, stage=None, stage_step=None)
+    return update_status(status, ranks_started=True, restored=restored)
+
+
+def _extend_lineage(job: Job, status: JobStatus, run: RunState | None) -> JobStatus:
+    """Add the starting attempt to the lineage, with the samples that rollbacks have told it to skip."""
+    restored, attempts = status.restored, merge_attempts(status, run)
+    skips = list(collect_skips_since(restored, attempts))
+    if status.rollback is not None and status.rollback.skip is not None:
+        skips.append(status.rollback.skip)
+    if restored is not None:
         # Linking directly to the attempt that wrote the checkpoint keeps the lineage short, however many attempts have
         # failed since. Their work is discarded anyway.
-        status = update_status(status, parent=selection.checkpoint.attempt)
+        status = update_status(status, parent=restored.attempt)
     if status.parent is not None:
         status = update_status(status, lineage=tuple(trace_lineage(status.parent, attempts)))
     link = Attempt(
@@ -338,6 +368,4 @@ def _start_checked_ranks(world: World) -> Plan:
         skipped_samples=tuple(skips)[-MAX_SKIPS:],
         run_id=select_run_id(job.uid, restored, attempts),
     )
-    status = append_lineage_link(status, link)
-    state = State.RESTARTING if status.state is State.RESTARTING else State.STARTING
-    return make_plan(world, status, state, selection.reason, selection.message, urgent=True)
+    return append_lineage_link(update_status(status, rollback=None), link)

@@ -14,8 +14,15 @@ from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.model.goodput import record_suspension
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, DeletePod, EmitEvent, Plan
-from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_plan, make_wait_plan, next_attempt
+from ciuic_operator.model.plan import Action, EmitEvent, Plan
+from ciuic_operator.model.plan_builders import (
+    clear_stall,
+    delete_pods,
+    keep_state,
+    make_plan,
+    make_wait_plan,
+    next_attempt,
+)
 from ciuic_operator.model.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
 from ciuic_operator.model.status import find_warning, parse_time, set_observed_generation, timestamp, update_status
 from ciuic_operator.model.world import Job, World
@@ -66,9 +73,7 @@ def release_pods(world: World, cause: StopCause, summary: str, reason: Reason | 
     if remaining and assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, summary, state=State.SUSPENDING, reason=reason)
     message = join_sentences(summary, assessment.message, "Deleting the pods.")
-    actions: tuple[Action, ...] = tuple(
-        DeletePod(name=pod.name, uid=pod.uid, message=f"the job releases its pods ({cause})") for pod in remaining
-    )
+    actions: tuple[Action, ...] = delete_pods(remaining, f"the job releases its pods ({cause})")
     if remaining and assessment.outcome is StopResult.IMPOSSIBLE:
         actions += (EmitEvent(reason=reason, message=message, is_problem=True),)
     if not remaining:
@@ -118,9 +123,8 @@ def apply_update(world: World) -> Plan | None:
     if not fields or must_defer_change(world):
         return None
     names = ", ".join(fields)
-    if (
-        plan := release_pods(world, StopCause.UPDATE, f"Replacing all pods to apply the change to {names}.")
-    ) is not None:
+    plan = release_pods(world, StopCause.UPDATE, f"Replacing all pods to apply the change to {names}.")
+    if plan is not None:
         return plan
     if find_spec_problem(world.job) is not None:
         return None  # The job is refused until the edit is corrected or undone.
@@ -138,8 +142,7 @@ def retry_failed_job(world: World) -> Plan | None:
     # The job stays Failed until its pods are gone. In any other state, they could upload a snapshot of a diverged model.
     if not all(map(world.is_gone, world.pods)):
         remaining = (pod for pod in world.pods if not pod.deleting)
-        actions = tuple(DeletePod(name=pod.name, uid=pod.uid, message="the job is retried") for pod in remaining)
-        return keep_state(world, actions=actions)
+        return keep_state(world, actions=delete_pods(remaining, "the job is retried"))
     status = update_status(reconsider_checkpoints(status), completion_time=None)
     if status.goodput is not None and job.status.completion_time is not None:
         status = update_status(
@@ -148,7 +151,9 @@ def retry_failed_job(world: World) -> Plan | None:
     if status.reason == Reason.CHECKPOINTS_LOST:  # The user may have repaired the files.
         status = update_status(status, quarantined=())
     plan = resume_job(world.with_status(status), f"Retrying the failed job because {_describe_retry_request(job)}.")
-    return _adopt_spec(world, plan) if plan.status.state is State.PENDING else keep_state(world)
+    if plan.status.state is not State.PENDING:
+        return keep_state(world)
+    return _adopt_spec(world, plan)
 
 
 def _is_retry_pending(job: Job) -> bool:
@@ -174,7 +179,9 @@ def record_revision(job: Job, status: JobStatus) -> JobStatus:
         # Suspending a failed job leaves it unchanged. It is recorded, so that resuming it counts as a change.
         added = [entry for entry in current.hashes if entry.startswith(SUSPEND_FIELD) and entry not in recorded.hashes]
         return update_status(status, revision=recorded.model_copy(update={"hashes": (*recorded.hashes, *added)}))
-    return status if any(field in REPLACES_PODS for field in changed) else update_status(status, revision=current)
+    if any(field in REPLACES_PODS for field in changed):
+        return status
+    return update_status(status, revision=current)
 
 
 def describe_deferred_update(world: World) -> str | None:
@@ -182,15 +189,17 @@ def describe_deferred_update(world: World) -> str | None:
     job, status = world.job, world.job.status
     if status.state is State.FAILED:
         is_unreadable = job.revision is None  # Such an edit cannot be compared with the spec that failed.
-        problem = find_spec_problem(job) if is_unreadable or _describe_retry_request(job) else None
-        return join_sentences(f"The job is not retried because its spec is invalid: {problem[1]}") if problem else None
+        if (is_unreadable or _describe_retry_request(job)) and (problem := find_spec_problem(job)):
+            return join_sentences(f"The job is not retried because its spec is invalid: {problem[1]}")
+        return None
     names = ", ".join(list_outdated_fields(job))
     if not names:
         return None
     if status.state in TERMINAL:
         return f"The job completed before the change to {names} was applied. Delete the job and apply it again."
-    obstacle = _describe_obstacle(job) if _can_keep_pods(world) else None
-    return join_sentences(f"The change to {names} is not applied because {obstacle}") if obstacle else None
+    if _can_keep_pods(world) and (obstacle := _describe_obstacle(job)):
+        return join_sentences(f"The change to {names} is not applied because {obstacle}")
+    return None
 
 
 def must_defer_change(world: World) -> bool:

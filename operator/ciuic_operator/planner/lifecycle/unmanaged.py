@@ -12,8 +12,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.adapter import GroupOperation
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, ChangeGroup, DeletePod, EmitEvent, Plan
-from ciuic_operator.model.plan_builders import Notice, keep_state, make_plan, set_warning
+from ciuic_operator.model.plan import Action, ChangeGroup, EmitEvent, Plan
+from ciuic_operator.model.plan_builders import Notice, delete_pods, keep_state, make_plan, set_warning
 from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.model.status_limits import fit_to_schema
 from ciuic_operator.model.world import World
@@ -46,16 +46,16 @@ def _plan_stop(world: World) -> Plan | None:
             return None
         plan = keep_state(world)
     elif job.spec.run_policy.suspend or is_evicted or status.state is State.SUSPENDING:
-        state, reason = (State.SUSPENDING, Reason.SUSPENDING) if pods else (State.SUSPENDED, Reason.SUSPENDED)
+        state, reason = State.SUSPENDED, Reason.SUSPENDED
+        if pods:
+            state, reason = State.SUSPENDING, Reason.SUSPENDING
         message = "The job was evicted by its scheduler." if is_evicted else "The job is suspended."
         plan = make_plan(world, update_status(status, wait=None), state, reason, message)
     elif status.state is not State.SUSPENDED and (failure := enforce_deadlines(world)) is not None:
         plan = failure
     else:
         return None
-    actions: list[Action] = [
-        DeletePod(name=pod.name, uid=pod.uid, message="the job must stop") for pod in pods if not pod.deleting
-    ]
+    actions: list[Action] = [*delete_pods((pod for pod in pods if not pod.deleting), "the job must stop")]
     if not pods:  # The planner creates new groups once it can manage the job again.
         actions += [ChangeGroup(scheduler=scheduler, operation=GroupOperation.DELETE) for scheduler in groups]
     return replace(plan, actions=(*plan.actions, *actions))

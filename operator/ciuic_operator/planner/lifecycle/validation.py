@@ -54,16 +54,14 @@ def _has_deepspeed_error(job: Job) -> bool:
 
 def find_spec_problem(job: Job) -> tuple[Reason, str] | None:
     """Return the reason and message of the first problem with a job's spec, labels or annotations."""
-    problems = job.problems
+    if job.problems:
+        return job.problems[0]
     if (missing_store := find_missing_store_error(job.spec)) is not None:
-        problems = (*problems, (Reason.INVALID_SPEC, missing_store))
-    too_small = find_memory_tier_error(job)
-    if too_small is not None:
-        problems = (*problems, (Reason.MEMORY_TIER_TOO_SMALL, too_small))
+        return Reason.INVALID_SPEC, missing_store
+    if (too_small := find_memory_tier_error(job)) is not None:
+        return Reason.MEMORY_TIER_TOO_SMALL, too_small
     if job.spec.training is not None:
-        too_large = memory_estimate.find_model_size_error(
-            job.spec.training.with_deepspeed_overrides(job.spec.world_size), job.spec.min_world_size
-        )
-        if too_large is not None:
-            problems = (*problems, (Reason.INVALID_SPEC, too_large))
-    return next(iter(problems), None)
+        training = job.spec.training.with_deepspeed_overrides(job.spec.world_size)
+        if (too_large := memory_estimate.find_model_size_error(training, job.spec.min_world_size)) is not None:
+            return Reason.INVALID_SPEC, too_large
+    return None
