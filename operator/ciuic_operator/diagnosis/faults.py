@@ -24,8 +24,8 @@ from ciuic_api.wire.messages import (
     Report,
     RestoreFailure,
 )
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan_builders import Notice
+from ciuic_operator.model.plan import Notice
+from ciuic_operator.model.status import join_sentences
 from ciuic_operator.model.world import Pod, World, to_job_step
 
 from . import evictions, gpu_faults

@@ -7,8 +7,8 @@ also considered, and takes precedence over the catalog's remedy.
 from ciuic_api.gpu_recovery import DRAIN_AND_RESET, REQUIRED_REMEDIES, Remedy
 from ciuic_api.signatures import GPU_NEEDS_RECOVERY, Signature, find_signature, find_xid_signature
 from ciuic_api.wire.messages import Report
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan_builders import Notice
+from ciuic_operator.model.plan import Notice
+from ciuic_operator.model.status import join_sentences
 
 NO_OUTPUT_TIMEOUT_SECONDS = 300.0
 """After a GPU fault, ranks that do not report progress count as stalled once they have logged nothing for this long."""

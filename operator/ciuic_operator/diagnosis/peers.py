@@ -12,7 +12,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.signatures import MEGATRON_RERUN_REQUESTED
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_api.wire.pacing import HEARTBEAT_TIMEOUT_SECONDS
-from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.status import join_sentences
 from ciuic_operator.model.world import RECONNECT_SECONDS, World
 
 from .faults import Fault, get_pod_ip

@@ -14,7 +14,7 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import OUT_OF_MEMORY
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Actor, Report, Stack
-from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.status import join_sentences
 from ciuic_operator.model.world import World
 
 from .faults import Fault, describe_source, get_pod_ip, signal_name

@@ -1,18 +1,30 @@
-"""A Plan is the planner's output for one job: its new status, the actions to run and the directives for its agents."""
+"""A Plan is the planner's output for one job: its new status, the actions to run and the directives for its agents.
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+A plan either takes a step (`make_plan`), waits (`make_wait_plan`) or changes nothing (`keep_state`). A step is
+followed by another pass at once, so a rule cannot wait without naming a kind of wait, which has a deadline.
+"""
+
+import enum
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from ciuic_api.reasons import Reason, Severity
 from ciuic_api.schedulers.adapter import AnyScheduler, GroupOperation
-from ciuic_api.status.job import JobStatus
+from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.problems import MESSAGE_MAX, REMEDY_MAX, JobWarning, Problem
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 
-from .world import Pod
+from .status import find_warning, get_lineage_tip, replace_warning, set_state, timestamp, update_status
+from .world import Pod, World
+
+TRANSIENT_REASONS = frozenset(
+    {Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.PREPARING_PODS, Reason.SELECTING_CHECKPOINT}
+)
+"""These reasons describe normal waits of a few seconds. They appear in the job status but do not produce events."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,3 +132,186 @@ class Plan:
 
 
 PodBody = dict[str, Any]
+
+
+# Building plans
+
+
+class Notice(NamedTuple):
+    """A detector's findings about one occurrence of a problem."""
+
+    cause: str
+    """The cause, beginning with the most specific information. It includes neither the location nor the remedy."""
+    slot: int | None = None
+    rank: int | None = None
+    remedy: str | None = None
+    """A remedy that is more specific than the one in the catalog."""
+    findings: tuple[str, ...] = ()
+    """Stable identifiers of the separate problems in `cause`. A new one repeats the alert."""
+    pod: str | None = None
+    node: str | None = None
+    """By default, the pod and the node are those that currently hold `slot`."""
+
+
+def delete_pods(pods: Iterable[Pod], message: str, grace_seconds: int | None = None) -> tuple[DeletePod, ...]:
+    """Return the actions that delete pods. `message` is the cause, as a clause that follows "because"."""
+    return tuple(DeletePod(name=pod.name, uid=pod.uid, grace_seconds=grace_seconds, message=message) for pod in pods)
+
+
+def starting_state(status: JobStatus) -> State:
+    """Return the job state to show while ranks are starting: Restarting during a restart, otherwise Pending."""
+    return State.RESTARTING if status.state is State.RESTARTING else State.PENDING
+
+
+def make_plan(
+    world: World,
+    status: JobStatus,
+    state: State,
+    reason: Reason,
+    message: str | Notice,
+    *,
+    actions: tuple[Action, ...] = (),
+    urgent: bool = False,
+) -> Plan:
+    """Build a plan that takes a step. It sets the state, reason and message, and emits an event for a new reason.
+
+    Unless the reason is part of normal operation, the message also becomes `status.problem`.
+    """
+    problem = None
+    if isinstance(message, Notice):
+        problem = build_problem(world, reason, message)
+        message = problem.describe()
+    elif reason.entry.severity is not Severity.INFO:
+        problem = build_problem(world, reason, Notice(message))
+    before = world.job.status
+    # The next pass may follow at once only if it is certain to see the effect of this one.
+    is_immediate = urgent and not any(isinstance(action, CreatePod | DeletePod) for action in actions)
+    if status.start_time is None:
+        status = update_status(status, start_time=timestamp(world.now))
+    status = update_status(set_state(status, state, reason, message, world.now, world.job.generation), problem=problem)
+    if before.reason != str(reason) and reason not in TRANSIENT_REASONS:
+        actions = (*actions, EmitEvent(reason=reason, message=message))
+    return Plan(
+        reason=reason,
+        message=message,
+        status=status,
+        urgent=urgent or status.state is not before.state,
+        actions=actions,
+        recheck_after=0.0 if is_immediate else 1.0,
+    )
+
+
+def make_wait_plan(
+    world: World,
+    kind: WaitKind,
+    reason: Reason,
+    message: str | Notice,
+    *,
+    status: JobStatus | None = None,
+    state: State | None = None,
+    pods: Iterable[Pod] = (),
+    deadline: datetime | None = None,
+    actions: tuple[Action, ...] = (),
+    urgent: bool = False,
+    recheck_after: float = 5.0,
+) -> Plan:
+    """Build a plan that waits. `pods` are those that hold the job up, and `deadline` replaces the timeout of the kind.
+
+    By default, a job whose ranks have started keeps its state, and any other job is Pending or Restarting.
+    """
+    status = status or world.job.status
+    if state is None and status.ranks_started:
+        state = status.state
+    state = state or starting_state(status)
+    plan = make_plan(world, status, state, reason, message, actions=actions, urgent=urgent)
+    return replace(plan, waiting=Waiting(kind=kind, pods=tuple(pods), deadline=deadline), recheck_after=recheck_after)
+
+
+def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after: float = 1.0) -> Plan:
+    """Build a plan that leaves the job's state, reason and message as they are, and continues its current wait."""
+    status, waiting = world.job.status, None
+    if status.wait is not None:
+        waiting = Waiting(kind=status.wait.kind)
+    return Plan(
+        reason=Reason.parse(status.reason),
+        message=status.message,
+        status=status,
+        actions=actions,
+        recheck_after=recheck_after,
+        waiting=waiting,
+    )
+
+
+class Keep(enum.Enum):
+    KEEP = enum.auto()
+
+
+KEEP = Keep.KEEP
+Detection = Notice | Keep | None
+"""A Notice raises or updates a warning, and None clears it. KEEP leaves it as it is, for example for lack of evidence."""
+
+
+def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
+    """Complete a notice with the name and node of its pod, and with the catalog's remedy if it has none."""
+    pod_name, node = notice.pod or None, notice.node or None
+    if notice.slot is not None and notice.slot in world.current_pods:
+        pod = world.current_pods[notice.slot]
+        pod_name, node = pod_name or pod.name, node or pod.node
+    remedy = notice.remedy
+    if remedy is None and reason.entry.remedy is not None:
+        remedy = reason.entry.remedy.en
+    return Problem(
+        reason=str(reason),
+        cause=notice.cause[:MESSAGE_MAX],  # It is compared with the persisted text.
+        remedy=remedy and remedy[:REMEDY_MAX],
+        rank=notice.rank,
+        slot=notice.slot,
+        pod=pod_name,
+        node=node,
+    )
+
+
+def set_warning(world: World, status: JobStatus, reason: Reason, detection: Detection) -> JobStatus:
+    """Raise, update or clear a warning. Its event and its alert follow from the change in the status."""
+    current = find_warning(status, reason)
+    if detection is KEEP or (detection is None and current is None):
+        return status
+    if detection is None:
+        return replace_warning(status, reason, None)
+    assert reason.entry.alert is not None, f"the catalog entry of {reason} needs an `alert` to be a warning"
+    fields = dict(build_problem(world, reason, detection), findings=detection.findings)
+    if current is None:
+        return replace_warning(status, reason, JobWarning(**fields, since=timestamp(world.now)))
+    fields["diagnostics_uri"] = current.diagnostics_uri
+    return replace_warning(status, reason, current.model_copy(update=fields))
+
+
+def clear_stall(world: World, status: JobStatus) -> JobStatus:
+    """Clear the NoProgress warning, the diagnostics request and the backoff after ranks have made progress or exited."""
+    status = update_status(status, diagnostics_request_time=None, backoff=None)
+    return set_warning(world, status, Reason.NO_PROGRESS, None)
+
+
+def fail_job(world: World, status: JobStatus, reason: Reason, message: str | Notice) -> Plan:
+    """Build a plan that marks the job as Failed, after which only the user can start it again."""
+    status = update_status(clear_stall(world, status), completion_time=timestamp(world.now))
+    return make_plan(world, status, State.FAILED, reason, message, urgent=True)
+
+
+def next_attempt(world: World, status: JobStatus) -> JobStatus:
+    """Advance the job status to the next attempt. Its parent is the most recent attempt whose ranks actually started."""
+    return update_status(
+        clear_stall(world, status),
+        attempt=status.attempt + 1,
+        ranks_started=False,
+        stop=None,
+        unused_attempts=0,
+        parent=get_lineage_tip(status),
+        restored=None,
+    )
+
+
+def make_blocked_plan(world: World, reason: Reason, message: str | Notice) -> Plan:
+    """Build a plan which reports that ranks cannot start until the user acts or a dependency recovers."""
+    state = starting_state(world.job.status)
+    return make_wait_plan(world, WaitKind.INTERVENTION, reason, message, state=state)

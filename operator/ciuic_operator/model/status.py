@@ -1,15 +1,25 @@
-"""These pure helpers read and update a job's status, including its conditions, warnings and timestamps."""
+"""Pure helpers that read and update a job's status: its conditions, warnings, timestamps and messages.
 
+A status is immutable, so each update returns a copy. Before one is written, `fit_to_schema` shortens what is too long. The API
+server would otherwise reject the whole status, and since the operator persists before it acts, that would block a recovery.
+"""
+
+import functools
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from ciuic_api.reasons import Reason
+from ciuic_api.schema import Schema, Truncated
 from ciuic_api.status.job import CONDITION_STATES, MAX_LINEAGE_LINKS, TERMINAL, Condition, Failure, JobStatus, State
 from ciuic_api.status.problems import JobWarning
 from ciuic_api.status.waits import Wait
 from ciuic_api.wire.lineage import MAX_SKIPS, Attempt
+
+INT64_MAX = 2**63 - 1
+T = TypeVar("T", bound=Schema)
 
 
 def timestamp(time: datetime) -> str:
@@ -169,3 +179,75 @@ def has_ever_worked(status: JobStatus) -> bool:
     is_saved = status.last_committed is not None or status.last_checkpoint is not None
     has_checkpoint = is_saved and (status.ranks_started or bool(status.failure_history))
     return status.highest_step > 0 or has_checkpoint or status.min_uptime_reached
+
+
+# The limits of the schema
+
+
+def fit_to_schema(model: T, persisted: T | None = None) -> T:
+    """Return a validated copy in which strings keep their start, lists keep their end and integers fit into 64 bits.
+
+    Fields shared with `persisted` are known to fit and are skipped. Raises ValidationError for an unknown field or a value
+    of the wrong type, which `model_copy` does not detect.
+    """
+    if model is persisted:
+        return model
+    limits = _get_max_lengths(type(model))
+    known = vars(persisted) if persisted is not None else {}
+    fields = dict(vars(model))
+    for name, value in fields.items():
+        if value is not known.get(name):
+            fields[name] = _fit_value(value, limits.get(name))
+    return model.model_validate(fields)
+
+
+def _fit_value(value: Any, max_length: int | None = None) -> Any:
+    if type(value) is int:
+        return max(-INT64_MAX, min(value, INT64_MAX))
+    if isinstance(value, str):
+        return value[:max_length]
+    if isinstance(value, tuple):
+        if max_length:
+            value = value[-max_length:]
+        return tuple(_fit_value(item) for item in value)
+    if isinstance(value, Attempt):
+        return replace(value, skipped_samples=value.skipped_samples[-MAX_SKIPS:])
+    if isinstance(value, Schema):
+        return fit_to_schema(value)
+    return value
+
+
+@functools.cache
+def _get_max_lengths(model: type[Schema]) -> dict[str, int]:
+    return {
+        name: constraint.length
+        for name, field in model.model_fields.items()
+        for constraint in field.metadata
+        if isinstance(constraint, Truncated)
+    }
+
+
+# Messages
+
+
+def join_sentences(*parts: str) -> str:
+    """Join the non-empty parts as sentences, adding capitals and periods where they are missing.
+
+    Text from agents, the store and Kubernetes may be a fragment. A leading field path or identifier keeps its case.
+    """
+    sentences = []
+    for part in parts:
+        sentence = part.strip()
+        if not sentence:
+            continue
+        if re.match(r"[a-z]+ ", sentence):
+            sentence = sentence[0].upper() + sentence[1:]
+        if not sentence.endswith((".", "!", "?")):
+            sentence += "."
+        sentences.append(sentence)
+    return " ".join(sentences)
+
+
+def format_all_ranks(world_size: int) -> str:
+    """Return a sentence subject that refers to every rank of a job, such as "All 8 ranks"."""
+    return "Rank 0" if world_size == 1 else f"All {world_size} ranks"

@@ -37,7 +37,7 @@ from dataclasses import replace
 
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.status_limits import fit_to_schema
+from ciuic_operator.model.status import fit_to_schema
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.lifecycle.directives import add_requests, build_directives
 

@@ -44,10 +44,8 @@ from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import DrainedPod, Stop, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
 from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import make_wait_plan
-from ciuic_operator.model.status import parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.model.plan import Plan, make_wait_plan
+from ciuic_operator.model.status import join_sentences, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import RECONNECT_SECONDS, Agent, Pod, World
 from ciuic_operator.pods.builder import GRACE_SECONDS, drain_timeout_seconds, grace_seconds, termination_grace_seconds
 

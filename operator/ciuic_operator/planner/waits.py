@@ -18,12 +18,12 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State
 from ciuic_api.status.waits import Escalation, Wait, WaitKind
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Plan, Waiting
-from ciuic_operator.model.plan_builders import (
+from ciuic_operator.model.plan import (
     KEEP,
     Detection,
     Notice,
+    Plan,
+    Waiting,
     delete_pods,
     make_plan,
     set_warning,
@@ -33,6 +33,7 @@ from ciuic_operator.model.status import (
     find_warning,
     is_blocked,
     is_overdue,
+    join_sentences,
     parse_time,
     seconds_since,
     timestamp,

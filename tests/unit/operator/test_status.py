@@ -14,8 +14,7 @@ from ciuic_api.status.resume import MAX_QUARANTINED
 from ciuic_api.wire.messages import AgentFailure, Diagnostics, RankState
 from ciuic_operator import planner
 from ciuic_operator.model.revision import compute_revision
-from ciuic_operator.model.status import update_status
-from ciuic_operator.model.status_limits import fit_to_schema
+from ciuic_operator.model.status import fit_to_schema, update_status
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from tests.support.builders import (
     NOW,

@@ -26,10 +26,15 @@ from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import REMEDY_MAX
 from ciuic_api.status.resume import CAUSE_MAX, CONTINUED, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
 from ciuic_api.wire.messages import Finding, ResumeEvidence, StateVerdict
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
-from ciuic_operator.model.status import follows_failure, seconds_since, timestamp, update_last_failure, update_status
+from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan
+from ciuic_operator.model.status import (
+    follows_failure,
+    join_sentences,
+    seconds_since,
+    timestamp,
+    update_last_failure,
+    update_status,
+)
 from ciuic_operator.model.world import Job, World
 
 from .selection import CheckpointSelection

@@ -14,10 +14,18 @@ from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.adapter import AnyScheduler, GroupOperation
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, ChangeGroup, EmitEvent, Plan
-from ciuic_operator.model.plan_builders import clear_stall, delete_pods, keep_state, make_blocked_plan, make_wait_plan
-from ciuic_operator.model.status import seconds_since, update_status
+from ciuic_operator.model.plan import (
+    Action,
+    ChangeGroup,
+    EmitEvent,
+    Plan,
+    clear_stall,
+    delete_pods,
+    keep_state,
+    make_blocked_plan,
+    make_wait_plan,
+)
+from ciuic_operator.model.status import join_sentences, seconds_since, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.placement.quota import find_api_error, is_admitted, is_outdated, list_quota_holders

@@ -19,9 +19,9 @@ from ciuic_api.status.job import CapacityWait, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod, find_faults
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Plan, PromoteSpare
-from ciuic_operator.model.plan_builders import (
+from ciuic_operator.model.plan import (
+    Plan,
+    PromoteSpare,
     delete_pods,
     keep_state,
     make_blocked_plan,
@@ -30,7 +30,14 @@ from ciuic_operator.model.plan_builders import (
     next_attempt,
     starting_state,
 )
-from ciuic_operator.model.status import has_started_before, parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.model.status import (
+    has_started_before,
+    join_sentences,
+    parse_time,
+    seconds_since,
+    timestamp,
+    update_status,
+)
 from ciuic_operator.model.world import RECONNECT_SECONDS, Job, Pod, World
 from ciuic_operator.planner.placement.spares import list_warm_spares
 from ciuic_operator.planner.recovery.drain import can_save_checkpoint

@@ -12,10 +12,13 @@ from ciuic_api.wire.messages import AgentState, Report
 from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.hang_detection import find_stall
 from ciuic_operator.diagnosis.heartbeats import find_unreachable_pods
-from ciuic_operator.model.messages import format_all_ranks, join_sentences
-from ciuic_operator.model.plan import Action, DeleteJob, DeletePod, Plan, StopPod
-from ciuic_operator.model.plan_builders import (
+from ciuic_operator.model.plan import (
+    Action,
+    DeleteJob,
+    DeletePod,
     Notice,
+    Plan,
+    StopPod,
     clear_stall,
     fail_job,
     keep_state,
@@ -23,7 +26,14 @@ from ciuic_operator.model.plan_builders import (
     make_wait_plan,
     set_warning,
 )
-from ciuic_operator.model.status import has_ever_worked, seconds_since, timestamp, update_status
+from ciuic_operator.model.status import (
+    format_all_ranks,
+    has_ever_worked,
+    join_sentences,
+    seconds_since,
+    timestamp,
+    update_status,
+)
 from ciuic_operator.model.world import World, find_saved_checkpoint, get_run
 from ciuic_operator.planner.checkpoints.resume import describe_finished_run, list_evidence
 from ciuic_operator.planner.checkpoints.selection import get_committed_step, merge_attempts

@@ -9,8 +9,7 @@ from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES, may_still_be_stalled, seconds_until_stall
 from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import clear_stall, keep_state, make_plan, make_wait_plan
+from ciuic_operator.model.plan import Plan, clear_stall, keep_state, make_plan, make_wait_plan
 from ciuic_operator.model.status import get_restored_step, seconds_since, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS

@@ -10,12 +10,11 @@ from ciuic_api.training.compatibility import build_compatibility_key, describe_k
 from ciuic_api.wire.fingerprint import omit_field
 from ciuic_api.wire.lineage import MAX_SKIPS, Attempt, CheckpointId, collect_skips_since, select_run_id, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Preparation, Report, RunState, StoreState
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import (
+from ciuic_operator.model.plan import (
     KEEP,
     Detection,
     Notice,
+    Plan,
     delete_pods,
     fail_job,
     make_blocked_plan,
@@ -24,7 +23,7 @@ from ciuic_operator.model.plan_builders import (
     set_warning,
     starting_state,
 )
-from ciuic_operator.model.status import append_lineage_link, update_status
+from ciuic_operator.model.status import append_lineage_link, join_sentences, update_status
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.checkpoints.resume import begin_resume
 from ciuic_operator.planner.checkpoints.selection import (

@@ -13,9 +13,10 @@ from ciuic_api.spec.mutability import REPLACES_PODS
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.model.goodput import record_suspension
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, EmitEvent, Plan
-from ciuic_operator.model.plan_builders import (
+from ciuic_operator.model.plan import (
+    Action,
+    EmitEvent,
+    Plan,
     clear_stall,
     delete_pods,
     keep_state,
@@ -24,7 +25,14 @@ from ciuic_operator.model.plan_builders import (
     next_attempt,
 )
 from ciuic_operator.model.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
-from ciuic_operator.model.status import find_warning, parse_time, set_observed_generation, timestamp, update_status
+from ciuic_operator.model.status import (
+    find_warning,
+    join_sentences,
+    parse_time,
+    set_observed_generation,
+    timestamp,
+    update_status,
+)
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.checkpoints.snapshots import UploadHealth
 from ciuic_operator.planner.placement.pods import get_termination_deadline

@@ -11,11 +11,18 @@ from dataclasses import replace
 from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.adapter import GroupOperation
 from ciuic_api.status.job import TERMINAL, State
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, ChangeGroup, EmitEvent, Plan
-from ciuic_operator.model.plan_builders import Notice, delete_pods, keep_state, make_plan, set_warning
-from ciuic_operator.model.status import find_warning, update_status
-from ciuic_operator.model.status_limits import fit_to_schema
+from ciuic_operator.model.plan import (
+    Action,
+    ChangeGroup,
+    EmitEvent,
+    Notice,
+    Plan,
+    delete_pods,
+    keep_state,
+    make_plan,
+    set_warning,
+)
+from ciuic_operator.model.status import find_warning, fit_to_schema, join_sentences, update_status
 from ciuic_operator.model.world import World
 
 from .completion import enforce_deadlines

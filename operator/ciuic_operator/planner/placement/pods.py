@@ -23,10 +23,11 @@ from ciuic_operator.diagnosis.pending_pods import (
     explain_pending_pod,
     find_rejection_remedy,
 )
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, CreatePod, Plan
-from ciuic_operator.model.plan_builders import (
+from ciuic_operator.model.plan import (
+    Action,
+    CreatePod,
     Notice,
+    Plan,
     delete_pods,
     keep_state,
     make_blocked_plan,
@@ -34,7 +35,7 @@ from ciuic_operator.model.plan_builders import (
     make_wait_plan,
     starting_state,
 )
-from ciuic_operator.model.status import seconds_since, update_status
+from ciuic_operator.model.status import join_sentences, seconds_since, update_status
 from ciuic_operator.model.world import STUCK_POD_SECONDS, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import (
     is_pod_unhealthy,

@@ -21,11 +21,17 @@ from ciuic_api.status.job import TERMINAL
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.heartbeats import is_silent
 from ciuic_operator.model.memoization import cache_per_instance
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Action, CreatePod, Plan, PromoteSpare
-from ciuic_operator.model.plan_builders import delete_pods, make_blocked_plan, make_wait_plan
+from ciuic_operator.model.plan import (
+    Action,
+    CreatePod,
+    Plan,
+    PromoteSpare,
+    delete_pods,
+    make_blocked_plan,
+    make_wait_plan,
+)
 from ciuic_operator.model.revision import list_outdated_fields
-from ciuic_operator.model.status import update_status
+from ciuic_operator.model.status import join_sentences, update_status
 from ciuic_operator.model.world import Job, Pod, World
 from ciuic_operator.pods.builder import build_common_pod
 

@@ -16,12 +16,22 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import INACTIVE_STATES, ExclusionReason, JobStatus, State
 from ciuic_operator.diagnosis.faults import describe_unusable_pod
 from ciuic_operator.diagnosis.pending_pods import ACTION_REQUIRED_REASONS, explain_pending_pod
-from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.node_signals import Signal
-from ciuic_operator.model.plan import Action, CreatePod, EmitEvent, Plan, PromoteSpare
-from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, delete_pods, make_plan, starting_state
+from ciuic_operator.model.plan import (
+    KEEP,
+    Action,
+    CreatePod,
+    Detection,
+    EmitEvent,
+    Notice,
+    Plan,
+    PromoteSpare,
+    delete_pods,
+    make_plan,
+    starting_state,
+)
 from ciuic_operator.model.revision import list_outdated_fields
-from ciuic_operator.model.status import find_warning, update_status
+from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import list_pods_to_move
 from ciuic_operator.pods.builder import GRACE_SECONDS, assume_upload_seconds

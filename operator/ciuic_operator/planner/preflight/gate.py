@@ -17,17 +17,16 @@ from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.preflight import GpuFact, Interface, Preflight, PreflightMode, PreflightProblem, Severity
 from ciuic_operator.diagnosis.faults import Fault, describe_preflight_failure, find_gpu_faults
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import (
+from ciuic_operator.model.plan import (
     Notice,
+    Plan,
     delete_pods,
     make_blocked_plan,
     make_plan,
     make_wait_plan,
     starting_state,
 )
-from ciuic_operator.model.status import has_started_before, update_status
+from ciuic_operator.model.status import has_started_before, join_sentences, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import is_store_stale, startup_wait_seconds
 from ciuic_operator.planner.placement.node_exclusion import (

@@ -18,8 +18,7 @@ from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Quarantined
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.status import update_status
+from ciuic_operator.model.status import join_sentences, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.saved_progress import measure_progress
 from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, get_quarantined

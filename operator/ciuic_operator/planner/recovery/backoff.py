@@ -17,8 +17,7 @@ from ciuic_api.signatures import SERVICE_UNAVAILABLE, find_signature
 from ciuic_api.status.job import Failure, JobStatus, RestartBackoff, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import make_wait_plan
+from ciuic_operator.model.plan import Plan, make_wait_plan
 from ciuic_operator.model.status import has_ever_worked, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.saved_progress import list_failures_without_progress

@@ -27,8 +27,7 @@ from ciuic_api.signatures import NODE_OUT_OF_MEMORY, SERVICE_UNAVAILABLE, Scope
 from ciuic_api.status.job import JobStatus, Repair, RepairAction
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.faults import Fault, find_faults, find_gpu_faults
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import make_wait_plan
+from ciuic_operator.model.plan import Plan, make_wait_plan
 from ciuic_operator.model.status import has_ever_worked, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.saved_progress import find_stuck_failures

@@ -25,11 +25,10 @@ from ciuic_operator.diagnosis.hang_detection import (
     find_stalled_command,
 )
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import Notice, make_wait_plan, set_warning
+from ciuic_operator.model.plan import Notice, Plan, make_wait_plan, set_warning
 from ciuic_operator.model.status import (
     find_warning,
+    join_sentences,
     seconds_since,
     timestamp,
     update_status,

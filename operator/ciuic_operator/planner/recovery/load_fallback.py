@@ -24,9 +24,8 @@ from ciuic_api.status.resume import CAUSE_MAX, MAX_QUARANTINED, LoadFallback, Re
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import PinOrders
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan_builders import Notice
-from ciuic_operator.model.status import get_restored_step, update_status
+from ciuic_operator.model.plan import Notice
+from ciuic_operator.model.status import get_restored_step, join_sentences, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import list_evidence
 from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision, select_checkpoint

@@ -20,8 +20,13 @@ from ciuic_api.status.resume import START_CAUSE_MAX, Start, StartKind
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import ForkPoint
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.status import follows_failure, list_failures_since_start, update_last_failure, update_status
+from ciuic_operator.model.status import (
+    follows_failure,
+    join_sentences,
+    list_failures_since_start,
+    update_last_failure,
+    update_status,
+)
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.saved_progress import find_stuck_failures
 

@@ -14,10 +14,8 @@ from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, DrainDeadline, JobSt
 from ciuic_api.status.problems import MAX_FINDINGS, NO_OUTPUTS
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import CheckpointUse, Report
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import EmitEvent, Plan
-from ciuic_operator.model.plan_builders import KEEP, Detection, Notice
-from ciuic_operator.model.status import find_warning, is_overdue, update_last_failure, update_status
+from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan
+from ciuic_operator.model.status import find_warning, is_overdue, join_sentences, update_last_failure, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, get_save_cost_milliseconds, saves_on_request
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds

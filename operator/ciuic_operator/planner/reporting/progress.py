@@ -22,18 +22,17 @@ from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineag
 from ciuic_api.wire.messages import Metrics, Report, Tier
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.diagnosis.stragglers import detect_straggler
-from ciuic_operator.model.messages import join_sentences
 from ciuic_operator.model.phase_timeouts import (
     hash_timing_fields,
     shrink_step_duration,
     update_longest_pause,
     update_phase_durations,
 )
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import Notice, set_warning
+from ciuic_operator.model.plan import Notice, Plan, set_warning
 from ciuic_operator.model.status import (
     find_warning,
     get_lineage_tip,
+    join_sentences,
     replace_warning,
     set_observed_generation,
     timestamp,

@@ -6,10 +6,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.pod.settings import RdmaMode
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.wire.messages import Transport, TransportUse
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import Plan
-from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, fail_job
-from ciuic_operator.model.status import find_warning, update_status
+from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan, fail_job
+from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import World
 
 

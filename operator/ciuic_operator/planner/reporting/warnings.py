@@ -35,10 +35,8 @@ from ciuic_operator.diagnosis.heartbeats import (
 )
 from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines, requires_action
 from ciuic_operator.diagnosis.stragglers import describe_straggler
-from ciuic_operator.model.messages import join_sentences
-from ciuic_operator.model.plan import EmitEvent, Plan
-from ciuic_operator.model.plan_builders import KEEP, Detection, Notice, set_warning
-from ciuic_operator.model.status import find_warning, update_status
+from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan, set_warning
+from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import check_resume
 from ciuic_operator.planner.lifecycle.suspension import describe_deferred_update

@@ -8,8 +8,8 @@ import pytest
 from ciuic_api.reasons import WARNINGS, Reason, Severity, Text, suggest_command
 from ciuic_api.spec.alerts import AlertRoute
 from ciuic_api.status.job import JobStatus
-from ciuic_operator.model.plan_builders import Notice, set_warning
-from ciuic_operator.model.status_limits import fit_to_schema
+from ciuic_operator.model.plan import Notice, set_warning
+from ciuic_operator.model.status import fit_to_schema
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from tests.support.builders import NOW, job, status, world
 

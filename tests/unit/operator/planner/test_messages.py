@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_operator.model.messages import join_sentences
+from ciuic_operator.model.status import join_sentences
 
 
 @pytest.mark.parametrize(
