@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from ciuic_api import signatures
 from ciuic_api.reasons import Reason
+from ciuic_api.schema import quantity_bytes
 from ciuic_api.signatures import Scope, Signature, find_signature
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.wire.lineage import CheckpointId
@@ -28,7 +29,7 @@ from ciuic_operator.model.plan import Notice
 from ciuic_operator.model.status import join_sentences
 from ciuic_operator.model.world import Pod, World, to_job_step
 
-from . import evictions, gpu_faults
+from . import gpu_faults
 
 DISRUPTIONS = frozenset(
     {
@@ -75,6 +76,16 @@ MEGATRON_SIGNATURES = (
 EXTERNAL_EXIT_CODES = (-signal.SIGKILL, -signal.SIGTERM, -signal.SIGBUS, UNKNOWN_SIGNAL_EXIT_CODE, STOPPED_EXIT_CODE)
 MAX_NAME_LENGTH = 64
 _EXCEPTION = re.compile(r"[\w.]*(Error|Exception)\b")
+VOLUME_LIMIT_PATTERN = re.compile(r'Usage of EmptyDir volume "(?P<name>[^"]+)" exceeds the limit')
+CONTAINER_LIMIT_PATTERN = re.compile(
+    r"exceeded its local ephemeral storage limit|ephemeral local storage usage exceeds the total limit"
+)
+_BYTES = r"(\d+(?:k|[KMGTP]i|[MGTP])?)"
+PRESSURE_PATTERN = re.compile(rf"low on resource: (ephemeral-storage|memory)\. Threshold quantity: {_BYTES}, ")
+USAGE_PATTERN = re.compile(rf"Container (\S+) was using {_BYTES}, request is {_BYTES}, has larger consumption of ")
+"""A container is blamed for the pressure on its node if it exceeds its request by more than the eviction threshold."""
+VOLUME_SIZE_FIELDS = {"cache": "cache.size"}
+"""These spec fields set the size limits of disk-backed volumes. Memory-backed volumes cannot exceed their limits."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -271,7 +282,7 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
     # The taint may come from a node failure or from an administrator.
     by_taint = pod.status_reason == "DeletionByTaintManager"
     has_no_node = pod.status_reason == "DeletionByPodGC"  # The node was removed from the cluster.
-    if remedy := evictions.suggest_remedy(pod.status_message):
+    if remedy := _suggest_eviction_remedy(pod.status_message):
         reason, outcome = Reason.RESOURCES_EXCEEDED, f"was evicted: {pod.status_message}"
     elif pod.status_reason in EVICTIONS:
         if pod.status_message:
@@ -471,3 +482,23 @@ def signal_name(number: int) -> str:
         return signal.Signals(number).name
     except ValueError:
         return f"signal {number}"
+
+
+# Evictions that a replacement pod would repeat
+
+
+def _suggest_eviction_remedy(message: str) -> str:
+    """Return advice for a kubelet eviction message, or an empty string if the pod did not cause its own eviction.
+
+    The kubelet gives the same reason for a pod's own use of disk or memory as for node pressure, so only its message tells.
+    """
+    if volume := VOLUME_LIMIT_PATTERN.search(message):
+        name = volume["name"]
+        return f"raise {VOLUME_SIZE_FIELDS.get(name, f'the sizeLimit of volume {name} in spec.podTemplate')}, or write less there"
+    if CONTAINER_LIMIT_PATTERN.search(message):
+        return "raise limits.ephemeral-storage in spec.resources, or write less to its disk"
+    if pressure := PRESSURE_PATTERN.search(message):
+        for container, used, requested in USAGE_PATTERN.findall(message):
+            if quantity_bytes(used) - quantity_bytes(requested) > quantity_bytes(pressure[2]):
+                return f"use less, or set requests.{pressure[1]} of container {container} in spec.podTemplate to what it needs"
+    return ""

@@ -27,7 +27,7 @@ from ciuic_api.status.job import (
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
-from ciuic_operator.diagnosis.peers import find_root_cause, is_root_cause_pending, make_lost_pod_fault
+from ciuic_operator.diagnosis.root_cause import find_root_cause, is_root_cause_pending, make_lost_pod_fault
 from ciuic_operator.model.goodput import format_timestamp
 from ciuic_operator.model.plan import Plan, build_problem, fail_job, keep_state, make_plan, next_attempt
 from ciuic_operator.model.status import join_sentences, seconds_since, timestamp, update_last_failure, update_status

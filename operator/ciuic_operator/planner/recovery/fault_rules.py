@@ -19,7 +19,7 @@ from ciuic_api.wire.messages import Launch
 from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
 from ciuic_operator.diagnosis.log_rules import LogMatch, find_matches, find_missing_lines, requires_action
-from ciuic_operator.diagnosis.peers import MISSED_HEARTBEAT_SECONDS, blame_peer, make_lost_pod_fault
+from ciuic_operator.diagnosis.root_cause import MISSED_HEARTBEAT_SECONDS, blame_peer, make_lost_pod_fault
 from ciuic_operator.model.plan import Plan, build_problem, delete_pods, make_plan, next_attempt, starting_state
 from ciuic_operator.model.status import join_sentences, update_last_failure, update_status
 from ciuic_operator.model.world import World
