@@ -12,7 +12,7 @@ from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Node, World
-from ciuic_operator.planner.recovery.backoff import MAX_BACKOFF_SECONDS, OUTAGE_BACKOFF_SECONDS, OUTAGE_SECONDS
+from ciuic_operator.planner.recovery.failure_policy import MAX_BACKOFF_SECONDS, OUTAGE_BACKOFF_SECONDS, OUTAGE_SECONDS
 from tests.support.builders import (
     NOW,
     PODS,
