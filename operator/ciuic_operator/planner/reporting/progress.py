@@ -1,11 +1,18 @@
-"""Aggregates the agents' reports into the job status."""
+"""Aggregates the agents' reports into the job status, before any rule runs.
 
+Reports are kept only in memory. Whatever a later pass or a user needs from them, such as steps, metrics, checkpoints and phase
+durations, is copied into the status here. A value that no pod reports at the moment usually stays as it was.
+"""
+
+import shlex
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
 
 from ciuic.protocol.named_values import is_valid_name
 from ciuic.protocol.records import merge_adapter_uses
+from ciuic.protocol.variables import DIRECTORY_ENV, build_resume_variables
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.status.job import (
     MAX_STATUS_METRICS,
     TERMINAL,
@@ -17,7 +24,7 @@ from ciuic_api.status.job import (
     StoreUsage,
 )
 from ciuic_api.status.problems import Problem
-from ciuic_api.status.resume import ResumeOutcome
+from ciuic_api.status.resume import COMMAND_MAX, RestartPreview, ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Metrics, Report, Tier
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
@@ -39,7 +46,7 @@ from ciuic_operator.model.status import (
     update_last_failure,
     update_status,
 )
-from ciuic_operator.model.world import RECONNECT_SECONDS, World, find_ray_leader, get_counting_origin, get_run
+from ciuic_operator.model.world import RECONNECT_SECONDS, Job, World, find_ray_leader, get_counting_origin, get_run
 from ciuic_operator.planner.checkpoints.requests import update_saves
 from ciuic_operator.planner.checkpoints.resume import assess_resume
 from ciuic_operator.planner.checkpoints.selection import (
@@ -52,10 +59,11 @@ from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHe
 from ciuic_operator.planner.placement.flagged_nodes import refresh_exclusions
 from ciuic_operator.planner.placement.node_exclusion import update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
+from ciuic_operator.planner.recovery.load_fallback import has_abandoned_resumes
 from ciuic_operator.planner.recovery.manual_restart import accept_restart_request
-from ciuic_operator.planner.reporting.restart_preview import preview_restart
 
 MAX_METRIC_VALUE = 1e15
+WORD_MAX = 256
 
 
 def aggregate_reports(world: World) -> JobStatus:
@@ -73,7 +81,7 @@ def aggregate_reports(world: World) -> JobStatus:
     status = _update_steps(world, status)
     status = _update_checkpoints(world, status)
     status = update_saves(world.with_status(status))
-    status = update_status(status, on_restart=preview_restart(world.job, status, reports.get(0)))
+    status = update_status(status, on_restart=_preview_restart(world.job, status, reports.get(0)))
     status = _update_phase_durations(world, status)
     status = _update_diagnostics_uris(status, reports)
     status = _update_adapters(status, world.attempt_reports)
@@ -337,3 +345,40 @@ def _find_diagnostics_uri(
 
 def _make_checkpoint_record(checkpoint: CheckpointId, tier: Tier, world: World) -> ObservedCheckpoint:
     return ObservedCheckpoint(step=checkpoint.step, attempt=checkpoint.attempt, tier=tier, at=timestamp(world.now))
+
+
+# The preview of a restart
+
+
+def _preview_restart(job: Job, status: JobStatus, leader: Report | None) -> RestartPreview | None:
+    """Describe what a restart of a custom script would run and load, so that a mistake shows before the first failure."""
+    settings = job.spec.checkpoint
+    if settings is None or job.spec.command is None or status.last_checkpoint is None or status.state is State.COMPLETE:
+        return None
+    if leader is None or leader.checkpoint_use is None or leader.attempt != status.attempt or not status.ranks_started:
+        return status.on_restart
+    newest, words = leader.checkpoint_use.newest, job.spec.full_command
+    variables, path, adapter = build_resume_variables("", None), None, None
+    if newest is not None:
+        variables, path = build_resume_variables(newest.path, newest.step), newest.path[:COMMAND_MAX]
+        words = (*words, *build_resume_args(job.spec))
+        is_doubted = any(finding.affects_resume for finding in leader.checkpoint_use.findings)
+        if settings.automatic_resume and not has_abandoned_resumes(status) and not is_doubted:
+            adapter = newest.framework or None
+    if CheckpointId(status.last_checkpoint.step, status.last_checkpoint.attempt) in leader.automatic_checkpoints:
+        path = None
+    variables[DIRECTORY_ENV] = settings.directory or ""
+    shown = []
+    for word in words:
+        for name, value in variables.items():  # Other variables may hold secrets.
+            word = word.replace(f"$({name})", value)
+        shown.append(_shorten(word, WORD_MAX))
+    return RestartPreview(command=_shorten(shlex.join(shown), COMMAND_MAX), path=path, adapter=adapter)
+
+
+def _shorten(text: str, limit: int) -> str:
+    """Leave out the middle, because the end of a command has the resume arguments."""
+    if len(text) <= limit:
+        return text
+    half = (limit - 1) // 2
+    return f"{text[:half]}…{text[-half:]}"
