@@ -74,7 +74,7 @@ class EmitEvent:
 
     @property
     def warning(self) -> bool:
-        """Whether the event has the type Warning instead of Normal."""
+        """Return whether the event has the type Warning instead of Normal."""
         return self.is_problem or self.reason.entry.severity is not Severity.INFO
 
 

@@ -72,9 +72,8 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
     if common.save is not None or _is_saving(status) or was_waiting_for_peers:
         for slot, agent in world.terminating_agents.items():
             if slot not in by_slot:
-                by_pod[agent.pod_uid] = replace(
-                    common, run=False, slot=slot, claim=slot == 0 and _should_claim_run(world)
-                )
+                should_claim = slot == 0 and _should_claim_run(world)
+                by_pod[agent.pod_uid] = replace(common, run=False, slot=slot, claim=should_claim)
     if world.spares:
         by_pod |= _build_spare_directives(world, common)
     return by_pod
@@ -94,7 +93,7 @@ def add_requests(plan: Plan, directives: dict[str, Directive]) -> dict[str, Dire
     return extended
 
 
-# What differs between pods
+# The parts that differ between pods
 
 
 def _build_slot_directives(world: World, common: Directive) -> dict[int, Directive]:
@@ -207,7 +206,7 @@ def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
     return {slot: tuple(filter(None, peers)) for slot, peers in enumerate(peers_by_slot)}
 
 
-# What all pods have in common
+# The part that all pods share
 
 
 def _build_common_directive(world: World) -> Directive:

@@ -8,8 +8,8 @@ The limits read `status.failureHistory`. It is bounded, so it keeps the newest e
 
 Backoff
 -------
-Restarts are delayed so that an outage of a shared service fails no job.
-A first restart is always immediate. Two kinds of repeated failure without progress are delayed:
+A first restart is always immediate. So that an outage of a shared service fails no job, two kinds of repeated failure without
+progress are delayed:
 
 - Symptoms of an outage, such as connection errors and hangs, back off from one minute to five, with jitter. For
   OUTAGE_SECONDS after the first one, they do not count toward the job's limits. After that, they are ordinary failures.
