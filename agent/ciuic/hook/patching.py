@@ -1,4 +1,9 @@
-"""Helpers that extend the user's libraries without importing them and without raising errors in the user's code."""
+"""Extends the user's libraries without importing them, and without raising errors in the user's code.
+
+`after_import` waits until the script has imported a module. Its callback then observes a function with `before_call` or
+`after_call`, or takes control of it with `wrap`. Only `wrap` does not protect the script from a bug, so its wrappers do their
+own work in functions that are `guarded`.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +55,20 @@ def is_compiling() -> bool:
     return bool(check())
 
 
+def is_capturing() -> bool:
+    """Return whether the script is recording a CUDA graph. Reading a tensor would then be an error."""
+    cuda = sys.modules["torch"].cuda
+    return bool(cuda.is_initialized() and cuda.is_current_stream_capturing())
+
+
+def find_distributed() -> Any:
+    """Return `torch.distributed` if the script has joined a process group, and otherwise None."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+        return distributed
+    return None
+
+
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
     """Replace a function or method with `around(original, *args, **kwargs)`, if this version of the library has it."""
     original = getattr(owner, name, None)
@@ -70,6 +89,18 @@ def before_call(owner: Any, name: str, callback: Callable[..., object]) -> None:
     def around(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         notify(*args, **kwargs)
         return original(*args, **kwargs)
+
+    wrap(owner, name, around)
+
+
+def after_call(owner: Any, name: str, callback: Callable[..., object]) -> None:
+    """Pass the arguments of each call of a function or method to a guarded callback, once it has returned without an error."""
+    notify = guarded(callback)
+
+    def around(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        notify(*args, **kwargs)
+        return result
 
     wrap(owner, name, around)
 
@@ -121,14 +152,20 @@ class _Finder:
             return None
         self._searching.add(name)
         try:
-            specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if hasattr(finder, "find_spec"))
-            spec = next(filter(None, specs), None)
+            spec = _ask_all_finders(name, path, target)
         finally:
             self._searching.discard(name)
         if spec is not None and hasattr(spec.loader, "exec_module"):
             loader: Any = _Loader(spec)
             spec.loader = loader
         return spec
+
+
+def _ask_all_finders(name: str, path: Any, target: ModuleType | None) -> ModuleSpec | None:
+    for finder in sys.meta_path:
+        if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
+            return spec
+    return None
 
 
 class _Loader:

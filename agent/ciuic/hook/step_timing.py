@@ -79,6 +79,12 @@ def count_collectives() -> int:
     return total
 
 
+def find_backward_function(autograd: Any) -> str:
+    """Return the name of the function in `torch.autograd` that is wrapped to observe a backward pass."""
+    # torch.compile recognizes the public functions by identity. PyTorch 2.2 has no private one below them.
+    return "_engine_run_backward" if hasattr(autograd, "_engine_run_backward") else "backward"
+
+
 def _list_groups() -> list[Any]:
     world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
     return list(getattr(world, "pg_map", ()))
@@ -154,8 +160,7 @@ class _Sample:
         for owner, name in _list_blocking_calls(self._torch):
             self._patches.add(owner, name, functools.partial(self._run_call, name))
         autograd = self._torch.autograd
-        name = "_engine_run_backward" if hasattr(autograd, "_engine_run_backward") else "backward"
-        self._patches.add(autograd, name, functools.partial(self._run_call, "backward"))
+        self._patches.add(autograd, find_backward_function(autograd), functools.partial(self._run_call, "backward"))
         if may_hook_modules:
             modules = self._torch.nn.modules.module
             modules._global_forward_pre_hooks[_HOOK_ID] = functools.partial(_enter_module, self)
@@ -185,6 +190,7 @@ class _Sample:
         return event
 
     def _end_segment(self, kind: _Kind | None = None) -> None:
+        """End the current segment. Without `kind`, that follows from where the step is. One that has waited is excluded."""
         if kind is None and self._depth:
             kind = _Kind.COMPUTE
         elif kind is None:  # Sharded optimizers divide their work unevenly.
@@ -202,8 +208,9 @@ class _Sample:
         """End the current segment, and decide the kind of the time outside of the model that led up to this operation."""
         self._end_segment()
         self.operations[name] = None
-        undecided = self._kinds[self._first_undecided :]
-        self._kinds[self._first_undecided :] = [preceding if kind is _Kind.OUTSIDE else kind for kind in undecided]
+        for index in range(self._first_undecided, len(self._kinds)):
+            if self._kinds[index] is _Kind.OUTSIDE:
+                self._kinds[index] = preceding
         self._first_undecided = len(self._kinds)
 
     def enter_module(self) -> None:
@@ -233,7 +240,8 @@ class _Sample:
     def _describe_work(self, module: Any, values: tuple[Any, ...]) -> None:
         kind = type(module)
         # The shapes of parameters change while they are sharded, but the description of a standard layer does not.
-        self._layers.add(kind.__name__ + (module.extra_repr() if kind.__module__.startswith("torch.nn.") else ""))
+        description = module.extra_repr() if kind.__module__.startswith("torch.nn.") else ""
+        self._layers.add(kind.__name__ + description)
         for value in values:
             if isinstance(value, self._torch.Tensor):
                 self._size += value.numel()
@@ -295,7 +303,10 @@ class _Sample:
         for kind, segments in itertools.groupby(self._kinds):
             start, index = self._marks[index], index + len(list(segments))
             end = self._marks[index]
-            seconds[kind] += end - start if self._stream is None else start.elapsed_time(end) / 1000
+            if self._stream is None:
+                seconds[kind] += end - start
+            else:
+                seconds[kind] += start.elapsed_time(end) / 1000
         workload = zlib.crc32(repr((sorted(self._layers), list(self.operations))).encode())
         own_seconds = seconds[_Kind.COMPUTE] + seconds[_Kind.OUTSIDE] + seconds[_Kind.DATA]
         return Measurement(workload, self._size, own_seconds, seconds[_Kind.DATA], sum(seconds.values()))
@@ -390,6 +401,7 @@ class StepTimer:
 
     @guarded
     def complete_step(self) -> None:
+        """End the sample of the step that has just completed, publish an earlier one, and start the next if it is due."""
         if self._is_compiled and _is_below_compiled_call():
             return
         if self._sample is not None:

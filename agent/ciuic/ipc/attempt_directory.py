@@ -11,6 +11,7 @@ and each outlives a process that hangs or is killed.
 from __future__ import annotations
 
 import enum
+import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,6 +30,11 @@ class RankVariables:
     """An instruction with the CIUIC_ variables of each local rank, because a launcher gives all workers the same ones."""
 
     environs: tuple[dict[str, str], ...] = ()
+
+
+def get_attempt_dir() -> Path:
+    """Return the directory of the attempt to which this process belongs. Raises KeyError if it belongs to none."""
+    return Path(os.environ[ATTEMPT_DIR])
 
 
 def write_instruction(directory: Path, instruction: object, pid: int = 0) -> None:
