@@ -2,8 +2,8 @@
 
 Lifecycle of a stage
 --------------------
-1. `begin_stage`, before the framework looks for a checkpoint. It returns the checkpoint to load, if that is safe. The
-   framework loads it within `loading`, so that the job can fall back from a checkpoint that raises an error.
+1. `begin_stage`, before the framework looks for a checkpoint. It returns the checkpoint to load, if `training_stages` finds
+   that safe. The framework loads it within `loading`, so that the job can fall back from a checkpoint that raises an error.
 2. `report_load` for what was loaded. `heartbeats.begin_training` then reports the step at which training really began,
    and `begin_update` compares the training state with the digest of its save.
 3. `begin_save` and `finish_save` around each save, or `saving` if both happen in one call.
@@ -12,20 +12,21 @@ Lifecycle of a stage
 A library that does not own the loop reports only loads and saves. Calls may be nested, as when a trainer saves through an
 engine. The agent then takes the save to be finished when the outermost call is.
 
+Each call updates the `Observations` in this process's record, which the agent polls. The agent's own part, such as the restored
+checkpoint and its digests, arrives in the `Briefing`.
+
 Invariants
 ----------
 - No method raises an error in the script, except `fetch_ranges` and `begin_update`, after which it cannot continue correctly.
 - Every wait for the agent has a deadline, after which the script continues.
-- All ranks choose the same checkpoint and offset without communicating, because they have the same briefing.
 """
 
 from __future__ import annotations
 
+import math
 import os
-import sys
 import threading
 import time
-import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -35,15 +36,15 @@ from typing import Any, Union
 
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes, ray_cluster
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, read_instruction
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir, read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Digest, Observations, Save, Scope, TrainingStage
-from ciuic.ipc.files import read_json, write_json
 from ciuic.protocol.records import Finding
 
 from . import training_stages
-from .patching import after_fork, guarded, log
+from .patching import after_fork, find_distributed, get_argument, guarded, log, wrap
 from .pending_files import pending_files
 from .state_digest import StateTracker
+from .training_stages import NO_BRIEFING, TRIAL_SUFFIX, CauseAndRemedy, NewStage
 
 PathLike = Union[str, "os.PathLike[str]"]
 
@@ -68,41 +69,51 @@ class CheckpointEvents:
     def reset(self) -> None:
         self._lock = threading.RLock()
         self._observations = Observations()
-        self._depth = threading.local()
+        self._thread = threading.local()
+        """Its `is_saving` tells whether the current thread is within a save, so that a nested one is not reported."""
         self._has_unsecured_save = False
+        """Whether the agent may have yet to link or copy the files of the last save."""
         self._failed_saves: list[str] = []
         self._job_step = 0
         self._leads = False
         self._is_loading = False
         """Whether the running stage was given a checkpoint, and has not completed a step since."""
-        self._refusal: tuple[str, str] | None = None
+        self._refusal: CauseAndRemedy | None = None
         """The cause and the remedy if the running stage was not given the progress that an earlier attempt had saved."""
-        self.resume_obstacle: tuple[str, str] | None = None
+        self.resume_obstacle: CauseAndRemedy | None = None
         """The cause and the remedy if no checkpoint of the running stage will be loaded for it."""
         self._step_at_last_save = 0
         self._is_own_resume = False
         """Whether the script has itself asked for a checkpoint."""
-        self.__dict__.pop("_briefing", None)
-        self.__dict__.pop("state", None)
-
-    @property
-    def _attempt_dir(self) -> Path:
-        return Path(os.environ[ATTEMPT_DIR])
+        vars(self).pop("_briefing", None)
+        self._forget_state()
 
     @cached_property
-    def _briefing(self) -> Briefing | None:
-        return read_instruction(self._attempt_dir, Briefing) if ATTEMPT_DIR in os.environ else None
+    def _briefing(self) -> Briefing:
+        if ATTEMPT_DIR not in os.environ:
+            return NO_BRIEFING
+        return read_instruction(get_attempt_dir(), Briefing) or NO_BRIEFING
+
+    @property
+    def _is_enabled(self) -> bool:
+        """Whether the agent manages checkpoint directories for this job, and so reads the reports and answers."""
+        return self._briefing is not NO_BRIEFING
 
     @cached_property
     def state(self) -> StateTracker:
         """The training state of the running stage. It is created at its first use, when the process knows its rank."""
-        digest = self._find_digest()
+        digest = self._find_restored_digest()
         return StateTracker(digest.text if digest else "", has_stage=self.has_stage)
 
-    def _find_digest(self) -> Digest | None:
-        own = _read_rank()[0], self.stage_identity
-        digests = self._briefing.digests if self._briefing else ()
-        return next((digest for digest in digests if (digest.rank, digest.stage) == own), None)
+    def _forget_state(self) -> None:
+        vars(self).pop("state", None)
+
+    def _find_restored_digest(self) -> Digest | None:
+        rank, _ = _read_rank()
+        for digest in self._briefing.digests:
+            if digest.rank == rank and digest.stage == self.stage_identity:
+                return digest
+        return None
 
     @property
     def _stage(self) -> TrainingStage | None:
@@ -165,73 +176,34 @@ class CheckpointEvents:
             return None
         pending_files.wait_for_automatic_save()
         if reports_saves:
-            Fact.REPORTING_STAGE.record(self._attempt_dir)
-        resolved = None if directory is None else str(Path(directory).resolve())
-        if is_trial or training_stages.is_called_by_search():
-            framework += training_stages.TRIAL_SUFFIX
-        begun = self._list_begun_stages()
-        location = None if has_generated_directory else records.mask_timestamps(resolved or "")
-        stem = str(zlib.crc32(repr((framework, location, settings)).encode()))
-        twins = [earlier for earlier in begun if earlier.identity.startswith(f"{stem}-")]
-        if twins and (marker := self._get_marker(twins[0], "repeated")):
-            with suppress(OSError):
-                _touch(marker)
-        stage = TrainingStage(f"{stem}-{len(twins)}", framework, resolved, origin=self._describe_origin())
-        restored = self._briefing.stages if self._briefing else ()
-        # A restarted script may skip the folds that it has finished, so their order does not identify them.
-        has_twin = bool(twins) or any(earlier.identity == f"{stem}-1" for earlier in restored)
-        if previous := self._find_restored_stage(stage, restored, begun, str(requested), location):
-            stage = replace(stage, identity=previous.identity, offset=previous.offset)
-            has_twin = has_twin or self._has_marker(previous, "repeated")
-            if has_generated_directory and previous.directory and not has_twin:
-                stage = replace(stage, directory=previous.directory)
-        else:
-            stage = replace(stage, offset=max((earlier.step for earlier in (*restored, *begun)), default=0))
-        stages = (*self._observations.stages, stage)[-records.MAX_STAGES :]
+            Fact.REPORTING_STAGE.record(get_attempt_dir())
+        resolved = None if directory is None else _resolve(directory)
+        is_trial = is_trial or training_stages.is_called_by_search()
+        if is_trial:
+            framework += TRIAL_SUFFIX
+        new = NewStage(self._briefing, framework, resolved, settings, requested, has_generated_directory)
+
+        stages = (*self._observations.stages, new.stage)[-records.MAX_STAGES :]
         self._update(stages=stages, stage_is_running=True, reports_saves=reports_saves, save=None)
         self._has_unsecured_save = False
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
+
         self._is_loading, self._refusal = False, None
-        self._is_own_resume = bool(requested) and not self._automatic_directory
-        self.__dict__.pop("state", None)
-        self.resume_obstacle = self._find_resume_obstacle((*begun, *stages), has_twin)
+        self._is_own_resume = bool(requested) and not self._briefing.automatic_directory
+        self._forget_state()
+        self.resume_obstacle = new.find_resume_obstacle(stages)
+
+        previous = new.previous
         if previous is None or (previous.checkpoint is None and previous.step <= previous.offset):
-            if restored and framework.endswith(training_stages.TRIAL_SUFFIX):
+            if is_trial and self._briefing.stages:  # The progress of the earlier trials is lost.
                 self._refusal = self.resume_obstacle
-        elif self.resume_obstacle is not None:
-            self._refusal = self.resume_obstacle
-        elif any(other is not previous and other.offset == previous.offset for other in restored):
-            self._refusal = training_stages.RANKS_DIFFER  # The other stage ran at the same time, without a checkpoint.
-        elif previous.checkpoint is None or self._get_replaced_marker(previous).exists():
-            self._refusal = training_stages.IS_REPLACED
-        elif not has_whole_state(Path(previous.checkpoint)):
-            self._refusal = training_stages.LACKS_STATE
-        else:
-            log(f"resuming {framework} from {previous.checkpoint}")
-            self._is_loading = True
-            return previous.checkpoint
-        return None
-
-    def _describe_origin(self) -> str:
-        briefing = self._briefing or Briefing("")
-        variables = (os.environ.get(name, "") for name in ("WORLD_SIZE", records.DIRECTORY_ENV))
-        return "/".join((briefing.job_uid, str(briefing.program_checksum), *variables))
-
-    def _find_resume_obstacle(self, stages: Sequence[TrainingStage], has_twin: bool) -> tuple[str, str] | None:
-        if self._briefing is not None and not self._briefing.injects_resume:
-            return training_stages.IS_OFF
-        if any(stage.framework.endswith(training_stages.TRIAL_SUFFIX) for stage in stages):
-            return training_stages.IN_SEARCH
-        return training_stages.HAS_TWIN if has_twin else None
-
-    def _get_replaced_marker(self, stage: TrainingStage) -> Path:
-        """Return the file that exists once another stage of this attempt has saved at the path of a stage's checkpoint."""
-        return self._attempt_dir / f"replaced-{zlib.crc32(stage.identity.encode())}"
-
-    def _mark_replaced_stages(self, path: str) -> None:
-        for restored in self._briefing.stages if self._briefing and self._stage else ():
-            if restored.checkpoint == path and restored.identity != self.stage_identity:
-                self._get_replaced_marker(restored).touch()
+            return None
+        self._refusal = self.resume_obstacle or new.find_checkpoint_problem(has_whole_state)
+        if self._refusal is not None:
+            return None
+        log(f"resuming {framework} from {previous.checkpoint}")
+        self._is_loading = True
+        return previous.checkpoint
 
     @contextmanager
     def loading(self, *loaders: str) -> Iterator[None]:
@@ -261,48 +233,6 @@ class CheckpointEvents:
         self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
         self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
 
-    def _find_restored_stage(
-        self,
-        stage: TrainingStage,
-        restored: Sequence[TrainingStage],
-        begun: Sequence[TrainingStage],
-        requested: str,
-        location: str | None,
-    ) -> TrainingStage | None:
-        """Return the stage of the restored checkpoint that `stage` continues, or None if it is a new one."""
-        taken = {earlier.identity for earlier in begun}
-        available = [earlier for earlier in restored if earlier.identity not in taken]
-        for earlier in available:
-            if earlier.identity == stage.identity:
-                return earlier
-        # The user may have changed a setting. A script that skips a finished stage looks the same, except for the marker.
-        if not available or available[-1] is not restored[-1] or self._has_marker(restored[-1], "finished"):
-            return None
-        last = restored[-1]
-        # In a directory that stages share, such as those of a sweep, another setting means another stage.
-        is_shared = any(earlier.directory == last.directory for earlier in restored[:-1] if earlier.directory)
-        is_same_place = location in (None, records.mask_timestamps(last.directory or "")) and not is_shared
-        is_edited = last.origin != stage.origin  # Otherwise the script has drawn new values, as a random search does.
-        if last.checkpoint == requested or (is_edited and is_same_place and last.framework in (stage.framework, "")):
-            return last
-        return None
-
-    def _list_begun_stages(self) -> tuple[TrainingStage, ...]:
-        """Return the stages that this rank has run in this attempt, in this process or in an earlier one."""
-        return read_json(self._get_stages_file(), tuple[TrainingStage, ...]) or ()
-
-    def _get_stages_file(self) -> Path:
-        return self._attempt_dir / f"stages-{_read_local_rank() or 0}.json"
-
-    def _get_marker(self, stage: TrainingStage, kind: str) -> Path | None:
-        if self._briefing is None or stage.directory is None:
-            return None
-        return records.find_state_dir(Path(stage.directory), self._briefing.job_uid) / kind / stage.identity
-
-    def _has_marker(self, stage: TrainingStage, kind: str) -> bool:
-        marker = self._get_marker(stage, kind)
-        return marker is not None and marker.exists()
-
     @guarded
     def end_stage(self) -> None:
         """Report that the loop has finished. Call this before the script continues, and not after an error.
@@ -313,27 +243,22 @@ class CheckpointEvents:
         if stage is None:
             return
         pending_files.wait_for_own_save()
-        finished = [*self._list_begun_stages(), replace(stage, step=max(stage.offset, self._job_step))]
-        write_json(self._get_stages_file(), finished[-records.MAX_STAGES :])
-        if self._has_unsecured_save:
-            self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
-            self._has_unsecured_save = False
+        training_stages.add_finished_stage(replace(stage, step=max(stage.offset, self._job_step)))
+        self._wait_until_save_is_secured()
         self._is_loading = False
         self._update(stage_is_running=False)
-        self.__dict__.pop("state", None)
-        Fact.REPORTING_STAGE.clear(self._attempt_dir)
-        restored = self._briefing.stages if self._briefing else ()
-        for location in (stage, *(earlier for earlier in restored if earlier.identity == stage.identity)):
-            if marker := self._get_marker(location, "finished"):
-                _touch(marker)
+        self._forget_state()
+        Fact.REPORTING_STAGE.clear(get_attempt_dir())
+        training_stages.mark_as_finished(self._briefing, stage)
 
     def release_stage(self, framework: str) -> bool:
         """Let the agent infer the saves of a framework whose adapter has failed. Returns False if another one trains."""
-        if self._stage is not None and self._stage.framework != framework:
+        if self._stage is None:
+            return True
+        if self._stage.framework != framework:
             return False
-        if self._stage is not None:
-            self._update(reports_saves=False, open_saves=())
-            Fact.REPORTING_STAGE.clear(self._attempt_dir)
+        self._update(reports_saves=False, open_saves=())
+        Fact.REPORTING_STAGE.clear(get_attempt_dir())
         return True
 
     @property
@@ -352,7 +277,7 @@ class CheckpointEvents:
 
     @property
     def restored_step(self) -> int:
-        return max((stage.step for stage in self._briefing.stages), default=0) if self._briefing else 0
+        return max((stage.step for stage in self._briefing.stages), default=0)
 
     def to_job_step(self, step: int) -> int:
         """Convert a step of the running stage to the job's step."""
@@ -369,37 +294,52 @@ class CheckpointEvents:
         self._job_step = job_step
         if self._stage is not None and self._refusal is not None and job_step <= self._stage.offset:
             self.warn(*self._refusal, affects_resume=True)
-        key = self._stage.identity if self._stage else ""
-        if key not in self._observations.first_steps and len(self._observations.first_steps) < MAX_ENTRIES:
-            self._update(first_steps={**self._observations.first_steps, key: job_step})
+        first_steps = self._observations.first_steps
+        if self.stage_identity not in first_steps and len(first_steps) < MAX_ENTRIES:
+            self._update(first_steps={**first_steps, self.stage_identity: job_step})
 
     # --- The training state ---
 
     def begin_update(self, optimizer: object, model: object = None) -> None:
-        """See `StateTracker.begin_update`. Raises RuntimeError if an injected resume has the wrong weights."""
-        if self._briefing is not None and (error := self._compare_state(optimizer, model)):
+        """Verify the restored state. The adapters of PyTorch and DeepSpeed call this before each update of the weights.
+
+        Only an optimizer's first two updates cost anything. See `StateTracker.begin_update` for the arguments.
+
+        Raises:
+            RuntimeError: The checkpoint that `begin_stage` has returned was loaded with the wrong weights.
+        """
+        if self._is_enabled and (error := self._compare_state(optimizer, model)):
             raise RuntimeError(f"DeepSeekJob has stopped a resume that would train a wrong model. {error}")
 
     @guarded
     def _compare_state(self, optimizer: object, model: object) -> str:
+        """Report how the state compares with its digest. Returns the cause if the process must stop, or an empty string."""
         if self.state.is_waiting:
-            digest, has_loaded = self._find_digest(), self.has_loaded and (self._refusal is None or self._is_own_resume)
-            is_same_size = digest is not None and digest.world_size == _read_rank()[1]
-            self.state.may_mismatch = is_same_size and (self._is_loading or has_loaded)
+            self.state.may_mismatch = self._expects_saved_state()
         comparison = self.state.begin_update(optimizer, model)
         if comparison is None:
             return ""
         is_fatal = comparison.has_wrong_weights and self._is_loading and not self._is_own_resume
         self._update(comparison=replace(comparison, is_fatal=is_fatal))
-        if is_fatal:
-            self._wait_for_report()
-        return comparison.cause if is_fatal else ""
+        if not is_fatal:
+            return ""
+        self._wait_for_report()
+        return comparison.cause
+
+    def _expects_saved_state(self) -> bool:
+        """Return whether the restored checkpoint was loaded to resume from it, and with the world size of its save."""
+        digest, (_, world_size) = self._find_restored_digest(), _read_rank()
+        if digest is None or digest.world_size != world_size:
+            return False
+        has_script_resumed = self.has_loaded and (self._refusal is None or self._is_own_resume)
+        return self._is_loading or has_script_resumed
 
     @guarded
     def read_state(self, content: object = None) -> None:
         """Take the digest for a save that begins. `content` is what the save writes, if that is known."""
         rank, world_size = _read_rank()
-        if rank % -(-world_size // records.MAX_DIGESTS) == 0:
+        ranks_per_digest = math.ceil(world_size / records.MAX_DIGESTS)
+        if rank % ranks_per_digest == 0:
             self.state.begin_save(content)
 
     @guarded
@@ -410,6 +350,7 @@ class CheckpointEvents:
 
     @guarded
     def describe_state(self) -> Digest | None:
+        """Return the digest that `read_state` has taken, or None if there is none."""
         text = self.state.describe_save()
         return Digest(*_read_rank(), self.stage_identity, text) if text else None
 
@@ -428,11 +369,12 @@ class CheckpointEvents:
             names_directory: Pass False for a function that scripts also use for other files. No directory is then discovered.
             content: The object that is saved, if it is known. No digest is taken if it is much smaller than the model.
         """
-        if self._briefing is None:
+        if not self._is_enabled:
             return
-        path, observations = str(Path(path).resolve()), self._observations
-        is_other_role = self.is_follower and Fact.REPORTING_STAGE.read(self._attempt_dir)
-        if is_other_role or (not names_directory and self._is_reporting_stage):
+        path = _resolve(path)
+        is_other_role = self.is_follower and Fact.REPORTING_STAGE.read(get_attempt_dir())
+        is_other_file = not names_directory and self._is_reporting_stage
+        if is_other_role or is_other_file:
             self.claim(path)
             return
         self._mark_replaced_stages(path)
@@ -441,15 +383,24 @@ class CheckpointEvents:
                 self._name_directory(_choose_directory(Path(path)))
             if not self._is_watched(path):
                 return
-        elif self._has_unsecured_save and not observations.open_saves and self._has_previous_save_ended():
-            self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
-            self._has_unsecured_save = False
+        elif not self._observations.open_saves and self._has_previous_save_ended():
+            self._wait_until_save_is_secured()
         pending_files.wait_for_own_save()  # This save may have to carry it, as the best one.
         self.read_state(content)
         with self._lock:
             open_saves = (*self._observations.open_saves, path)[-MAX_ENTRIES:]
             self._update(open_saves=open_saves, claims=self._add_claims([path]))
             self._step_at_last_save = self._job_step
+
+    def _mark_replaced_stages(self, path: str) -> None:
+        for restored in self._briefing.stages:
+            if self.has_stage and restored.checkpoint == path and restored.identity != self.stage_identity:
+                training_stages.get_replaced_marker(restored).touch()
+
+    def _wait_until_save_is_secured(self) -> None:
+        if self._has_unsecured_save:
+            self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
+            self._has_unsecured_save = False
 
     @property
     def last_save(self) -> Save | None:
@@ -473,12 +424,11 @@ class CheckpointEvents:
         Args:
             *paths: Files or directories. Those outside the job's checkpoint directories are ignored.
         """
-        absolute = (
-            str(Path(path).absolute().parent.resolve() / Path(path).name) for path in paths
-        )  # It may be a link.
+        # A path may itself be a link, so only its directory is resolved.
+        absolute = (str(path.absolute().parent.resolve() / path.name) for path in map(Path, paths))
         with self._lock:
             claims = self._add_claims(list(filter(self._is_watched, absolute)))
-            if self._briefing is not None and claims != self._observations.claims:
+            if self._is_enabled and claims != self._observations.claims:
                 self._update(claims=claims)
 
     def _add_claims(self, paths: Sequence[str]) -> tuple[str, ...]:
@@ -496,23 +446,30 @@ class CheckpointEvents:
         after = self._list_times(directory) or {}
         self.claim(*(path for path, modified_ns in after.items() if before.get(path) != modified_ns))
 
+    def claim_exports(self, owner: object, method: str, position: int, argument: str) -> None:
+        """Wrap a method with `claiming`. The argument with this name, or position after `self`, is the directory."""
+
+        def export(original: Callable[..., Any], instance: object, /, *args: Any, **kwargs: Any) -> Any:
+            with self.claiming(get_argument(args, kwargs, position, argument)):
+                return original(instance, *args, **kwargs)
+
+        wrap(owner, method, export)
+
     @guarded
     def _list_times(self, directory: object) -> dict[str, int]:
-        if self._briefing is None or not isinstance(directory, (str, os.PathLike)):
+        """Return the time of the last change in nanoseconds for each file of a directory."""
+        if not self._is_enabled or not isinstance(directory, (str, os.PathLike)):
             return {}
         with suppress(OSError):
-            if self._is_watched(str(Path(directory).resolve())):
-                return {
-                    entry.path: entry.stat().st_mtime_ns
-                    for entry in os.scandir(str(Path(directory)))
-                    if entry.is_file()
-                }
+            if self._is_watched(_resolve(directory)):
+                entries = os.scandir(str(Path(directory)))
+                return {entry.path: entry.stat().st_mtime_ns for entry in entries if entry.is_file()}
         return {}
 
     def _name_directory(self, directory: PathLike) -> None:
         """Make `directory` a checkpoint directory, unless the job or the running stage already has one."""
-        directory, known = str(Path(directory).resolve()), self._observations.directories
-        if self._briefing is None or os.environ.get(records.DIRECTORY_ENV) or self.stage_directory:
+        directory, known = _resolve(directory), self._observations.directories
+        if os.environ.get(records.DIRECTORY_ENV) or self.stage_directory:
             return
         if not self._is_watched(directory) and len(known) < MAX_ENTRIES:
             self._update(directories=(*known, directory))
@@ -527,6 +484,7 @@ class CheckpointEvents:
         return save is not None and (save.scope is not Scope.FILES or self._job_step != self._step_at_last_save)
 
     def _is_watched(self, path: str) -> bool:
+        """Return whether a resolved path is in one of the job's checkpoint directories."""
         stage_directories = (stage.directory for stage in self._observations.stages)
         directories = (os.environ.get(records.DIRECTORY_ENV), *stage_directories, *self._observations.directories)
         return any(directory and Path(path).is_relative_to(Path(directory).resolve()) for directory in directories)
@@ -545,31 +503,34 @@ class CheckpointEvents:
             step: The number of completed steps at the save, if the framework knows it.
             companions: Older checkpoints that a resume also needs, such as the best one.
         """
-        path = str(Path(path).resolve())
+        path = _resolve(path)
+        if self.is_follower:  # Other roles may have yet to save.
+            scope, step = Scope.FILES, None
         with self._lock:
-            open_saves = list(self._observations.open_saves)
-            if path not in open_saves:
+            if path not in self._observations.open_saves:
                 return
-            for ended in (path, *self._failed_saves):
-                with suppress(ValueError):
-                    open_saves.remove(ended)
-            self._failed_saves.clear()
-            if self.is_follower:  # Other roles may have yet to save.
-                scope, step = Scope.FILES, None
-            job_step = None if step is None else self.to_job_step(step)
-            kept = tuple(str(Path(item).resolve()) for item in companions)
-            save: Save | None = Save(path, scope, job_step, kept, self._step_at_last_save or None)
-            previous = self._observations.save
+            open_saves = self._close_save(path)
             if scope is Scope.FILES and self._is_reporting_stage:
-                save = previous  # The framework reports its checkpoints, so these are other files.
-            digest = self._observations.digest
-            if save is not previous:  # If another save is open, the state has been read again for that one.
-                digest = None if open_saves else self.describe_state()
-            self._update(open_saves=tuple(open_saves), save=save, digest=digest)
-            self._has_unsecured_save = self._has_unsecured_save or save is not previous
+                self._update(open_saves=open_saves)  # The framework reports its checkpoints, so these are other files.
+                return
+            job_step = None if step is None else self.to_job_step(step)
+            save = Save(path, scope, job_step, tuple(map(_resolve, companions)), self._step_at_last_save or None)
+            # If another save is open, the state has been read again for that one.
+            digest = None if open_saves else self.describe_state()
+            self._update(open_saves=open_saves, save=save, digest=digest)
+            self._has_unsecured_save = True
         if open_saves and scope is not Scope.FILES:
             # A later asynchronous save is already running, and it will replace the pointer files of this one.
             self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
+
+    def _close_save(self, path: str) -> tuple[str, ...]:
+        """Return the saves that stay open after the one to `path`. It also ends those that have failed before."""
+        open_saves = list(self._observations.open_saves)
+        for ended in (path, *self._failed_saves):
+            with suppress(ValueError):
+                open_saves.remove(ended)
+        self._failed_saves.clear()
+        return tuple(open_saves)
 
     @contextmanager
     def saving(
@@ -599,7 +560,7 @@ class CheckpointEvents:
                     checkpoints.claim(trainer.directory / "latest")
                     return original(trainer, path)
         """
-        if getattr(self._depth, "is_saving", False):
+        if getattr(self._thread, "is_saving", False):
             yield
             return
         self.begin_save(path, names_directory=names_directory, content=content)
@@ -614,19 +575,20 @@ class CheckpointEvents:
     @guarded
     def _note_failed_save(self, path: PathLike) -> None:
         """Keep a failed save open only until the next one finishes. A script may catch the error and continue."""
+        path = _resolve(path)
         with self._lock:
-            if (path := str(Path(path).resolve())) in self._observations.open_saves:
+            if path in self._observations.open_saves:
                 self._failed_saves.append(path)
 
     @contextmanager
     def hiding_saves(self) -> Iterator[None]:
         """Ignore `saving` in this thread during a block, because its files are part of a save that the caller reports."""
-        was_saving = getattr(self._depth, "is_saving", False)
-        self._depth.is_saving = True
+        was_saving = getattr(self._thread, "is_saving", False)
+        self._thread.is_saving = True
         try:
             yield
         finally:
-            self._depth.is_saving = was_saving
+            self._thread.is_saving = was_saving
 
     # --- Loads and findings ---
 
@@ -640,9 +602,9 @@ class CheckpointEvents:
             path: The file or directory that was loaded. One outside the job's checkpoints is ignored.
         """
         loaded = self._observations.loaded
-        if not (os.environ.get(records.RESUME_ENV) or self._automatic_directory) or len(loaded) >= MAX_ENTRIES:
+        if not self._restored_path or len(loaded) >= MAX_ENTRIES:
             return
-        path = str(Path(path).resolve())
+        path = _resolve(path)
         if path not in loaded and (self._is_watched(path) or self.is_restored(path)):
             self._update(loaded=(*loaded, path))
 
@@ -653,17 +615,17 @@ class CheckpointEvents:
 
     def is_restored(self, path: PathLike) -> bool:
         """Return whether a path is the restored checkpoint or a part of it."""
-        restored = self._automatic_directory or os.environ.get(records.RESUME_ENV)
-        return bool(restored) and Path(path).resolve().is_relative_to(Path(restored or "").resolve())
+        restored = self._restored_path
+        return bool(restored) and Path(path).resolve().is_relative_to(Path(restored).resolve())
 
     @property
-    def _automatic_directory(self) -> str | None:
-        return self._briefing.automatic_directory if self._briefing else None
+    def _restored_path(self) -> str:
+        return self._briefing.automatic_directory or os.environ.get(records.RESUME_ENV, "")
 
     @property
     def remote_files(self) -> set[str]:
         """The resolved paths of the restored files that are downloaded only on request."""
-        return set(self._briefing.remote_files if self._briefing else ())
+        return set(self._briefing.remote_files)
 
     def fetch_ranges(self, ranges: Mapping[str, Sequence[tuple[int, int]]]) -> dict[str, str]:
         """Fetch byte ranges, given as offset and length by absolute path, of files that are only in the store.
@@ -672,16 +634,16 @@ class CheckpointEvents:
         Raises ConnectionError if the agent cannot fetch them.
         """
         remote = self.remote_files
-        wanted = {path: list(spans) for path, spans in ranges.items() if str(Path(path).resolve()) in remote}
+        wanted = {path: list(spans) for path, spans in ranges.items() if _resolve(path) in remote}
         if not wanted:
             return {}
-        resolved = {str(Path(path).resolve()): spans for path, spans in wanted.items()}
-        reply = processes.ask(self._attempt_dir, FETCH_TIMEOUT_SECONDS, ranges=resolved)
+        resolved = {_resolve(path): spans for path, spans in wanted.items()}
+        reply = processes.ask(get_attempt_dir(), FETCH_TIMEOUT_SECONDS, ranges=resolved)
         if reply is None:
             raise ConnectionError(f"the agent did not download {', '.join(wanted)}; see the log of the pod")
         if reply.error:
             raise ConnectionError(f"{reply.error}; the agent cannot download {', '.join(wanted)}")
-        return {path: reply.files[str(Path(path).resolve())] for path in wanted}
+        return {path: reply.files[_resolve(path)] for path in wanted}
 
     @guarded
     def warn(self, cause: str, remedy: str, *, affects_resume: bool = False) -> None:
@@ -693,7 +655,7 @@ class CheckpointEvents:
             affects_resume: Pass True if the setting makes a resume inexact. Otherwise the warning is about saves.
         """
         finding, findings = Finding(cause, remedy, affects_resume), self._observations.findings
-        if self._briefing is not None and finding not in findings and len(findings) < MAX_ENTRIES:
+        if self._is_enabled and finding not in findings and len(findings) < MAX_ENTRIES:
             self._update(findings=(*findings, finding))
 
     def require(self, framework: str, owner: object, name: str) -> bool:
@@ -710,16 +672,18 @@ class CheckpointEvents:
     # --- The record ---
 
     def _update(self, **changes: Any) -> None:
+        """Change the observations, and write them to this process's record for the agent."""
         with self._lock:
-            local_rank = self._observations.local_rank
-            changes["local_rank"] = _read_local_rank() if local_rank is None else local_rank
+            if self._observations.local_rank is None:
+                changes["local_rank"] = training_stages.read_local_rank()
             self._observations = replace(self._observations, updated_at=time.monotonic(), **changes)
-            if self._briefing is not None:
-                processes.publish(self._attempt_dir, checkpoints=self._observations)
+            if self._is_enabled:
+                processes.publish(get_attempt_dir(), checkpoints=self._observations)
 
     def _wait_for_agent(self, timeout_seconds: float) -> None:
-        if self._briefing is not None:
-            processes.ask(self._attempt_dir, timeout_seconds)
+        """Wait until the agent has acted on the current observations."""
+        if self._is_enabled:
+            processes.ask(get_attempt_dir(), timeout_seconds)
 
 
 def _choose_directory(save: Path) -> Path:
@@ -735,27 +699,15 @@ def _choose_directory(save: Path) -> Path:
     return directory
 
 
-def _touch(marker: Path) -> None:
-    marker.parent.mkdir(parents=True, exist_ok=True)
-    marker.touch()
+def _resolve(path: PathLike) -> str:
+    return str(Path(path).resolve())
 
 
 def _read_rank() -> tuple[int, int]:
     """Return the rank of this process and the world size."""
-    distributed: Any = sys.modules.get("torch.distributed")
-    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+    if distributed := find_distributed():
         return distributed.get_rank(), distributed.get_world_size()
     return int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
-
-
-def _read_local_rank() -> int | None:
-    if ray_cluster.MEMBER_ENV in os.environ:
-        return None
-    worker = processes.read_record(Path(os.environ[ATTEMPT_DIR]), os.getpid()).worker
-    if worker.stage:
-        return worker.local_rank
-    text = os.environ.get("LOCAL_RANK", "")
-    return int(text) if text.isdecimal() else None
 
 
 checkpoints = CheckpointEvents()

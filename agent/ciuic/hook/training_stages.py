@@ -1,10 +1,39 @@
-"""Recognizes the training loops that must not be resumed for the script, and the errors of those that were."""
+"""Recognizes a script's training stages after a restart, and decides whether one may be resumed for the script.
+
+A stage is one training loop. Its identity is a checksum of its framework, directory and settings, followed by the number of
+*twins*: earlier stages of this attempt with the same checksum. The agent stores the identities with each checkpoint, and hands
+them back in the `Briefing`. A stage that finds its identity there continues that stage.
+
+Three kinds of files complete the picture:
+
+- The attempt's directory lists the stages that each rank has finished, because a command may run several programs.
+- The attempt's directory also marks a restored stage whose checkpoint another stage has overwritten.
+- Markers beside the checkpoints outlive the attempt. They say that a stage has `finished`, or was `repeated` by a twin.
+
+All ranks reach the same decision without communicating, because they have the same briefing.
+"""
 
 from __future__ import annotations
 
+import os
 import traceback
-from collections.abc import Collection
+import zlib
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 
+from ciuic.ipc import checkpoint_directory as records
+from ciuic.ipc import processes, ray_cluster
+from ciuic.ipc.attempt_directory import get_attempt_dir
+from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
+from ciuic.ipc.files import read_json, write_json
+
+CauseAndRemedy = tuple[str, str]
+"""A cause and its remedy, both as complete sentences."""
+
+NO_BRIEFING = Briefing("")
+"""Stands in for the briefing of a job that has no checkpoint directory."""
 TRIAL_SUFFIX = " (search trial)"
 """Ends the framework name of a trial's stage, so that no other stage is taken for it."""
 _SEARCH_PACKAGES = (
@@ -37,6 +66,145 @@ LACKS_STATE = (
     "The script starts from the beginning, because its checkpoint lacks the optimizer or other training state.",
     "Save the whole training state.",
 )
+
+
+class NewStage:
+    """A stage that is about to begin, and its relation to the stages of the restored checkpoint."""
+
+    def __init__(
+        self,
+        briefing: Briefing,
+        framework: str,
+        directory: str | None,
+        settings: Sequence[object],
+        requested: object,
+        has_generated_directory: bool,
+    ) -> None:
+        """Identify the stage. The arguments are those of `checkpoints.begin_stage`, with a resolved directory."""
+        self._briefing = briefing
+        self._finished = _list_finished_stages()
+        self._location = None if has_generated_directory else records.mask_timestamps(directory or "")
+        stem = str(zlib.crc32(repr((framework, self._location, settings)).encode()))
+        twins = [earlier for earlier in self._finished if earlier.identity.startswith(f"{stem}-")]
+        if twins:
+            with suppress(OSError):
+                _set_marker(briefing, twins[0], "repeated")
+        # A restarted script may skip the folds that it has finished, so their order does not identify them.
+        self._has_twin = bool(twins) or any(earlier.identity == f"{stem}-1" for earlier in briefing.stages)
+
+        self.stage = TrainingStage(f"{stem}-{len(twins)}", framework, directory, origin=_describe_origin(briefing))
+        self.previous = previous = self._find_previous_stage(str(requested))
+        """The stage of the restored checkpoint that this one continues, or None if it is a new one."""
+        if previous is None:
+            offset = max((earlier.step for earlier in (*briefing.stages, *self._finished)), default=0)
+            self.stage = replace(self.stage, offset=offset)
+            return
+        self._has_twin = self._has_twin or _has_marker(briefing, previous, "repeated")
+        if has_generated_directory and previous.directory and not self._has_twin:
+            directory = previous.directory
+        self.stage = replace(self.stage, identity=previous.identity, offset=previous.offset, directory=directory)
+
+    def _find_previous_stage(self, requested: str) -> TrainingStage | None:
+        restored, taken = self._briefing.stages, {earlier.identity for earlier in self._finished}
+        for earlier in restored:
+            if earlier.identity == self.stage.identity and earlier.identity not in taken:
+                return earlier
+        # The user may have changed a setting. A script that skips a finished stage looks the same, except for the marker.
+        if not restored or restored[-1].identity in taken or _has_marker(self._briefing, restored[-1], "finished"):
+            return None
+        last = restored[-1]
+        # In a directory that stages share, such as those of a sweep, another setting means another stage.
+        is_shared = any(earlier.directory == last.directory for earlier in restored[:-1] if earlier.directory)
+        is_same_place = self._location in (None, records.mask_timestamps(last.directory or "")) and not is_shared
+        is_same_framework = last.framework in (self.stage.framework, "")
+        is_edited = last.origin != self.stage.origin  # Otherwise the script has drawn new values, as a search does.
+        if last.checkpoint == requested or (is_edited and is_same_place and is_same_framework):
+            return last
+        return None
+
+    def find_resume_obstacle(self, begun: Sequence[TrainingStage]) -> CauseAndRemedy | None:
+        """Return why no checkpoint of this stage is ever loaded for the script. `begun` are the stages of this process."""
+        if not self._briefing.injects_resume:
+            return IS_OFF
+        if any(stage.framework.endswith(TRIAL_SUFFIX) for stage in (*self._finished, *begun)):
+            return IN_SEARCH
+        return HAS_TWIN if self._has_twin else None
+
+    def find_checkpoint_problem(self, has_whole_state: Callable[[Path], bool]) -> CauseAndRemedy | None:
+        """Return why the checkpoint of the previous stage must not be loaded, or None if it may be."""
+        previous = self.previous
+        assert previous is not None
+        if any(other is not previous and other.offset == previous.offset for other in self._briefing.stages):
+            return RANKS_DIFFER  # The other stage ran at the same time, without a checkpoint.
+        if previous.checkpoint is None or get_replaced_marker(previous).exists():
+            return IS_REPLACED
+        if not has_whole_state(Path(previous.checkpoint)):
+            return LACKS_STATE
+        return None
+
+
+def _describe_origin(briefing: Briefing) -> str:
+    variables = (os.environ.get(name, "") for name in ("WORLD_SIZE", records.DIRECTORY_ENV))
+    return "/".join((briefing.job_uid, str(briefing.program_checksum), *variables))
+
+
+# --- Files ---
+
+
+def add_finished_stage(stage: TrainingStage) -> None:
+    """Tell the later stages of this rank and attempt about a finished one."""
+    write_json(get_stages_file(), [*_list_finished_stages(), stage][-records.MAX_STAGES :])
+
+
+def mark_as_finished(briefing: Briefing, stage: TrainingStage) -> None:
+    """Tell later attempts that a stage has finished. Its restored checkpoint may be in another directory than its own."""
+    for version in (stage, *briefing.stages):
+        if version.identity == stage.identity:
+            _set_marker(briefing, version, "finished")
+
+
+def _list_finished_stages() -> tuple[TrainingStage, ...]:
+    return read_json(get_stages_file(), tuple[TrainingStage, ...]) or ()
+
+
+def get_stages_file() -> Path:
+    return get_attempt_dir() / f"stages-{read_local_rank() or 0}.json"
+
+
+def get_replaced_marker(stage: TrainingStage) -> Path:
+    """Return the file that exists once another stage of this attempt has saved at the path of a stage's checkpoint."""
+    return get_attempt_dir() / f"replaced-{zlib.crc32(stage.identity.encode())}"
+
+
+def _get_marker(briefing: Briefing, stage: TrainingStage, kind: str) -> Path | None:
+    if briefing is NO_BRIEFING or stage.directory is None:
+        return None
+    return records.find_state_dir(Path(stage.directory), briefing.job_uid) / kind / stage.identity
+
+
+def _has_marker(briefing: Briefing, stage: TrainingStage, kind: str) -> bool:
+    marker = _get_marker(briefing, stage, kind)
+    return marker is not None and marker.exists()
+
+
+def _set_marker(briefing: Briefing, stage: TrainingStage, kind: str) -> None:
+    if marker := _get_marker(briefing, stage, kind):
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.touch()
+
+
+def read_local_rank() -> int | None:
+    """Return the local rank of this process, or None if it is not a worker."""
+    if ray_cluster.MEMBER_ENV in os.environ:
+        return None
+    worker = processes.read_record(get_attempt_dir(), os.getpid()).worker
+    if worker.stage:
+        return worker.local_rank
+    text = os.environ.get("LOCAL_RANK", "")
+    return int(text) if text.isdecimal() else None
+
+
+# --- Call stacks ---
 
 
 def is_called_by_search() -> bool:

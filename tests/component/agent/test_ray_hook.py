@@ -17,6 +17,7 @@ PROLOGUE = """
 import dataclasses, json, os, pathlib, types
 from unittest.mock import Mock
 from ciuic import progress
+from ciuic.hook import training_stages
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.ipc import checkpoint_directory as records, processes
@@ -184,7 +185,7 @@ fit()
 shutil.rmtree("out/global_step_4")
 restored = dataclasses.replace(checkpoints._observations.stages[0], checkpoint=f"{here}/out/global_step_2", step=2)
 write_instruction(here, records.Briefing("uid", (restored,)))
-checkpoints._get_stages_file().unlink()
+training_stages.get_stages_file().unlink()
 checkpoints.reset()
 fit()
 """
