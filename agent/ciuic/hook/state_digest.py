@@ -4,6 +4,13 @@ A digest has one entry for each optimizer: a checksum and a few values of each t
 run's first update, a summary of the optimizer's state, and the learning rates. The checksums prove a match. The values tell a
 tensor that was never loaded, or that is from another run, from one that was rounded, quantized or averaged.
 
+Lifecycle
+---------
+1. At each save, `StateTracker.begin_save` reads the state, and `describe_save` returns it as text. The agent stores that text
+   with the checkpoint.
+2. After a restart, a new `StateTracker` gets the text. Before each optimizer's first update, `begin_update` reads the state
+   again, and `compare` gives the verdict. The second update shows whether the learning rate schedule has started again.
+
 Invariants
 ----------
 - Only this rank's own part of a tensor is read, so there is no collective. Nothing is read in an ordinary step.
@@ -28,6 +35,8 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from ciuic.ipc.checkpoint_directory import Comparison
 from ciuic.protocol.records import StateVerdict
 
+from .patching import is_capturing
+
 MAX_OPTIMIZERS, MAX_TENSORS, MAX_NAMES = 8, 2048, 3
 MIN_SAMPLES, SAMPLES_PER_OPTIMIZER = 8, 2048
 ROUNDING = 2**-8
@@ -47,9 +56,12 @@ Sample = Sequence[float]
 
 @dataclass(frozen=True)
 class OptimizerDigest:
+    """The state of one optimizer and its weights on this rank."""
+
     layout: int
     """Identifies the kind of the optimizer and the shapes of its tensors on this rank."""
     samples: list[str]
+    """A few evenly spaced values of each tensor, in Base64."""
     checksum: int
     state_checksum: int
     is_fresh: bool
@@ -60,7 +72,9 @@ class OptimizerDigest:
     position: int
     """The number of steps that its scheduler has taken, or -1 without one."""
     horizon: str
+    """The scheduler's settings that are named in `_HORIZONS`."""
     initial_samples: list[str] = field(default_factory=list)
+    """The samples from before the run's first update."""
     initial_rates: list[list[float]] = field(default_factory=list)
     """The learning rates of the run's first two updates."""
     is_exact: bool = False
@@ -79,12 +93,12 @@ def find_wrong_tensors(saved: OptimizerDigest, current: OptimizerDigest) -> tupl
     if diverged:
         return diverged, "NaN values"
     known = set(saved.samples)  # A script that collects its parameters in a set gets another order after each start.
-    stale, unrelated, changed = [], [], []
+    stale, unrelated, changed = [], [], []  # A stale tensor has its initial values.
     distance = training_distance = 0.0
     has_restored_tensor = False
     for index, texts in enumerate(zip(current.samples, saved.samples, saved.initial_samples)):
         now, then, initial = map(_unpack, texts)
-        if texts[0] in known:
+        if current.samples[index] in known:
             has_restored_tensor |= then != initial
             continue
         lost = [(value, first) for value, last, first in zip(now, then, initial) if _differs(value, last)]
@@ -100,12 +114,15 @@ def find_wrong_tensors(saved: OptimizerDigest, current: OptimizerDigest) -> tupl
             unrelated.append(index)
         else:
             changed.append(index)
-    if saved.is_exact and (changed or unrelated) and not has_restored_tensor and distance > training_distance / 10:
+
+    is_other_model = (changed or unrelated) and not has_restored_tensor and distance > training_distance / 10
+    if saved.is_exact and is_other_model:
         return sorted(stale + unrelated + changed), "other values than the saved ones"
     if unrelated:
         return unrelated, "values that are unrelated to the saved ones"
-    # Among tensors that a lossy format or an average has changed, some may equal their initial values by chance.
-    return stale if saved.is_exact or not changed else [], "the initial values instead of the saved ones"
+    if changed and not saved.is_exact:
+        return [], ""  # Among tensors that a lossy format or an average has changed, some may look stale by chance.
+    return stale, "the initial values instead of the saved ones"
 
 
 def _has_nan(text: str) -> bool:
@@ -123,20 +140,26 @@ def _are_close(rates: Sample, others: Sample) -> bool:
 def compare(saved: OptimizerDigest, current: OptimizerDigest, *, has_stage: bool) -> tuple[Comparison, list[int]]:
     """Judge the state before an optimizer's first update. Also returns the tensors that the cause refers to."""
     wrong, problem = find_wrong_tensors(saved, current)
-    has_lost_state = current.is_fresh and not saved.is_fresh
     if current.step > 1 and current.step != saved.step:
         return Comparison(StateVerdict.UNKNOWN, "The optimizer is at another step than when it was saved."), []
     if current.is_fresh and not has_stage:  # The script may have gone on to its next phase or fold.
         if not any(_are_close(current.rates, rates) for rates in (saved.rates, *saved.initial_rates)):
             return Comparison(StateVerdict.UNKNOWN, "A new optimizer trains with another learning rate."), []
-        if wrong and set(current.samples).isdisjoint(set(saved.samples) - set(saved.initial_samples)):
+        trained_samples = set(saved.samples) - set(saved.initial_samples)
+        if wrong and trained_samples.isdisjoint(current.samples):
             return Comparison(StateVerdict.SUSPECT, f"A new optimizer trains weights with {problem}"), wrong
     if wrong:
         return Comparison(StateVerdict.MISMATCH, f"The weights have {problem}"), wrong
-    if has_lost_state:
-        return Comparison(StateVerdict.MISMATCH, "The optimizer has lost its state, such as its momentum."), []
-    if current.position == 0 and saved.position > 1 and saved.horizon and saved.horizon == current.horizon:
-        return describe_reset_schedule(saved), []
+    return _compare_optimizers(saved, current), []
+
+
+def _compare_optimizers(saved: OptimizerDigest, current: OptimizerDigest) -> Comparison:
+    """Judge the rest of the state, once no tensor is known to be wrong."""
+    if current.is_fresh and not saved.is_fresh:
+        return Comparison(StateVerdict.MISMATCH, "The optimizer has lost its state, such as its momentum.")
+    has_same_schedule = saved.horizon and saved.horizon == current.horizon
+    if has_same_schedule and current.position == 0 and saved.position > 1:
+        return describe_reset_schedule(saved)
     for subject, is_equal in (
         ("weights", current.checksum == saved.checksum),
         ("optimizer's state", current.state_checksum == saved.state_checksum),
@@ -144,8 +167,8 @@ def compare(saved: OptimizerDigest, current: OptimizerDigest, *, has_stage: bool
     ):
         if not is_equal:
             cause = f"The {subject} did not match exactly. A correct script can cause that, so it is no error."
-            return Comparison(StateVerdict.UNKNOWN, cause), []
-    return Comparison(StateVerdict.MATCH), []
+            return Comparison(StateVerdict.UNKNOWN, cause)
+    return Comparison(StateVerdict.MATCH)
 
 
 def has_reset_schedule(saved: OptimizerDigest, rates: Sequence[Sample], position: int) -> bool:
@@ -175,7 +198,9 @@ def _get_local_part(tensor: Any) -> Any:
     """Return this rank's elements of a tensor, or None if they are offloaded or have a format of their own."""
     torch: Any = sys.modules["torch"]
     shard = getattr(tensor, "ds_tensor", None)  # ZeRO-3 keeps its partition there.
-    local = (getattr(tensor, "_local_tensor", tensor) if shard is None else shard).detach()
+    if shard is None:
+        shard = getattr(tensor, "_local_tensor", tensor)
+    local = shard.detach()
     if type(local) is not torch.Tensor or local.layout != torch.strided or local.device.type in ("meta", "xla"):
         return None
     is_freed = local.untyped_storage().nbytes() < local.numel() * local.element_size()
@@ -200,8 +225,10 @@ def _list_tensors(value: object, depth: int = 0) -> Iterator[Any]:
         yield value
     elif isinstance(value, torch.nn.Module):
         yield from value.parameters()
-    elif isinstance(value, (Mapping, list, tuple)) and depth < 8:
-        for item in value.values() if isinstance(value, Mapping) else value:
+    elif isinstance(value, Mapping):
+        yield from _list_tensors(list(value.values()), depth)
+    elif isinstance(value, (list, tuple)) and depth < 8:
+        for item in value:
             yield from _list_tensors(item, depth + 1)
 
 
@@ -232,7 +259,7 @@ def _has_two_sets_of_weights(optimizer: Any) -> bool:
 
 
 def _name_tensors(tensors: Sequence[Any]) -> str:
-    """An optimizer does not know the names, so search for the model. This is slow, but happens only after a mismatch."""
+    """Return the names of tensors by searching all objects for their model. This is slow, but only follows a mismatch."""
     module_class, names = sys.modules["torch"].nn.Module, dict[int, str]()
     inner: set[int] = set()
     modules = [item for item in gc.get_objects() if issubclass(type(item), module_class) and "_modules" in vars(item)]
@@ -242,7 +269,9 @@ def _name_tensors(tensors: Sequence[Any]) -> str:
         if id(module) not in inner:
             names.update((id(tensor), name) for name, tensor in module.named_parameters())
     shown = [names.get(id(tensor)) or f"a tensor of shape {list(tensor.shape)}" for tensor in tensors[:MAX_NAMES]]
-    return ", ".join(shown) + (f" and {len(tensors) - MAX_NAMES} more" if len(tensors) > MAX_NAMES else "")
+    if len(tensors) > MAX_NAMES:
+        return f"{', '.join(shown)} and {len(tensors) - MAX_NAMES} more"
+    return ", ".join(shown)
 
 
 # --- Following the optimizers of a process ---
@@ -266,6 +295,7 @@ class StateTracker:
         """`saved` is this rank's digest from the restored checkpoint."""
         self._saved_text, self._has_stage = saved, has_stage
         self._saved: list[OptimizerDigest] = []
+        """The restored digests that no optimizer has been compared with yet."""
         self._runs: WeakKeyDictionary[Any, _Run] = WeakKeyDictionary()
         self._models: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
         """The models of engines, which give their optimizer flat copies of the weights."""
@@ -273,6 +303,7 @@ class StateTracker:
         self._optimizer_count = self._thread = 0
         self._was_load_intact = False
         self._taken: WeakKeyDictionary[Any, OptimizerDigest] = WeakKeyDictionary()
+        """The digests of the save that has begun last."""
         self._holds_weights = self._holds_copy = self._has_updated = False
         self.may_mismatch = False
         """Whether the checkpoint was loaded with the world size of its save. Otherwise only a match means anything."""
@@ -295,11 +326,13 @@ class StateTracker:
         return weights[:: len(weights) // MAX_TENSORS + 1]
 
     def _read_schedule(self, optimizer: Any) -> tuple[int, str]:
+        """Return the `position` and the `horizon` of an optimizer's schedulers."""
         own = [item for item in schedulers if _unwrap(getattr(item, "optimizer", None)) is optimizer]
         horizons = sorted(repr(vars(item)[name]) for item in own for name in _HORIZONS if name in vars(item))
         return max((int(getattr(item, "last_epoch", -1)) for item in own), default=-1), "".join(horizons)
 
     def _read(self, optimizer: Any) -> OptimizerDigest | None:
+        """Return the digest of an optimizer's current state, or None if this rank cannot read its weights."""
         weights = list(map(_get_local_part, self._list_weights(optimizer)))
         if any(local is None for local in weights) or not any(local.numel() for local in weights):
             return None
@@ -322,6 +355,7 @@ class StateTracker:
         )
 
     def _list_candidates(self, current: OptimizerDigest | None) -> list[OptimizerDigest]:
+        """Return the restored digests of optimizers with the same kind and shapes."""
         text, self._saved_text = self._saved_text, ""
         if text:
             self._saved = [OptimizerDigest(**entry) for entry in json.loads(text)]
@@ -349,24 +383,24 @@ class StateTracker:
         run = self._runs.get(optimizer)
         if (run is not None and len(run.rates) == 2) or self._optimizer_count > MAX_OPTIMIZERS:
             return None
-        cuda = sys.modules["torch"].cuda
-        if cuda.is_initialized() and cuda.is_current_stream_capturing():
+        if is_capturing():
             return None
         if run is None:
             return self._begin_run(optimizer)
-        run.rates.append(_read_rates(optimizer))
+        run.rates.append(_read_rates(optimizer))  # This is the second update.
         if run.saved is None or not has_reset_schedule(run.saved, run.rates, self._read_schedule(optimizer)[0]):
             return None
         return self._conclude(describe_reset_schedule(run.saved))
 
     def _begin_run(self, optimizer: Any) -> Comparison | None:
+        """Read an optimizer's state before its first update, and compare it with the restored digest that fits best."""
         self._optimizer_count, self._thread = self._optimizer_count + 1, threading.get_ident()
         run = self._runs[optimizer] = _Run([], [], [[], []])  # After an error, this optimizer is left alone.
         current = self._read(optimizer)
         candidates = self._list_candidates(current)
         if current is not None:
             run.initial_samples = current.samples
-            run.initial_rates = run.rates = [current.rates]
+            run.initial_rates = run.rates = [current.rates]  # Both get the rates of the second update.
         if current is None or not candidates:
             return self._conclude() if self._saved else None
         results = [(*compare(saved, current, has_stage=self._has_stage), saved) for saved in candidates]
@@ -377,7 +411,8 @@ class StateTracker:
         self._saved = [replace(other, is_exact=False) for other in self._saved]  # They may share weights with this one.
         if not wrong:
             run.initial_samples, run.initial_rates = saved.initial_samples, saved.initial_rates
-            run.saved = saved if self.may_mismatch else None
+            if self.may_mismatch:
+                run.saved = saved
             return self._conclude(comparison)
         weights = self._list_weights(optimizer)
         cause = f"{comparison.cause}: {_name_tensors([weights[index] for index in wrong])}."
@@ -386,8 +421,10 @@ class StateTracker:
         return self._conclude(Comparison(comparison.verdict, cause, has_wrong_weights=True))
 
     def _conclude(self, *comparisons: Comparison) -> Comparison:
+        """Add comparisons, and return the worst one so far. While a digest is left, the state is not known to match."""
         self._comparisons += comparisons
-        return max(self._comparisons + [_REMAINING] * bool(self._saved), key=lambda item: item.verdict)
+        remaining = [_REMAINING] if self._saved else []
+        return max(self._comparisons + remaining, key=lambda item: item.verdict)
 
     # --- At a save ---
 
@@ -402,7 +439,8 @@ class StateTracker:
             size = sum(tensor.numel() for optimizer in self._runs for tensor in self._list_weights(optimizer))
             if sum(math.prod(tensor.shape) for tensor in _list_tensors(content)) < MIN_SAVED_FRACTION * size:
                 return
-        earlier, taken, self._saved = dict(self._taken), {}, []
+        self._saved = []
+        earlier, taken = dict(self._taken), {}
         self._taken.clear()
         for optimizer, run in self._runs.items():
             digest = self._read(optimizer)
