@@ -45,9 +45,9 @@ def save_if_requested(completed: int, save: Callable[[], PathLike]) -> None:
             save_if_requested(step, save)
     """
     global _current
-    is_first, _current = _current is None, (completed, save)
-    if is_first:
+    if _current is None:
         save_requests.offer(Saver("the script", _save))
+    _current = completed, save
     save_requests.reach_boundary(completed)
 
 

@@ -9,29 +9,10 @@ from functools import partial
 from typing import Any
 
 LIBRARIES = (
-    *(
-        "ciuic",
-        "torch",
-        "torchao",
-        "torchdata",
-        "torchmetrics",
-        "torchtitan",
-        "bitsandbytes",
-        "apex",
-        "transformer_engine",
-    ),
-    *(
-        "transformers",
-        "accelerate",
-        "datasets",
-        "peft",
-        "trl",
-        "sentence_transformers",
-        "swift",
-        "llamafactory",
-        "deepspeed",
-    ),
-    *("lightning", "pytorch_lightning", "lightning_fabric", "lightning_utilities", "megatron"),
+    *("ciuic", "torch", "torchao", "torchdata", "torchmetrics", "torchtitan", "bitsandbytes", "apex"),
+    *("transformers", "accelerate", "datasets", "peft", "trl", "sentence_transformers", "swift", "llamafactory"),
+    *("lightning", "pytorch_lightning", "lightning_fabric", "lightning_utilities"),
+    *("deepspeed", "megatron", "transformer_engine"),
 )
 """These packages only write the checkpoint. Any other code counts as the user's, even if pip has installed it."""
 STATE_METHODS = ("state_dict", "get_extra_state", "sharded_state_dict", "state_dict_for_save_checkpoint")
@@ -51,7 +32,10 @@ def list_state_hooks(*owners: Any) -> Iterator[object]:
     """Yield the functions that `state_dict` of models, optimizers, schedulers and similar objects calls."""
     parts: list[Any] = []
     for owner in owners:
-        parts += owner.modules() if isinstance(owner, sys.modules["torch"].nn.Module) else [owner]
+        if isinstance(owner, sys.modules["torch"].nn.Module):
+            parts += owner.modules()
+        else:
+            parts.append(owner)
         parts += getattr(owner, "__dict__", {}).get("optimizers", ())
         parts.append(getattr(owner, "__dict__", {}).get("optimizer"))  # Frameworks wrap the optimizer.
     yield from list_methods(parts, *STATE_METHODS, "_save_to_state_dict")

@@ -26,7 +26,6 @@ import enum
 import math
 import os
 import shutil
-import sys
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -36,7 +35,7 @@ from typing import Any, NamedTuple
 
 from ciuic.ipc import processes
 from ciuic.ipc import save_requests as records
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir, read_instruction
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import ATTEMPT
 from ciuic.ipc.save_requests import Answer, AutomaticSave, Orders, SaverState, StopSave
@@ -45,7 +44,8 @@ from ciuic.protocol.records import CheckpointId, Finding
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..launcher_support import read_topology
-from ..patching import after_fork, guarded, log
+from ..patching import after_fork, find_distributed, guarded, log
+from ..training_stages import CauseAndRemedy
 from .meetings import Meetings, Tally
 from .save_hooks import find_user_code
 from .staging import stager
@@ -72,9 +72,6 @@ OWN_SAVE_GAP = 0.5
 """A save that is closer than this share of the interval to the script's next own one costs more than it can recover."""
 MAX_FAILURES = 3
 MAX_ERROR_CHARACTERS = 300
-
-CauseAndRemedy = tuple[str, str]
-"""A cause and its remedy, both as complete sentences."""
 
 
 def _do_nothing() -> None:
@@ -107,6 +104,8 @@ class Saver:
 
 
 class Kind(str, enum.Enum):
+    """The save that the ranks make at a step."""
+
     NONE = "none"
     OWN = "own"
     """The script has just saved this step itself."""
@@ -127,6 +126,8 @@ def _number_meeting(step: int, meeting: Meeting) -> int:
 
 
 class Decision(NamedTuple):
+    """The outcome of the meeting at a step's boundary. It reaches the other ranks as JSON, so `kind` is a plain string."""
+
     kind: str
     next_meeting: int
     request_id: str = ""
@@ -235,13 +236,12 @@ class SaveRequests:
             )
             return
         self._loop = _Loop(saver, meetings, self._publish)
-        finding = Finding(*limitation) if limitation else None
         self._publish(
             stop=StopSave.POSSIBLE,
             accepts_requests=True,
-            limitation=finding,
+            limitation=_to_finding(limitation),
             has_automatic_saves=saver.save_automatically is not None,
-            automatic_obstacle=Finding(*automatic_obstacle) if automatic_obstacle else None,
+            automatic_obstacle=_to_finding(automatic_obstacle),
             estimated_bytes=None,
         )
 
@@ -290,7 +290,7 @@ class SaveRequests:
         state = replace(self._state, **changes)
         if state != self._state:
             self._state = replace(state, updated_at=time.monotonic())
-            processes.publish(Path(os.environ[ATTEMPT_DIR]), saver=self._state)
+            processes.publish(get_attempt_dir(), saver=self._state)
 
 
 class _Loop:
@@ -304,6 +304,7 @@ class _Loop:
         self._answered_id = ""
         self._has_saved_for_stop = False
         self._missed_meetings = self._failed_saves = 0
+        """The numbers of consecutive failures. `MAX_FAILURES` of either kind end the automatic saves."""
         self._request_tries = 0
         self._total_seconds = 0.0
         self._has_inspected_hooks = False
@@ -311,16 +312,21 @@ class _Loop:
     # --- Deciding ---
 
     def decide(self, step: int, is_resumable: bool) -> Decision | None:
-        """Meet the other ranks if this one has a reason to, and return what all of them must do."""
+        """Meet the other ranks if this one has a reason to, and return what all of them must do.
+
+        `reach_boundary` calls this after each step. The result is None if there was no meeting, or if it was canceled.
+        """
         if step <= self._last_step:
             return None
         orders = self._orders = _read_orders() or Orders()
-        now, is_first, self._last_step = time.monotonic(), self._last_step < 0, step
-        if is_first and self._saver.save_automatically is not None:
+        now, is_first_step = time.monotonic(), self._last_step < 0
+        self._last_step = step
+        if is_first_step and self._saver.save_automatically is not None:
             self._begin_schedule(step, now)
         schedule = self._schedule
         if schedule is not None and checkpoints.has_saved_step(step):
             schedule.record_own_save(now)
+
         wants_stop = orders.is_stopping and not orders.is_released and not self._has_saved_for_stop
         if not is_resumable:
             if wants_stop:
@@ -334,21 +340,12 @@ class _Loop:
         if schedule is not None:
             schedule.measure(step, now)
             schedule.failure_interval_seconds = orders.failure_interval_seconds
-        votes = {
-            "stop": "yes" if wants_stop else "",
-            "request": request_id,
-            "has saved": "yes" if checkpoints.has_saved_step(step) else "",
-            "no automatic": "" if self._has_room() else "yes",
-            "user hook": self._find_user_hook(),
-            "prefers automatic": "yes" if orders.prefers_automatic else "",
-        }
-        request_timeout = REQUEST_TIMEOUTS_SECONDS[min(self._request_tries, len(REQUEST_TIMEOUTS_SECONDS) - 1)]
-        outcome = self._meetings.meet(
-            _number_meeting(step, Meeting.DECISION),
-            {topic: value for topic, value in votes.items() if value},
-            partial(self._choose, step),
-            SCHEDULED_TIMEOUT_SECONDS if is_scheduled else request_timeout,
-        )
+        votes = self._collect_votes(step, wants_stop, request_id)
+        timeout_seconds = SCHEDULED_TIMEOUT_SECONDS
+        if not is_scheduled:
+            timeout_seconds = REQUEST_TIMEOUTS_SECONDS[min(self._request_tries, len(REQUEST_TIMEOUTS_SECONDS) - 1)]
+        number = _number_meeting(step, Meeting.DECISION)
+        outcome = self._meetings.meet(number, votes, partial(self._choose, step), timeout_seconds)
         if is_scheduled:
             self._total_seconds += time.monotonic() - now
         if outcome is None:
@@ -356,6 +353,18 @@ class _Loop:
             return None
         self._missed_meetings = self._request_tries = 0
         return Decision(*outcome)
+
+    def _collect_votes(self, step: int, wants_stop: bool, request_id: str) -> dict[str, str]:
+        """Return this rank's votes for `_choose`. One rank's vote on a topic counts for all."""
+        votes = {
+            "stop": wants_stop,
+            "request": request_id,
+            "has saved": checkpoints.has_saved_step(step),
+            "no automatic": not self._has_room(),
+            "user hook": self._find_user_hook(),
+            "prefers automatic": self._orders.prefers_automatic,
+        }
+        return {topic: str(value) for topic, value in votes.items() if value}
 
     def _begin_schedule(self, step: int, now: float) -> None:
         size_bytes = int(self._saver.estimate_bytes())
@@ -366,6 +375,7 @@ class _Loop:
             self._publish(interval_seconds=self._schedule.interval_seconds)
 
     def _has_room(self) -> bool:
+        """Return whether an automatic save can begin. The agent empties the directory when it has taken the last one."""
         directory = self._orders.automatic_directory
         if directory is None or self._schedule is None or self._failed_saves >= MAX_FAILURES:
             return False
@@ -373,11 +383,9 @@ class _Loop:
 
     def _find_user_hook(self) -> str:
         """Inspect the hooks at the first meeting, for the status, and before each save, because a script can add one later."""
-        if (
-            self._schedule is None
-            or self._orders.runs_user_hooks
-            or (self._has_inspected_hooks and not self._has_room())
-        ):
+        if self._schedule is None or self._orders.runs_user_hooks:
+            return ""
+        if self._has_inspected_hooks and not self._has_room():
             return ""
         self._has_inspected_hooks = True
         try:
@@ -396,18 +404,19 @@ class _Loop:
     def _choose(self, step: int, tally: Tally) -> Decision:
         """Decide for all ranks. The last one to arrive calls this."""
         schedule, now = self._schedule, time.monotonic()
-        is_stop, request_id = tally("stop") is not None, tally("request") or ""
-        has_saved, user_hook = tally("has saved") is not None, tally("user hook") or ""
-        has_room = tally("no automatic") is None and not user_hook
-        if is_stop and not request_id and not has_saved and has_room and tally("prefers automatic"):
+        is_stop, request_id = bool(tally("stop")), tally("request") or ""
+        has_saved, user_hook = bool(tally("has saved")), tally("user hook") or ""
+        may_save_automatically = not (tally("no automatic") or user_hook or has_saved)
+        if is_stop and not request_id and may_save_automatically and tally("prefers automatic"):
             kind = Kind.AUTOMATIC
         elif is_stop or request_id:
             kind = Kind.OWN if has_saved else Kind.REQUESTED
-        elif has_room and not has_saved and schedule is not None and schedule.is_due(now):
+        elif may_save_automatically and schedule is not None and schedule.is_due(now):
             kind = Kind.AUTOMATIC
         else:
             kind = Kind.NONE
-        return Decision(kind, schedule.plan_meeting(step, now) if schedule else 0, request_id, is_stop, user_hook)
+        next_meeting = schedule.plan_meeting(step, now) if schedule else 0
+        return Decision(kind, next_meeting, request_id, is_stop, user_hook)
 
     def _handle_cancellation(self, step: int, is_scheduled: bool, request_id: str) -> None:
         self._request_tries += 1
@@ -424,29 +433,33 @@ class _Loop:
     # --- Saving ---
 
     def execute(self, decision: Decision, step: int) -> None:
+        """Carry out the decision of a meeting. All ranks call this with the same one."""
         if decision.user_hook:
             self._stop_automatic_saves(decision.user_hook)
         kind, schedule = Kind(decision.kind), self._schedule
         if schedule is not None:
             schedule.next_meeting = decision.next_meeting
         if kind is not Kind.NONE:
-            if decision.is_stop:
-                self._publish(stop=StopSave.SAVING)
-            with heartbeats.within(Phase.CHECKPOINT, is_typical=kind is Kind.REQUESTED):
-                if kind is not Kind.AUTOMATIC:
-                    self._save_requested(step, is_saved=kind is Kind.OWN)
-                elif not self._save_automatically(step) and decision.is_stop:
-                    self._save_requested(step, is_saved=False)
-            if decision.request_id:
-                self._answered_id = decision.request_id
-                self._publish(answer=Answer(decision.request_id, step))
-            if decision.is_stop:
-                self._hold(step)
+            self._save_and_answer(kind, decision, step)
         if schedule is not None:
             now = time.monotonic()
             schedule.restart_clock(step, now)
             if kind is Kind.AUTOMATIC:
                 self._publish(total_seconds=self._total_seconds, training_seconds=now - schedule.began_at)
+
+    def _save_and_answer(self, kind: Kind, decision: Decision, step: int) -> None:
+        if decision.is_stop:
+            self._publish(stop=StopSave.SAVING)
+        with heartbeats.within(Phase.CHECKPOINT, is_typical=kind is Kind.REQUESTED):
+            if kind is not Kind.AUTOMATIC:
+                self._save_requested(step, is_saved=kind is Kind.OWN)
+            elif not self._save_automatically(step) and decision.is_stop:  # A stop falls back to an ordinary save.
+                self._save_requested(step, is_saved=False)
+        if decision.request_id:
+            self._answered_id = decision.request_id
+            self._publish(answer=Answer(decision.request_id, step))
+        if decision.is_stop:
+            self._hold(step)
 
     def _save_requested(self, step: int, *, is_saved: bool) -> None:
         self._saver.wait_for_saves()
@@ -470,12 +483,13 @@ class _Loop:
             votes = {"error": f"{error!r}"[:MAX_ERROR_CHARACTERS]}
         error_text = self._conclude(step, Meeting.AFTER_AUTOMATIC_SAVE, votes, began_at)
         self._total_seconds += time.monotonic() - began_at
-        self._failed_saves = self._failed_saves + 1 if error_text else 0
         if error_text:
+            self._failed_saves += 1
             log(f"skipping the automatic save of step {step}: {error_text}")
             shutil.rmtree(directory, ignore_errors=True)
             self._publish(automatic_error=error_text)
             return False
+        self._failed_saves = 0
         save = AutomaticSave(step, str(directory), str(path), checkpoints.stage_identity, checkpoints.describe_state())
         self._publish(automatic=save, automatic_error="")
         return True
@@ -502,11 +516,8 @@ class _Loop:
             return "another rank did not finish it"
         error_text, cost_seconds, next_meeting = outcome
         if schedule is not None:
-            schedule.saved_at, schedule.cost_seconds, schedule.next_meeting = (
-                time.monotonic(),
-                cost_seconds,
-                next_meeting,
-            )
+            schedule.saved_at = time.monotonic()
+            schedule.cost_seconds, schedule.next_meeting = cost_seconds, next_meeting
             self._publish(interval_seconds=schedule.interval_seconds)
             if began_at is not None:
                 self._publish(cost_seconds=cost_seconds)
@@ -518,8 +529,15 @@ class _Loop:
         self._has_saved_for_stop = True
         self._publish(stop=StopSave.SAVED)
         deadline = time.monotonic() + HOLD_TIMEOUT_SECONDS
-        while not (_read_orders() or Orders(is_released=True)).is_released and time.monotonic() < deadline:
+        while time.monotonic() < deadline:
+            orders = _read_orders()
+            if orders is None or orders.is_released:
+                return
             time.sleep(0.02)
+
+
+def _to_finding(texts: CauseAndRemedy | None) -> Finding | None:
+    return Finding(*texts) if texts else None
 
 
 def _delete_older_saves(root: Path) -> None:
@@ -540,12 +558,10 @@ def _read_orders() -> Orders | None:
 
 def _open_meetings(saver: Saver, prefix: str) -> Meetings | None:
     """Return the meetings of all ranks of the job, or None if they have no common store."""
-    topology = read_topology()
-    distributed: Any = sys.modules.get("torch.distributed")
-    has_group = distributed is not None and distributed.is_available() and distributed.is_initialized()
-    world_size = distributed.get_world_size() if has_group else 1
     if saver.is_alone:
         return Meetings(None, 1, prefix)
+    topology, distributed = read_topology(), find_distributed()
+    world_size = distributed.get_world_size() if distributed else 1
     if topology is not None and world_size != topology.world_size:
         return None
     store = distributed.distributed_c10d._get_default_store() if world_size > 1 else None
