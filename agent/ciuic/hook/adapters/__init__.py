@@ -3,6 +3,10 @@
 An adapter wraps the functions that it finds in the script's version of the framework, whatever its version number, because
 people run forks. It reports steps to `heartbeats`, and stages, saves and loads to `checkpoints`. If a function is missing,
 the adapter keeps what still works and warns, and the agent infers the rest from the files.
+
+To add one, write a module with a `BuiltInAdapter` and list it in `ADAPTERS`. `accelerate` is a short example, and `huggingface`
+one that owns the loop and resumes it. docs/python-api.md describes the calls. `tests/component/agent/test_adapters.py` checks each
+entry, and requires a row for it in docs/scripts/adapters.md. An adapter in a package of its own needs no change here.
 """
 
 from __future__ import annotations

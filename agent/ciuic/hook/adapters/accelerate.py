@@ -19,7 +19,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import get_argument, guarded, is_compiling, wrap
+from ..patching import after_call, get_argument, guarded, is_compiling, wrap
 from . import pytorch
 from .adapter import BuiltInAdapter
 from .saving import replacing
@@ -76,23 +76,15 @@ def _claim_companions(directory: Path) -> None:
     )
 
 
-def _save_model(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
-    with checkpoints.claiming(get_argument(args, kwargs, 1, "save_directory")):
-        return original(accelerator, *args, **kwargs)
-
-
-def _load_accelerator_state(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    result = original(*args, **kwargs)
+def _report_load(*args: Any, **kwargs: Any) -> None:
     checkpoints.report_load(get_argument(args, kwargs, 0, "input_dir"))
-    return result
 
 
 def _backward(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
     if not is_compiling():
         _companion_watch.close()
-    # A trainer above Accelerate reports the mean over all ranks, which is the better value.
-    if not is_compiling() and not checkpoints.has_stage:
-        pytorch.sample_loss(get_argument(args, kwargs, 0, "loss"))
+        if not checkpoints.has_stage:  # A trainer above Accelerate reports the mean over all ranks, which is better.
+            pytorch.sample_loss(get_argument(args, kwargs, 0, "loss"))
     return original(accelerator, *args, **kwargs)
 
 
@@ -100,9 +92,9 @@ def _attach(module: Any) -> None:
     accelerator = module.Accelerator
     checkpoints.require(NAME, accelerator, "save_state")
     wrap(accelerator, "save_state", _save_state)
-    wrap(accelerator, "save_model", _save_model)
+    checkpoints.claim_exports(accelerator, "save_model", 1, "save_directory")
     # Unlike `load_state`, this function also receives the path when Accelerate has chosen it.
-    wrap(module, "load_accelerator_state", _load_accelerator_state)
+    after_call(module, "load_accelerator_state", _report_load)
     wrap(accelerator, "backward", _backward)
     for method in ("save_state", "save_model"):
         heartbeats.report_as_phase(accelerator, method, Phase.CHECKPOINT)

@@ -17,7 +17,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import get_argument, guarded, is_compiling, replace_argument, wrap
+from ..patching import after_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from . import pytorch, remote_files, saving
 from .adapter import BuiltInAdapter
 
@@ -68,7 +68,9 @@ def _train_pipeline_batch(original: Callable[..., Any], engine: Any, /, *args: A
 
 def _find_save_path(engine: Any, directory: Any, tag: object) -> Path | None:
     with suppress(AttributeError, TypeError):
-        return Path(directory, f"global_step{engine.global_steps}" if tag is None else str(tag))
+        if tag is None:
+            tag = f"global_step{engine.global_steps}"
+        return Path(directory, str(tag))
     return None
 
 
@@ -92,8 +94,9 @@ def writing_pointer_last(engine: Any) -> Iterator[None]:
 
     with saving.replacing(engine, save_checkpoint=save, _copy_recovery_script=saving.do_nothing):
         yield
-    for path in filter(None, pointers if engine.global_rank == 0 else ()):
-        path.with_name(POINTER_FILE).write_text(path.name)
+    if engine.global_rank == 0:
+        for path in filter(None, pointers):
+            path.with_name(POINTER_FILE).write_text(path.name)
 
 
 def _save_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -118,17 +121,10 @@ def _claim_companions(save: Path) -> None:
     checkpoints.claim(save.with_name(POINTER_FILE), save.with_name("zero_to_fp32.py"))
 
 
-def _export_model(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
-    with checkpoints.claiming(get_argument(args, kwargs, 0, "save_dir")):
-        return original(engine, *args, **kwargs)
-
-
-def _commit_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
-    result = original(engine, *args, **kwargs)
+def _finish_decoupled_save(engine: Any, /, *_args: Any, **_kwargs: Any) -> None:
     if id(engine) in _uncommitted:
         path, step = _uncommitted.pop(id(engine))
         checkpoints.finish_save(path, Scope.FILES, step=step)
-    return result
 
 
 def _load_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -167,9 +163,9 @@ def _attach(module: Any) -> None:
     for method, around in (("_take_model_step", _take_step), ("save_checkpoint", _save_checkpoint)):
         checkpoints.require(NAME, engine, method)
         wrap(engine, method, around)
-    wrap(engine, "_commit_decoupled_checkpoint", _commit_checkpoint)
+    after_call(engine, "_commit_decoupled_checkpoint", _finish_decoupled_save)
     wrap(engine, "load_checkpoint", _load_checkpoint)
-    wrap(engine, "save_16bit_model", _export_model)
+    checkpoints.claim_exports(engine, "save_16bit_model", 0, "save_dir")
     wrap(engine, "backward", _backward)
     for method in ("save_checkpoint", "save_16bit_model"):
         heartbeats.report_as_phase(engine, method, Phase.CHECKPOINT)

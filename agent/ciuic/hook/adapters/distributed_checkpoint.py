@@ -22,6 +22,7 @@ import re
 import sys
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -31,7 +32,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import before_call, get_argument, guarded, log, wrap
+from ..patching import after_call, before_call, get_argument, guarded, log, wrap
 from ..saves.save_hooks import list_state_hooks
 from ..saves.save_requests import Saver, save_requests
 from ..saves.staging import stager
@@ -151,8 +152,10 @@ def _fetch_plan(directory: Path, locations: Any, plan: Any) -> dict[Any, Any]:
     for location in needed.values():
         ranges.setdefault(location.relative_path, []).append((location.offset, location.length))
     fetched = checkpoints.fetch_ranges({str(directory / name): spans for name, spans in ranges.items()})
+    if not fetched:
+        return {}
     redirected = {}
-    for index, location in needed.items() if fetched else ():
+    for index, location in needed.items():
         if local_file := fetched.get(str(directory / location.relative_path)):
             redirected[index] = copy.copy(location)
             redirected[index].relative_path = local_file  # An absolute path replaces the directory it is joined to.
@@ -182,6 +185,7 @@ class TorchtitanLoop:
         self._saved_step: int | None = None
 
     def load(self, original: Callable[..., Any], manager: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Wrap the manager's `load`, which begins the stage. After a restart, it loads the restored checkpoint."""
         folder = _get_local_path(getattr(manager, "folder", None))
         reports_saves = all(
             checkpoints.require(TORCHTITAN, type(manager), name) for name in ("_should_save", "_create_checkpoint_id")
@@ -201,13 +205,16 @@ class TorchtitanLoop:
                 manager.folder = configured
             if (file := _get_random_state_file(Path(restored))).exists():
                 saving.restore_random_state(sys.modules["torch"].load(file, weights_only=True))
-        guarded(lambda: self.begin(manager.states["train_state"].state_dict()["step"] if result else 0))()
+        guarded(self._begin_after_load)(manager, has_loaded=result)
         guarded(lambda: heartbeats.report_total_steps(_get_total_steps(manager)))()
         guarded(self._offer)(manager, reports_saves and folder is not None)
         return result
 
+    def _begin_after_load(self, manager: Any, has_loaded: object) -> None:
+        self.begin(manager.states["train_state"].state_dict()["step"] if has_loaded else 0)
+
     def _offer(self, manager: Any, reports_saves: bool) -> None:
-        if not getattr(manager, "enable", True) or getattr(manager, "load_only", False):
+        if _never_saves(manager):
             save_requests.decline(*_NO_SAVES)
         elif not reports_saves or not hasattr(manager, "_flattened_model_states_sd"):
             save_requests.decline(
@@ -251,6 +258,7 @@ class TorchtitanLoop:
         return path
 
     def save(self, original: Callable[..., Any], manager: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Wrap the manager's `save`, which the loop calls after every step. Only some of these calls write a checkpoint."""
         step = get_argument(args, kwargs, 0, "curr_step")
         is_last = bool(get_argument(args, kwargs, 1, "last_step"))
         if not isinstance(step, int):
@@ -261,11 +269,11 @@ class TorchtitanLoop:
             checkpoints.begin_save(path)
         with checkpoints.hiding_saves():
             result = original(manager, *args, **kwargs)
-        if path is not None and (future := getattr(manager, "save_future", None)):
-            _finish_when_done(future, path, Scope.JOB, step)
-        elif path is not None:
-            checkpoints.finish_save(path, Scope.JOB, step=step)
         if path is not None:
+            if future := getattr(manager, "save_future", None):
+                _finish_when_done(future, path, Scope.JOB, step)
+            else:
+                checkpoints.finish_save(path, Scope.JOB, step=step)
             self._saved_step = step
         if is_last:
             self.end()
@@ -324,10 +332,14 @@ def _find_checkpoint_path(manager: Any, step: int, is_last: bool) -> str | None:
     """Return the directory to which this step is saved, or None if no checkpoint that can be resumed is saved."""
     if is_last and getattr(manager, "last_save_model_only", False):
         return None  # This is the exported model. It looks like a checkpoint, but loading it as one fails.
-    try:
-        return _get_local_path(manager._create_checkpoint_id(step)) if manager._should_save(step, is_last) else None
-    except (AttributeError, TypeError):
-        return None
+    with suppress(AttributeError, TypeError):
+        if manager._should_save(step, is_last):
+            return _get_local_path(manager._create_checkpoint_id(step))
+    return None
+
+
+def _never_saves(manager: Any) -> bool:
+    return not getattr(manager, "enable", True) or getattr(manager, "load_only", False)
 
 
 def _get_total_steps(manager: Any) -> int:
@@ -338,7 +350,7 @@ def _get_total_steps(manager: Any) -> int:
 
 @guarded
 def _check_manager(manager: Any) -> None:
-    if not getattr(manager, "enable", True) or getattr(manager, "load_only", False):
+    if _never_saves(manager):
         checkpoints.warn(*_NO_SAVES)
     elif getattr(manager, "last_save_model_only", False) and 0 < _get_total_steps(manager) <= manager.interval:
         checkpoints.warn(
@@ -387,12 +399,7 @@ def _attach_engine(module: Any) -> None:
 
 
 def _attach_trainer(module: Any) -> None:
-    def train(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        result = original(*args, **kwargs)
-        _loop.end()  # The data may have ended before the last step.
-        return result
-
-    wrap(module.Trainer, "train", train)
+    after_call(module.Trainer, "train", lambda *_, **__: _loop.end())  # The data may have ended before the last step.
 
 
 ADAPTER = BuiltInAdapter(

@@ -3,6 +3,9 @@
 Each call of `Trainer.train` is a stage. A save begins in `_save_checkpoint` and finishes after the `on_save` callbacks,
 because they may add or rewrite files. No rank waits for the others, so each reports only its own part.
 
+`_attach` lists what is wrapped. `_Session` follows the stages, the script's own saves and the Trainer's events. `_Loop` adds the
+saves that the job requests.
+
 A step's boundary follows `_maybe_log_save_evaluate`. The Trainer calls that twice for the last step of an epoch, and a resumed
 Trainer begins with the next epoch, so that step's boundary follows the second call.
 """
@@ -26,7 +29,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import before_call, get_argument, guarded, replace_argument, wrap
+from ..patching import after_call, before_call, get_argument, guarded, replace_argument, wrap
 from ..pending_files import pending_files
 from ..saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..saves.save_requests import Saver, save_requests
@@ -65,6 +68,7 @@ class _Session:
     # --- Stages ---
 
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Wrap `Trainer.train` as a stage. After a restart, the restored checkpoint becomes `resume_from_checkpoint`."""
         trial = get_argument(args, kwargs, 1, "trial")
         checkpoint = self._begin_stage(trainer, get_argument(args, kwargs, 0, "resume_from_checkpoint"), trial)
         self.is_resumed = checkpoint is not None
@@ -132,13 +136,10 @@ class _Session:
     @guarded
     def _reveal_loss(self, logs: dict[str, Any]) -> dict[str, Any]:
         """Undo `logging_nan_inf_filter`, which logs 0 if no loss since the last log entry was finite."""
-        if (
-            logs.get("loss") == 0
-            and self._batch_loss is not None
-            and not math.isfinite(loss := float(self._batch_loss))
-        ):
-            return {**logs, "loss": loss}
-        return logs
+        if logs.get("loss") != 0 or self._batch_loss is None:
+            return logs
+        loss = float(self._batch_loss)
+        return logs if math.isfinite(loss) else {**logs, "loss": loss}
 
     def _conclude_step(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         if self._loop is None or self._loop.trainer is not trainer:
@@ -146,7 +147,10 @@ class _Session:
         return self._loop.conclude_step(lambda: original(trainer, *args, **kwargs))
 
     def _save_checkpoint(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        path = None if self._is_saving else _find_save_path(trainer, get_argument(args, kwargs, 1, "trial"))
+        """Wrap the Trainer's own save, and report its beginning. `call_event` reports its end after `on_save`."""
+        if self._is_saving:  # An override calls its base class, or this is an automatic save.
+            return original(trainer, *args, **kwargs)
+        path = _find_save_path(trainer, get_argument(args, kwargs, 1, "trial"))
         if path is None:
             return original(trainer, *args, **kwargs)
         self._finish_save()
@@ -164,12 +168,14 @@ class _Session:
 
     @guarded
     def _finish_save(self) -> None:
+        """Report the checkpoint that was written last, if there is one. A resume also needs the best one."""
         if self._written is None:
             return
         (path, state), self._written = self._written, None
         best = getattr(state, "best_model_checkpoint", None)
         step = int(path.name.rpartition("-")[2])
-        checkpoints.finish_save(path, Scope.RANK, step=step, companions=[best] if best and Path(best) != path else [])
+        companions = [best] if best and Path(best) != path else []
+        checkpoints.finish_save(path, Scope.RANK, step=step, companions=companions)
 
     # --- Events ---
 
@@ -222,6 +228,7 @@ class _Loop:
 
     @guarded
     def observe(self, event: str) -> None:
+        """Follow an event of this loop's Trainer, before its callbacks get it."""
         if event == "on_train_begin":
             self._offer()
             hooks = (*_list_hooks(self.trainer), *list_methods(self.trainer.callback_handler.callbacks, "on_save"))
@@ -318,6 +325,7 @@ class _Loop:
         return bool(state.global_step * arguments.gradient_accumulation_steps % reuses)
 
     def _save(self) -> None:
+        """Make the Trainer conclude the step once more, now only with a save."""
         assert self._conclude is not None
         control = self.trainer.control
         control.should_save, control.should_log, control.should_evaluate = True, False, False
@@ -388,34 +396,42 @@ def _list_hooks(trainer: Any) -> Iterator[object]:
 
 
 def _estimate_bytes(trainer: Any) -> int:
-    arguments, model = trainer.args, trainer.model
-    is_sharded = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
-    plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
-    # The parameters of FSDP 1 show only their local part.
-    scale = arguments.world_size if plugin is not None and getattr(plugin, "fsdp_version", 1) == 1 else 1
-    weights = trainable = 0
-    for parameter in model.parameters():
-        count = getattr(parameter, "ds_numel", parameter.numel()) * scale
-        trainable += count if parameter.requires_grad else 0
-        if parameter.requires_grad or not hasattr(model, "peft_config"):
-            weights += count * parameter.element_size()
-    weights += saving.count_tensor_bytes(list(model.buffers()))
-    optimizer = trainable * saving.OPTIMIZER_BYTES_PER_PARAMETER
-    size = saving.SMALL_FILES_BYTES
-    if arguments.should_save and not _is_export_redundant(trainer):
-        size += weights + (TOKENIZER_BYTES if getattr(trainer, "processing_class", None) is not None else 0)
-    if not is_sharded:
-        measured = saving.count_tensor_bytes(trainer.optimizer.state) or optimizer
-        return size + (measured if arguments.should_save else 0)
-    if trainer.is_deepspeed_enabled:
-        is_gathered = trainer.model_wrapped.zero_optimization_stage() == 0
+    """Return an upper bound of what this rank writes in an automatic save."""
+    weights, optimizer = _measure_state_bytes(trainer)
+    main_rank_bytes = shared_bytes = 0
+    if not _is_export_redundant(trainer):
+        main_rank_bytes += weights
+        if getattr(trainer, "processing_class", None) is not None:
+            main_rank_bytes += TOKENIZER_BYTES
+    if not (trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled):
+        main_rank_bytes += saving.count_tensor_bytes(trainer.optimizer.state) or optimizer
+    elif _is_state_gathered(trainer):
+        main_rank_bytes += weights + optimizer
     else:
-        is_gathered = "FULL" in str(getattr(plugin, "state_dict_type", "FULL"))
-    if is_gathered:
-        return size + (weights + optimizer if arguments.should_save else 0)
-    if arguments.should_save and trainer.is_deepspeed_enabled and trainer.model_wrapped.zero_optimization_stage() < 3:
-        size += weights
-    return int(size + (weights + optimizer) // arguments.world_size)
+        shared_bytes = (weights + optimizer) // trainer.args.world_size
+        if trainer.is_deepspeed_enabled and trainer.model_wrapped.zero_optimization_stage() < 3:
+            main_rank_bytes += weights
+    return int(saving.SMALL_FILES_BYTES + shared_bytes + (main_rank_bytes if trainer.args.should_save else 0))
+
+
+def _measure_state_bytes(trainer: Any) -> tuple[int, int]:
+    """Return the size of the weights that a checkpoint holds, and of their optimizer's state, over all ranks."""
+    model, plugin = trainer.model, _get_fsdp_plugin(trainer)
+    # The parameters of FSDP 1 show only their local part.
+    is_partial = plugin is not None and getattr(plugin, "fsdp_version", 1) == 1
+    scale = trainer.args.world_size if is_partial else 1
+    return saving.measure_model_bytes(model, scale, saves_frozen=not hasattr(model, "peft_config"))
+
+
+def _get_fsdp_plugin(trainer: Any) -> Any:
+    return getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
+
+
+def _is_state_gathered(trainer: Any) -> bool:
+    """Return whether one rank writes the whole state of a Trainer with DeepSpeed or FSDP."""
+    if trainer.is_deepspeed_enabled:
+        return bool(trainer.model_wrapped.zero_optimization_stage() == 0)
+    return "FULL" in str(getattr(_get_fsdp_plugin(trainer), "state_dict_type", "FULL"))
 
 
 def _find_save_path(trainer: Any, trial: object) -> Path | None:
@@ -481,6 +497,7 @@ def _warn_about_settings(arguments: Any) -> None:
 
 
 def _attach(module: Any) -> None:
+    """Wrap the Trainer. The installer calls this when the script has imported `transformers.trainer`."""
     session, trainer, handler = _Session(), module.Trainer, getattr(module, "CallbackHandler", None)
     checkpoints.require(NAME, trainer, "train")
     has_events = checkpoints.require(NAME, handler, "call_event")
@@ -500,7 +517,7 @@ def _attach(module: Any) -> None:
     before_call(trainer, "_load_best_model", lambda *_: pending_files.wait_for_own_save())
     heartbeats.report_as_phase(trainer, "_load_best_model", Phase.RESTORE)
     for method in ("_load_from_checkpoint", "_load_optimizer_and_scheduler"):
-        wrap(trainer, method, _load)
+        after_call(trainer, method, _report_load)
     wrap(trainer, "_load_from_checkpoint", _load_weights)
     wrap(trainer, "_load_optimizer_and_scheduler", _load_optimizer)
 
@@ -517,20 +534,13 @@ def _save_results(original: Callable[..., Any], trainer: Any, /, *args: Any, **k
         return original(trainer, *args, **kwargs)
 
 
-def _save_pretrained(original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any) -> Any:
-    with checkpoints.claiming(get_argument(args, kwargs, 0, "save_directory")):
-        return original(owner, *args, **kwargs)
-
-
 def _attach_exporter(class_name: str, module: Any) -> None:
-    wrap(getattr(module, class_name, None), "save_pretrained", _save_pretrained)
+    checkpoints.claim_exports(getattr(module, class_name, None), "save_pretrained", 0, "save_directory")
 
 
-def _load(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    result = original(trainer, *args, **kwargs)
+def _report_load(_trainer: Any, /, *args: Any, **_kwargs: Any) -> None:
     if args and isinstance(args[0], (str, Path)):
         checkpoints.report_load(args[0])
-    return result
 
 
 def _load_optimizer(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -544,10 +554,8 @@ def _load_weights(original: Callable[..., Any], trainer: Any, /, *args: Any, **k
 
     Transformers 5 saves fused experts under one name each, but a resuming Trainer skips the names that the model lacks.
     """
-    path, warn = (
-        get_argument(args, kwargs, 0, "resume_from_checkpoint"),
-        getattr(trainer, "_issue_warnings_after_load", None),
-    )
+    path = get_argument(args, kwargs, 0, "resume_from_checkpoint")
+    warn = getattr(trainer, "_issue_warnings_after_load", None)
     model = get_argument(args, kwargs, 1, "model") or trainer.model
 
     def complete(result: Any) -> None:

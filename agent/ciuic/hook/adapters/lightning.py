@@ -35,8 +35,7 @@ POSITION_KEY = "deepseekjob_position"
 REQUESTED_PREFIX = "requested-step="
 _SHUFFLE, _RESTORED_SHUFFLE = "_deepseekjob_shuffle", "_deepseekjob_restored_shuffle"
 """The attributes of a wrapped sampler with the random state from which this epoch's order was drawn, or must be drawn."""
-
-
+_NO_CALLBACK = "Lightning has no ModelCheckpoint callback that saves the full training state to a local directory."
 _LOADERS = ("_restore_modules_and_callbacks", "restore_training_state", "_load_combined_loader_states")
 
 
@@ -74,6 +73,7 @@ class _Session:
             self._has_stage = was_running
 
     def restore(self, original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Begin the stage when Lightning is about to restore, and give it the restored checkpoint."""
         requested = get_argument(args, kwargs, 0, "checkpoint_path")
         checkpoint = self._begin_stage(connector.trainer, requested)
         if checkpoint is not None:
@@ -113,8 +113,7 @@ class _Session:
         )
         if callback is None:
             checkpoints.warn(
-                "Lightning has no ModelCheckpoint callback that saves the full training state to a local directory.",
-                "Add one without save_weights_only, unless the script saves and loads checkpoints itself.",
+                _NO_CALLBACK, "Add one without save_weights_only, unless the script saves and loads checkpoints itself."
             )
         elif is_generated:
             self._continue_in_directory(trainer, callback.dirpath, checkpoints.stage_directory)
@@ -146,6 +145,7 @@ class _Session:
 
     @guarded
     def _finish_save(self, trainer: Any) -> None:
+        """Report the files that one event has written. One of them is the checkpoint, and the others accompany it."""
         files, self._written = self._written, []
         step = trainer.global_step
         companions = sorted({*_list_best_checkpoints(trainer), *(file.path for file in files)})
@@ -166,7 +166,8 @@ class _Session:
                 checkpoints.finish_save(file.path, Scope.RANK, step=step, companions=others)
 
         # AsyncCheckpointIO has one thread, so a task that is submitted now runs after the writes.
-        if (executor := getattr(plugin, "_executor", None)) is not None:
+        executor = getattr(plugin, "_executor", None)
+        if executor is not None:
             executor.submit(report)
         else:
             report()
@@ -201,10 +202,11 @@ class _Session:
                 self._loop.offer()
                 checkpoints.state.check_load(trainer.optimizers[0])
         elif event == "on_train_batch_end" and heartbeats.is_owner(trainer):
-            outputs = args[0] if args else None
+            loss = args[0] if args else None
+            if isinstance(loss, Mapping):
+                loss = loss.get("loss")
             # Lightning has divided the loss by the number of batches in a step.
-            scale = getattr(trainer, "accumulate_grad_batches", 1)
-            pytorch.sample_loss(outputs.get("loss") if isinstance(outputs, Mapping) else outputs, scale)
+            pytorch.sample_loss(loss, getattr(trainer, "accumulate_grad_batches", 1))
             heartbeats.complete_batch(trainer.global_step)
         elif event in ("on_validation_batch_end", "on_test_batch_end"):
             heartbeats.refresh()
@@ -212,13 +214,13 @@ class _Session:
             heartbeats.end_training()
             save_requests.withdraw()
 
-    def follow(self, owner: object, method: str, name: str) -> None:
-        """Pass the calls of a method of Lightning's loops to the method `name` of the running `_Loop`."""
+    def follow(self, owner: object, method: str, handle: Callable[[_Loop, Callable[[], Any]], Any]) -> None:
+        """Pass the calls of a method of Lightning's loops to a method of the running `_Loop`."""
 
         def around(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
             if self._loop is None or self._loop.trainer is not loop.trainer:
                 return original(loop, *args, **kwargs)
-            return getattr(self._loop, name)(lambda: original(loop, *args, **kwargs))
+            return handle(self._loop, lambda: original(loop, *args, **kwargs))
 
         wrap(owner, method, around)
 
@@ -245,10 +247,7 @@ class _Loop:
     def offer(self) -> None:
         trainer = self.trainer
         if self._callback is None:
-            save_requests.decline(
-                "Lightning has no ModelCheckpoint callback that saves the full training state to a local directory.",
-                "Add one without save_weights_only.",
-            )
+            save_requests.decline(_NO_CALLBACK, "Add one without save_weights_only.")
             return
         if not self._reports_saves or not hasattr(trainer.fit_loop, "on_iteration_done"):
             save_requests.decline("This version of Lightning resumes in an unknown way.", "Use Lightning 2.5 or later.")
@@ -458,17 +457,12 @@ def _estimate_bytes(trainer: Any) -> int:
     model, strategy = trainer.lightning_module, trainer.strategy
     names = " ".join(base.__name__ for base in type(strategy).__mro__)
     scale = trainer.world_size if "FSDPStrategy" in names else 1  # Its parameters show only their local part.
-    weights, trainable = saving.count_tensor_bytes(list(model.buffers())), 0
-    for parameter in model.parameters():
-        count = getattr(parameter, "ds_numel", parameter.numel()) * scale
-        weights += count * parameter.element_size()
-        trainable += count if parameter.requires_grad else 0
-    optimizer = trainable * saving.OPTIMIZER_BYTES_PER_PARAMETER
+    weights, optimizer = saving.measure_model_bytes(model, scale)
+    main_rank_bytes, shared_bytes = weights + optimizer, 0
     is_distributed = getattr(strategy, "_save_distributed_checkpoint", False)
     if "DeepSpeedStrategy" in names or is_distributed or getattr(strategy, "_state_dict_type", None) == "sharded":
-        share = (weights + optimizer) // trainer.world_size
-        return int(saving.SMALL_FILES_BYTES + share + (weights if trainer.is_global_zero else 0))
-    return int(saving.SMALL_FILES_BYTES + (weights + optimizer if trainer.is_global_zero else 0))
+        main_rank_bytes, shared_bytes = weights, (weights + optimizer) // trainer.world_size
+    return int(saving.SMALL_FILES_BYTES + shared_bytes + (main_rank_bytes if trainer.is_global_zero else 0))
 
 
 def _is_local(path: object) -> bool:
@@ -526,10 +520,10 @@ def _attach(module: Any) -> None:
     before_call(getattr(module, "_LoggerConnector", None), "log_metrics", _report_logged)
     fit_loop = getattr(module, "_FitLoop", None)
     epoch_loop = getattr(sys.modules.get(getattr(fit_loop, "__module__", "")), "_TrainingEpochLoop", None)
-    session.follow(fit_loop, "on_advance_start", "begin_epoch")
-    session.follow(fit_loop, "on_advance_end", "end_epoch")
-    session.follow(epoch_loop, "on_run_start", "begin_batches")
-    session.follow(epoch_loop, "on_advance_end", "end_batch")
+    session.follow(fit_loop, "on_advance_start", _Loop.begin_epoch)
+    session.follow(fit_loop, "on_advance_end", _Loop.end_epoch)
+    session.follow(epoch_loop, "on_run_start", _Loop.begin_batches)
+    session.follow(epoch_loop, "on_advance_end", _Loop.end_batch)
     if session.reports_saves:
         wrap(trainer, "save_checkpoint", session.save_checkpoint)
     heartbeats.report_as_phase(trainer, "save_checkpoint", Phase.CHECKPOINT)

@@ -40,13 +40,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import before_call, get_argument, guarded, wrap
+from ..patching import after_call, before_call, get_argument, guarded, wrap
 from ..saves.save_hooks import list_methods, list_state_hooks
 from ..saves.save_requests import Saver, save_requests
 from . import saving
@@ -147,9 +147,11 @@ def _list_lost_state(
     settings: Settings, spell: Callable[[str], str] = "--{}".format, *, loads_own_checkpoint: bool = False
 ) -> list[tuple[str, str]]:
     """Return the cause and the remedy for each flag that makes a resume inexact. `spell` returns the user's name for one."""
-    lost = []
+    lost, actions = [], ["save"]
+    if loads_own_checkpoint:
+        actions.append("load")
     for part, state in _LOST_STATE.items():
-        for action in ("save", "load") if loads_own_checkpoint else ("save",):
+        for action in actions:
             if settings.get(f"no_{action}_{part}"):
                 flag = spell(f"no_{action}_{part}")
                 lost.append((f"Because of {flag}, a restart does not restore {state}.", f"Remove {flag}."))
@@ -172,8 +174,10 @@ class PendingSave:
 
     def __init__(self, path: Path, step: int) -> None:
         self._path = path
-        self._step = step if checkpoints.has_stage else None
-        self._scope = Scope.RANK if checkpoints.has_stage else Scope.FILES
+        self._step: int | None = step
+        self._scope = Scope.RANK
+        if not checkpoints.has_stage:  # The program owns its loop, and may add files.
+            self._step, self._scope = None, Scope.FILES
         self._unfinished_parts = 1
 
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -215,8 +219,8 @@ def _can_observe_saves(settings: Settings, owner: object, scheduler_module: obje
 def _attach_checkpointing(module: Any) -> None:
     def save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         named = _name_arguments(original, args, kwargs)
-        settings, iteration = Settings.read(named.get("state")), named.get("iteration", args[0] if args else None)
-        directory = settings.get("save")
+        settings = Settings.read(named.get("state"))
+        directory, iteration = settings.get("save"), named.get("iteration", args[0] if args else None)
         with suppress(AttributeError, KeyError):
             iteration = named["state"].train_state.step
         is_other_kind = any(named.get(name) for name in ("non_persistent_ckpt", "release", "save"))
@@ -243,7 +247,9 @@ def _estimate_bytes(models: Any, optimizer: Any, settings: Settings) -> int:
     parameters = [parameter for model in models for parameter in model.parameters()]
     # A distributed optimizer holds only this rank's part, but some formats gather the parts before they are written.
     is_gathered = settings.get("ckpt_format") == "torch" or settings.get("dist_ckpt_optim_fully_reshardable")
-    optimized = parameters if is_gathered else [item for group in optimizer.param_groups for item in group["params"]]
+    optimized = parameters
+    if not is_gathered:
+        optimized = [item for group in optimizer.param_groups for item in group["params"]]
     optimizer_bytes = sum(item.numel() for item in optimized) * saving.OPTIMIZER_BYTES_PER_PARAMETER
     return int(saving.SMALL_FILES_BYTES + saving.count_tensor_bytes(parameters) + optimizer_bytes)
 
@@ -293,6 +299,7 @@ class MegatronLoop:
 
     @guarded
     def _begin_stage(self) -> None:
+        """Begin the stage before the model is set up, and point Megatron's settings at the restored checkpoint."""
         settings, module = self._settings, sys.modules.get(self.checkpointing, self.checkpointing)
         if settings.get("skip_train") or checkpoints.has_stage:
             return
@@ -320,7 +327,9 @@ class MegatronLoop:
         if not loads_own_checkpoint:
             settings.update(**_describe_full_load(settings))
         # The pointers were restored with the checkpoint. They select the iteration.
-        directory = Path(restored).parent if Path(restored).name.startswith("iter_") else Path(restored)
+        directory = Path(restored)
+        if directory.name.startswith("iter_"):
+            directory = directory.parent
         settings.update(load=str(directory), ckpt_step=None, override_ckpt_iteration=None)
         settings.update(finetune=False, moe_use_upcycling=False)
 
@@ -336,6 +345,7 @@ class MegatronLoop:
             self._offer()
 
     def decide_exit(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Wrap `checkpoint_and_decide_exit`, and report the step's boundary after it."""
         should_exit = original(*args, **kwargs)
         if should_exit or self._step is None or self._obstacle is not None or self._step == self._total_steps:
             return should_exit
@@ -445,11 +455,9 @@ class MegatronLoop:
         heartbeats.end_training()
         return result
 
-    def pretrain(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        result = original(*args, **kwargs)
+    def end_pretrain(self, /, *_args: Any, **_kwargs: Any) -> None:
         self._step = None
         checkpoints.end_stage()
-        return result
 
     def end_replaced_pretrain(self) -> None:
         """End the stage at exit for a fork that has its own `pretrain`."""
@@ -492,7 +500,7 @@ def _attach_finalization(module: Any) -> None:
 
 def _mark_attempt(*_args: object, **_kwargs: object) -> None:
     if ATTEMPT_DIR in os.environ:
-        Fact.MEGATRON.record(Path(os.environ[ATTEMPT_DIR]))
+        Fact.MEGATRON.record(get_attempt_dir())
 
 
 def _attach_training(module: Any) -> None:
@@ -500,7 +508,7 @@ def _attach_training(module: Any) -> None:
         return
     loop = MegatronLoop()
     wrap(module, "setup_model_and_optimizer", loop.set_up)
-    wrap(module, "pretrain", loop.pretrain)
+    after_call(module, "pretrain", loop.end_pretrain)
     loop.attach_steps(module)
     heartbeats.report_as_phase(module, "evaluate", Phase.EVAL)
     _attach_finalization(module)
@@ -517,7 +525,9 @@ class BridgeLoop(MegatronLoop):
     def spell(name: str) -> str:
         if name.startswith("no_"):
             return f"checkpoint.{name.removeprefix('no_')}=false"
-        return f"dataset.{name}" if name == "dataloader_type" else f"checkpoint.{name}"
+        if name == "dataloader_type":
+            return f"dataset.{name}"
+        return f"checkpoint.{name}"
 
     def _read_step(self) -> int:
         return int(self._state.train_state.step)
@@ -588,10 +598,8 @@ def _load_swift_checkpoint(original: Callable[..., Any], trainer: Any, /, *args:
 
 
 def _save_swift_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    directory, step = (
-        Settings(trainer.args).get("output_dir"),
-        Settings(getattr(trainer, "state", None)).get("iteration"),
-    )
+    directory = Settings(trainer.args).get("output_dir")
+    step = Settings(getattr(trainer, "state", None)).get("iteration")
     if not directory or step is None or not _can_observe_swift_saves(trainer):
         return original(trainer, *args, **kwargs)
     return PendingSave(Path(directory, f"checkpoint-{step}"), step).run(original, trainer, *args, **kwargs)
@@ -622,12 +630,16 @@ def _offer_swift_saves(trainer: Any) -> None:
     elif lost := _list_lost_state(settings):
         save_requests.decline(*lost[0])
     else:
-        estimate = partial(_estimate_bytes, trainer.wrapped_models, trainer.optimizer, settings)
-        save, save_automatically = partial(_save_swift, trainer), partial(_save_swift_automatically, trainer)
-        hooks = partial(list_state_hooks, *trainer.wrapped_models, trainer.optimizer, trainer.opt_param_scheduler)
-        save_requests.offer(
-            Saver(SWIFT, save, save_automatically, estimate, partial(_wait_for_swift_saves, trainer), hooks)
+        models = trainer.wrapped_models
+        saver = Saver(
+            SWIFT,
+            partial(_save_swift, trainer),
+            partial(_save_swift_automatically, trainer),
+            partial(_estimate_bytes, models, trainer.optimizer, settings),
+            partial(_wait_for_swift_saves, trainer),
+            partial(list_state_hooks, *models, trainer.optimizer, trainer.opt_param_scheduler),
         )
+        save_requests.offer(saver)
         wrap(trainer, "run_train_step", partial(_run_swift_step, trainer))
 
 
@@ -707,7 +719,7 @@ BRIDGE_ADAPTER = BuiltInAdapter(
         _bridge.training: _bridge.attach_steps,
         f"{_BRIDGE}.setup": lambda module: wrap(module, "setup", _bridge.set_up),
         f"{_BRIDGE}.eval": lambda module: heartbeats.report_as_phase(module, "evaluate", Phase.EVAL),
-        f"{_BRIDGE}.pretrain": lambda module: wrap(module, "pretrain", _bridge.pretrain),
+        f"{_BRIDGE}.pretrain": lambda module: after_call(module, "pretrain", _bridge.end_pretrain),
     },
     {"megatron-bridge": ("0.8",)},
 )

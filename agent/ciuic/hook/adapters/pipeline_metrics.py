@@ -28,7 +28,9 @@ class PipelineMetrics:
     def report_loss(self, step: int, loss: Any, *, learning_rate: object = None, gradient_norm: object = None) -> None:
         """Report the loss of the step that has just completed, as a number or a tensor. Other stages pass None."""
         c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
-        rank, size = (c10d.get_rank(), c10d.get_world_size()) if c10d and c10d.is_initialized() else (0, 1)
+        rank, size = 0, 1
+        if c10d and c10d.is_initialized():
+            rank, size = c10d.get_rank(), c10d.get_world_size()
         metrics = {"learning_rate": learning_rate, "grad_norm": gradient_norm}
         # The other ranks leave the tensor alone, because reading it waits for the device.
         if rank == 0 and loss is not None:

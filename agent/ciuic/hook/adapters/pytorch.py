@@ -24,7 +24,7 @@ from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from ..pending_files import pending_files
 from ..saves.staging import stager
-from ..step_timing import step_timer
+from ..step_timing import find_backward_function, step_timer
 from . import remote_files
 from .adapter import BuiltInAdapter
 
@@ -68,8 +68,7 @@ class _StepCounter:
 
     def watch_first_backward(self, autograd: Any) -> None:
         """Wrap the entry to the autograd engine until its first call, so that later steps cost nothing."""
-        # torch.compile recognizes the public functions by identity. PyTorch 2.2 has no private one below them.
-        name = "_engine_run_backward" if hasattr(autograd, "_engine_run_backward") else "backward"
+        name = find_backward_function(autograd)
         original = getattr(autograd, name)
 
         def run_backward(*args: Any, **kwargs: Any) -> Any:
@@ -81,6 +80,7 @@ class _StepCounter:
         setattr(autograd, name, run_backward)
 
     def begin_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Verify a resume and check the weights. PyTorch calls this before the step of any optimizer."""
         if is_compiling():
             return
         step_timer.begin_update(optimizer)
@@ -91,6 +91,7 @@ class _StepCounter:
             divergence.check_weights(optimizer, heartbeats.step)
 
     def on_step(self, optimizer: Any, _args: object, _kwargs: object) -> None:
+        """Count a step. PyTorch calls this after the step of any optimizer."""
         if is_compiling():
             return
         step_timer.end_update()
@@ -127,6 +128,7 @@ def _attach_optimizers(torch: Any) -> None:
 
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Wrap `torch.save`. A file of an automatic save is staged, and any other is reported as a save or a part of one."""
     content, path = get_argument(args, kwargs, 0, "obj"), get_argument(args, kwargs, 1, "f")
     if is_compiling():
         return original(*args, **kwargs)
@@ -147,13 +149,13 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 def _is_new_file_of_script(file: object) -> bool:
     """Return whether a plain loop has opened a file for this save. Libraries write their shards in other threads or processes."""
-    is_own_loop = (
-        heartbeats.step and not checkpoints.has_stage and threading.current_thread() is threading.main_thread()
-    )
-    return bool(is_own_loop) and isinstance(file, io.BufferedWriter) and file.seekable() and file.tell() == 0
+    if not heartbeats.step or checkpoints.has_stage or threading.current_thread() is not threading.main_thread():
+        return False
+    return isinstance(file, io.BufferedWriter) and file.seekable() and file.tell() == 0
 
 
 def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Wrap `torch.load`. A file that is still in the store is downloaded first, and the load is reported."""
     source = get_argument(args, kwargs, 0, "f")
     if source is not None and not is_compiling():
         args, kwargs = replace_argument(args, kwargs, 0, "f", remote_files.fetch_file(source))

@@ -33,7 +33,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import before_call, get_argument, guarded, wrap
+from ..patching import after_call, before_call, get_argument, guarded, wrap
 from ..ray_support import run_in_all_pods
 from ..saves.save_requests import Saver, save_requests
 from . import saving
@@ -159,9 +159,10 @@ class Loop:
     def complete_step(self, step: int, logs: Mapping[str, Any]) -> None:
         metrics = {}
         for metric, names in METRIC_NAMES.items():
-            name = next((name for name in names if name in logs), None)
-            if name is not None:
-                metrics[metric] = float(logs[name])
+            for name in names:
+                if name in logs:
+                    metrics[metric] = float(logs[name])
+                    break
         if self.step is not None and (step > self.step or metrics):
             self.step = max(self.step, int(step))
             run_in_all_pods(_complete_step, self.step, metrics)
@@ -205,7 +206,7 @@ def _attach_verl(trainer: Any) -> None:
         wrap(trainer, "_load_checkpoint", _load_verl)
     if checkpoints.require(VERL, trainer, "_save_checkpoint"):
         wrap(trainer, "_save_checkpoint", _save_verl)
-    wrap(trainer, "fit", _fit_verl)
+    after_call(trainer, "fit", _end_verl_loop)
     heartbeats.report_as_phase(trainer, "_save_checkpoint", Phase.CHECKPOINT)
     heartbeats.report_as_phase(trainer, "_validate", Phase.EVAL)
 
@@ -222,17 +223,16 @@ def _attach_tracking(module: Any) -> None:
         before_call(module.Tracking, "log", report)
 
 
-def _fit_verl(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    result = original(*args, **kwargs)
-    guarded(_loop.end)()
-    return result
+def _end_verl_loop(*_args: Any, **_kwargs: Any) -> None:
+    _loop.end()
 
 
 def _load_verl(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     _begin_verl_stage(trainer)
     with checkpoints.loading():
         result = original(trainer, *args, **kwargs)
-    _begin_verl_training(trainer, trainer, "step" if hasattr(trainer, "step") else "_update_actor")
+    update = "step" if hasattr(trainer, "step") else "_update_actor"
+    _begin_verl_training(trainer, trainer, update)
     return result
 
 
@@ -248,11 +248,8 @@ def _begin_verl_stage(trainer: Any) -> None:
         VERL, config.default_local_dir, "trainer.default_local_dir", reports_saves, is_whole=is_whole
     )
     _check_verl_settings(trainer)
-    if (
-        restored is not None
-        and re.fullmatch(r"global_step_\d+", Path(restored).name)
-        and config.resume_mode != "disable"
-    ):
+    is_step_directory = re.fullmatch(r"global_step_\d+", Path(restored or "").name)
+    if is_step_directory and config.resume_mode != "disable":
         # `resume_from_path` selects the checkpoint of the first start, and the directory may be named after the time.
         config.resume_mode, config.resume_from_path = "resume_path", restored
 
@@ -340,10 +337,9 @@ def _list_missing_contents(trainer: Any) -> Iterator[tuple[str, str]]:
     for section in _list_checkpoint_settings(trainer):
         for name in ("save_contents", "load_contents", "contents"):
             contents = _read_setting(config, f"{section}.{name}")
-            missing = [
-                part for part in ("model", "optimizer", "extra") if contents is not None and part not in contents
-            ]
-            if missing:
+            if contents is None:
+                continue
+            if missing := [part for part in ("model", "optimizer", "extra") if part not in contents]:
                 yield (
                     f"verl does not restore its whole state after a restart, because {section}.{name} lacks"
                     f" {' and '.join(missing)}.",
@@ -389,18 +385,16 @@ class SftTrainer:
     @guarded
     def begin_training(self, step: int) -> None:
         self.global_steps, handler, client = step, self.ckpt_handler, self.training_client
-        wrap(client, "train_batch", self._count_step)
+        after_call(client, "train_batch", self._count_step)
         wrap(handler, "save_checkpoint", self._save)
-        wrap(self._trainer, "fit", _fit_verl)
+        after_call(self._trainer, "fit", _end_verl_loop)
         heartbeats.report_as_phase(handler, "save_checkpoint", Phase.CHECKPOINT)
         heartbeats.report_as_phase(client, "infer_batch", Phase.EVAL)
         _begin_verl_training(self, client, "train_batch")
 
-    def _count_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        result = original(*args, **kwargs)
+    def _count_step(self, /, *_args: Any, **_kwargs: Any) -> None:
         self.global_steps += 1
-        guarded(_loop.complete_step)(self.global_steps, {})
-        return result
+        _loop.complete_step(self.global_steps, {})
 
     def _save(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return _save_verl(lambda _: original(*args, **kwargs), self)
@@ -446,10 +440,13 @@ def _begin_openrlhf_training(trainer: Any, _samples: object, global_step: int) -
     if _loop.directory is not None:
         return
     args = trainer.args
-    prefix = "--ckpt." if hasattr(args, "ckpt") else "--"
+    if hasattr(args, "ckpt"):
+        path_option, steps_option, load_option = "--ckpt.path", "--ckpt.save_steps", "--ckpt.load_enable"
+    else:
+        path_option, steps_option, load_option = "--ckpt_path", "--save_steps", "--load_checkpoint"
     directory = _read_setting(args, "ckpt.path", "ckpt_path")
     saves_state = not _read_setting(args, "ckpt.disable_ds", "disable_ds_ckpt")
-    restored = _loop.begin_stage(OPENRLHF, directory, "--ckpt.path" if hasattr(args, "ckpt") else "--ckpt_path", True)
+    restored = _loop.begin_stage(OPENRLHF, directory, path_option, reports_saves=True)
     _loop.reports_saves = saves_state
     if restored is not None and global_step:
         checkpoints.report_load(restored)
@@ -458,24 +455,23 @@ def _begin_openrlhf_training(trainer: Any, _samples: object, global_step: int) -
     if not saves_state or not 0 < _read_setting(args, "ckpt.save_steps", "save_steps") < float("inf"):
         obstacle = (
             "OpenRLHF saves no DeepSpeed checkpoints, so a restart loses all steps.",
-            f"Set {prefix}save_steps to the number of steps between checkpoints, and do not disable them.",
+            f"Set {steps_option} to the number of steps between checkpoints, and do not disable them.",
         )
         checkpoints.warn(*obstacle)
     if not _read_setting(args, "ckpt.load_enable", "load_checkpoint"):
-        option = "--ckpt.load_enable" if hasattr(args, "ckpt") else "--load_checkpoint"
         obstacle = (
-            f"OpenRLHF does not load its checkpoint after a restart, because {option} is missing.",
-            f"Add {option}. It has no effect while there is no checkpoint.",
+            f"OpenRLHF does not load its checkpoint after a restart, because {load_option} is missing.",
+            f"Add {load_option}. It has no effect while there is no checkpoint.",
         )
         checkpoints.warn(*obstacle, affects_resume=True)
     _loop.offer(OPENRLHF, obstacle)
 
 
 def _save_openrlhf(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    step = args[0] if args else kwargs.get("global_step")
+    step = get_argument(args, kwargs, 0, "global_step")
     if _loop.directory is None or not isinstance(step, int):
         return original(trainer, *args, **kwargs)
-    guarded(_loop.complete_step)(step, (args[1] if len(args) > 1 else kwargs.get("logs_dict")) or {})
+    guarded(_loop.complete_step)(step, get_argument(args, kwargs, 1, "logs_dict") or {})
     call = partial(original, trainer, *args, **kwargs)
     interval = _read_setting(trainer.args, "ckpt.save_steps", "save_steps")
     is_due = _loop.reports_saves and interval and step % interval == 0

@@ -73,7 +73,8 @@ def deferring_errors(*functions: tuple[Any, str]) -> Iterator[None]:
             # torch.distributed.checkpoint raises this in all ranks, and it is not an `Exception`.
             if type(error).__name__ != "CheckpointException":
                 raise
-            errors.append(OSError(str(next(iter(getattr(error, "failures", {}).values()), (error,))[0])))
+            causes = [failure[0] for failure in getattr(error, "failures", {}).values()] or [error]
+            errors.append(OSError(str(causes[0])))
     if errors:
         raise errors[0]
 
@@ -112,6 +113,18 @@ def preserving_random_state() -> Iterator[None]:
 
 def do_nothing(*_args: Any, **_kwargs: Any) -> None:
     """Replace a function with an effect that an automatic save must not have."""
+
+
+def measure_model_bytes(model: Any, scale: int, *, saves_frozen: bool = True) -> tuple[int, int]:
+    """Return the size of a model's weights and of its optimizer's state. Each parameter counts `scale` times."""
+    weights_bytes, trainable = count_tensor_bytes(list(model.buffers())), 0
+    for parameter in model.parameters():
+        count = getattr(parameter, "ds_numel", parameter.numel()) * scale
+        if parameter.requires_grad:
+            trainable += count
+        if parameter.requires_grad or saves_frozen:
+            weights_bytes += count * parameter.element_size()
+    return weights_bytes, trainable * OPTIMIZER_BYTES_PER_PARAMETER
 
 
 def count_tensor_bytes(value: Any) -> int:
