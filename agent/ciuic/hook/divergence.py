@@ -18,17 +18,16 @@ import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from pathlib import Path
 from types import CodeType
 from typing import Any
 
 from ciuic.ipc import processes
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact
+from ciuic.ipc.attempt_directory import Fact, get_attempt_dir
 from ciuic.protocol.records import Divergence
 
 from . import exits, shell_scripts, training_stages
 from .checkpoints import checkpoints
-from .patching import after_fork, guarded, log
+from .patching import after_fork, find_distributed, guarded, is_capturing, log
 
 PAUSE_FACTOR = 500
 """The pause after a check is this multiple of its cost."""
@@ -74,8 +73,12 @@ class _Watch:
         self.readings.append((result, event, receive))
 
     def collect(self) -> None:
-        while self.readings and (self.readings[0][1] is None or self.readings[0][1].query()):
-            result, _, receive = self.readings.pop(0)
+        """Pass each result that has arrived to its receiver, in the order of the requests."""
+        while self.readings:
+            result, event, receive = self.readings[0]
+            if event is not None and not event.query():
+                return
+            del self.readings[0]
             receive(result.tolist())
 
 
@@ -116,7 +119,7 @@ class DivergenceMonitor:
             self._round, self._save, self._due_at_seconds = self._round + 1, checkpoints.last_save, time.monotonic()
         key = next((id(group["params"][0]) for group in optimizer.param_groups if group["params"]), 0)
         is_due = watch.rounds.get(key) != self._round
-        if self._subject == "weights" or not (is_due or watch.readings) or _is_capturing():
+        if self._subject == "weights" or not (is_due or watch.readings) or is_capturing():
             return
         if is_due:
             if len(watch.rounds) + len(watch.finite_steps) > MAX_TENSORS:
@@ -197,12 +200,14 @@ class DivergenceMonitor:
             self._report("", Divergence(finite_step=max(0, step - 1)))
 
     def _note(self, name: str, is_bad: bool, step: int) -> None:
+        """Extend or end the series of bad values of a metric, and report one that has lasted long enough."""
         if not is_bad:
             if self._bad_values.pop(name, None) and self._subject == name:
                 self._report("", Divergence(finite_step=self._record.finite_step))
             return
         first_step, count = self._bad_values.get(name, (step, 0))
-        self._bad_values[name] = first_step, (count := count + 1)
+        count += 1
+        self._bad_values[name] = first_step, count
         min_steps, finding = SUSTAINED[name]
         # Skipped steps are not always counted, and a framework may log only every 100 steps.
         if not self._subject and count >= MIN_VALUES and max(count, step - first_step) >= min_steps:
@@ -212,15 +217,10 @@ class DivergenceMonitor:
         if record.cause and record.cause != self._record.cause:
             log(f"{record.cause}.")
         self._subject, self._record, self._published_at_seconds = subject, record, time.monotonic()
-        directory = Path(os.environ[ATTEMPT_DIR])
+        directory = get_attempt_dir()
         if checkpoints.is_follower and Fact.REPORTING_STAGE.read(directory):  # Only the driver knows the job's steps.
             record = replace(record, step=None, finite_step=None)
         processes.publish(directory, divergence=record)
-
-
-def _is_capturing() -> bool:
-    cuda = sys.modules["torch"].cuda
-    return bool(cuda.is_initialized() and cuda.is_current_stream_capturing())
 
 
 def _is_readable(tensor: Any) -> bool:
@@ -233,10 +233,8 @@ def _is_readable(tensor: Any) -> bool:
 
 def _has_other_work(watch: _Watch) -> bool:
     """Return whether the command trains other models too, or handles a failure of this process."""
-    directory = Path(os.environ[ATTEMPT_DIR])
+    directory = get_attempt_dir()
     record = processes.read_record(directory, os.getpid())
-    distributed = sys.modules["torch"].distributed
-    has_group = distributed.is_available() and distributed.is_initialized()
     has_siblings = record.trains_for or record.worker.world_size > 1 or checkpoints.is_follower
     return bool(
         training_stages.is_called_by_search()
@@ -244,7 +242,7 @@ def _has_other_work(watch: _Watch) -> bool:
         or _is_called_again()
         or watch.follows_training
         or checkpoints.to_job_step(0)
-        or (has_siblings and not has_group)
+        or (has_siblings and find_distributed() is None)
         or record.is_tolerated
         or shell_scripts.has_several_stages()
         or exits.is_launcher_called_by_program(directory)
@@ -255,10 +253,13 @@ def _is_created_in_running_loop(watch: _Watch) -> bool:
     """Return whether a `for` loop both creates the optimizer and trains with it, as one over learning rates or folds does."""
     running = {frame.f_code: frame.f_lasti for frame, _ in traceback.walk_stack(None)}
     for code, created_at in watch.origin:
-        for instruction in dis.get_instructions(code) if code in running else ():
-            body = range(instruction.offset, instruction.argval) if instruction.opname == "FOR_ITER" else ()
-            if created_at in body and running[code] in body:
-                return True
+        if code not in running:
+            continue
+        for instruction in dis.get_instructions(code):
+            if instruction.opname == "FOR_ITER":
+                body = range(instruction.offset, instruction.argval)
+                if created_at in body and running[code] in body:
+                    return True
     return False
 
 

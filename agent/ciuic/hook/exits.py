@@ -47,8 +47,11 @@ def format_uncaught_exception() -> str:
 
 def find_recorded_ancestor(directory: Path) -> ProcessRecord | None:
     """Return the nearest Python program above this process, or None if there are only shells and other programs."""
-    records = (processes.read_record(directory, pid) for pid in procfs.list_ancestors(os.getpid()))
-    return next((record for record in records if record.program.role), None)
+    for pid in procfs.list_ancestors(os.getpid()):
+        record = processes.read_record(directory, pid)
+        if record.program.role:
+            return record
+    return None
 
 
 def find_calling_program(directory: Path) -> ProcessRecord | None:
@@ -56,7 +59,9 @@ def find_calling_program(directory: Path) -> ProcessRecord | None:
     if Fact.LAUNCHER.read(directory) or ray_cluster.MEMBER_ENV in os.environ:
         return None
     caller = find_recorded_ancestor(directory)
-    return caller if caller is not None and caller.program.role in (Role.PROGRAM, Role.TOOL) else None
+    if caller is None or caller.program.role not in (Role.PROGRAM, Role.TOOL):
+        return None
+    return caller
 
 
 def is_launcher_called_by_program(directory: Path) -> bool:

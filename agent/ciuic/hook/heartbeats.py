@@ -83,16 +83,20 @@ class Heartbeats:
             step: The number of steps that the loop has already completed.
             is_real: Pass False if `step` may not be the script's own step. It is then no evidence about a resume.
         """
-        self._owner, is_real = id(owner), is_real and not checkpoints.is_follower
+        self._owner, self._counted_offset = id(owner), None
         self._connect()
-        self._counted_offset = None if is_real else self._count_steps() - step
-        job_step = self._to_job_step(step)
-        if is_real:
+        writer = self._get_writer()
+        if is_real and not checkpoints.is_follower:
+            job_step = checkpoints.to_job_step(step)
             checkpoints.report_first_step(job_step)
-        if writer := self._get_writer():
-            writer.set_source(Source.FRAMEWORK if is_real else Source.COUNTED)
-            if is_real:
+            if writer:
+                writer.set_source(Source.FRAMEWORK)
                 writer.restored(job_step)
+        else:
+            self._counted_offset = self._count_steps() - step
+            if writer:
+                writer.set_source(Source.COUNTED)
+        if writer:
             writer.enter(Phase.COMPILE)
 
     @guarded
@@ -115,7 +119,9 @@ class Heartbeats:
         self._complete_job_step(self._to_job_step(step))
 
     def _to_job_step(self, step: int) -> int:
-        return checkpoints.to_job_step(step) if self._counted_offset is None else self._counted_offset + int(step)
+        if self._counted_offset is None:
+            return checkpoints.to_job_step(step)
+        return self._counted_offset + int(step)
 
     def _complete_job_step(self, step: int) -> None:
         checkpoints.note_step(step)
@@ -148,10 +154,14 @@ class Heartbeats:
 
     def _count_steps(self) -> int:
         """Return the number of steps that this rank has completed in this attempt."""
-        record = self._writer.current if self._writer and self._writer.current.step else self._inherited
+        record = self._inherited
+        if self._writer and self._writer.current.step:
+            record = self._writer.current
         if record is None:
             return 0
-        return record.step if record.source is Source.COUNTED else max(0, record.step - checkpoints.restored_step)
+        if record.source is Source.COUNTED:
+            return record.step
+        return max(0, record.step - checkpoints.restored_step)
 
     def note_loss(self, loss: float) -> None:
         """Remember a loss, which is reported with the next step."""
@@ -256,7 +266,10 @@ class Heartbeats:
         self._writer = progress.get_writer()
 
     def _get_writer(self) -> ProgressWriter | None:
-        return None if self._writer is None or self._writer.has_explicit_steps else self._writer
+        """Return the writer, unless this process is not a worker or the script reports its steps itself."""
+        if self._writer is None or self._writer.has_explicit_steps:
+            return None
+        return self._writer
 
 
 def _as_number(value: object) -> float | None:

@@ -17,11 +17,10 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial, reduce
-from pathlib import Path
 from typing import Any
 
 from ciuic.ipc import processes
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR
+from ciuic.ipc.attempt_directory import get_attempt_dir
 from ciuic.ipc.rank_env import DISABLED_ADAPTERS
 from ciuic.protocol.records import AdapterState, AdapterUse
 
@@ -108,6 +107,7 @@ class Installer:
                 after_import(name, partial(self._run, name, partial(self._load, name, target)))
 
     def _load(self, name: str, target: str, _framework: object) -> None:
+        """Import the adapter of an entry point, after the program has imported its framework."""
         module, _, attribute = target.partition(":")
         adapter: Any = reduce(getattr, attribute.split("."), importlib.import_module(module))
         if type(adapter) is not Adapter or adapter.name != name:
@@ -115,6 +115,8 @@ class Installer:
         self._watch(adapter)
 
     def _watch(self, adapter: Adapter) -> None:
+        """Call each function in the adapter's `modules` when the program has imported that module."""
+
         def attach(function: Callable[[Any], object], module: Any) -> None:
             if type(adapter) is Adapter:
                 self.current = adapter.name
@@ -152,7 +154,7 @@ class Installer:
     def publish(self) -> None:
         """Write the states to this process's record. A forked worker has a record of its own, and must repeat this."""
         if self._uses:
-            processes.publish(Path(os.environ[ATTEMPT_DIR]), adapters=tuple(self._uses.values()))
+            processes.publish(get_attempt_dir(), adapters=tuple(self._uses.values()))
 
 
 installer = Installer()

@@ -30,7 +30,9 @@ HOLD_SECONDS = 3600.0
 
 
 def read_topology() -> Topology | None:
-    return Topology(*json.loads(os.environ[launchers.TOPOLOGY])) if launchers.TOPOLOGY in os.environ else None
+    if launchers.TOPOLOGY not in os.environ:
+        return None
+    return Topology(*json.loads(os.environ[launchers.TOPOLOGY]))
 
 
 def is_per_node() -> bool:
@@ -125,7 +127,9 @@ def install(directory: Path) -> None:
             _make_standalone(config)
 
     def wait_for_other_launchers(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return None if Fact.STARTS_ALONE.read(directory) else original(*args, **kwargs)
+        if Fact.STARTS_ALONE.read(directory):
+            return None
+        return original(*args, **kwargs)
 
     after_import(
         "torch.distributed.elastic.agent.server.api",

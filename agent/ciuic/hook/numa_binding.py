@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from ciuic.system.numa import Binding
 
-from .patching import after_import, guarded, log, wrap
+from .patching import after_call, after_import, log
 
 
 def install() -> None:
@@ -17,18 +16,12 @@ def install() -> None:
     if binding is None:
         return
 
-    @guarded
-    def follow_current_gpu() -> None:
+    def follow_current_gpu(*_args: object, **_kwargs: object) -> None:
         cuda: Any = sys.modules["torch.cuda"]
         # A process that is not a worker may still start the workers, which would inherit its CPUs.
         is_worker = "LOCAL_RANK" in os.environ
         if is_worker and cuda.is_initialized() and (outcome := binding.follow_gpu(cuda.current_device())):
             log(outcome)
 
-    def select_device(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        result = original(*args, **kwargs)
-        follow_current_gpu()
-        return result
-
-    after_import("torch.cuda", lambda module: wrap(module, "set_device", select_device))
-    after_import("torch.accelerator", lambda module: wrap(module, "set_device_index", select_device))
+    after_import("torch.cuda", lambda module: after_call(module, "set_device", follow_current_gpu))
+    after_import("torch.accelerator", lambda module: after_call(module, "set_device_index", follow_current_gpu))

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, read_instruction
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir, read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing
 
 from .patching import after_fork, guarded, log
@@ -26,13 +26,15 @@ _FILE_EVENTS = frozenset({"open", "os.listdir", "os.scandir", "os.rename"})
 
 
 class PendingFiles:
+    """The waits of this process for files that the agent is still fetching."""
+
     def __init__(self) -> None:
         self._directories: tuple[str, ...] = ()
         self._is_auditing = False
         self._report_activity: Callable[[], object] = lambda: None
 
     def install(self, report_activity: Callable[[], object]) -> None:
-        """`report_activity` is called during a wait, which must not be taken for a hang."""
+        """Watch this process's use of files. `report_activity` is called during a wait, which must not be taken for a hang."""
         self._report_activity = report_activity
         self._watch()
         after_fork(self._watch)
@@ -40,7 +42,10 @@ class PendingFiles:
     @guarded
     def _watch(self) -> None:
         attempt_dir, self._directories = Path(os.environ.get(ATTEMPT_DIR, "")), ()
-        if not Fact.PENDING_OWN_SAVE.read(attempt_dir) or not (briefing := read_instruction(attempt_dir, Briefing)):
+        if not Fact.PENDING_OWN_SAVE.read(attempt_dir):
+            return
+        briefing = read_instruction(attempt_dir, Briefing)
+        if briefing is None:
             return
         self._directories = tuple(f"{directory}/" for directory in briefing.pending_directories)
         if not self._is_auditing:  # An audit hook cannot be removed, so only the processes of a new pod get one.
@@ -61,7 +66,7 @@ class PendingFiles:
 
     def wait_for_own_save(self) -> None:
         if self._directories:
-            Fact.NEEDS_OWN_SAVE.record(Path(os.environ[ATTEMPT_DIR]))
+            Fact.NEEDS_OWN_SAVE.record(get_attempt_dir())
             self._wait(Fact.PENDING_OWN_SAVE, "the script's last checkpoint")
             self._directories = ()
 
@@ -70,7 +75,7 @@ class PendingFiles:
 
     def _wait(self, fact: Fact, subject: str) -> None:
         started_at = noticed_at = time.monotonic()
-        while fact.read(Path(os.environ[ATTEMPT_DIR])) and noticed_at - started_at < TIMEOUT_SECONDS:
+        while fact.read(get_attempt_dir()) and noticed_at - started_at < TIMEOUT_SECONDS:
             time.sleep(POLL_SECONDS)
             if time.monotonic() - noticed_at > NOTICE_SECONDS:
                 noticed_at = time.monotonic()

@@ -27,7 +27,7 @@ from typing import Any
 from ciuic import progress
 from ciuic.ipc import flight_recorder, processes, ray_cluster
 from ciuic.ipc import progress as progress_files
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, Fact
+from ciuic.ipc.attempt_directory import SITE_DIR, Fact, get_attempt_dir
 from ciuic.ipc.processes import Stage
 from ciuic.ipc.rank_env import PROGRESS_FILE
 from ciuic.ipc.ray_cluster import JOB_SUPERVISOR, MAX_NAME_CHARACTERS, RayProcess, Role
@@ -63,10 +63,6 @@ def install() -> None:
     after_import("ray.dashboard.modules.job.sdk", _attach_job_client)
 
 
-def _get_attempt_dir() -> Path:
-    return Path(os.environ[ATTEMPT_DIR])
-
-
 def _is_ray_program() -> bool:
     """Return whether this process is Ray's command line tool or one of its daemons."""
     program = Path(getattr(sys.modules.get("__main__"), "__file__", None) or "")
@@ -80,7 +76,7 @@ def _register_node(*_args: Any, **kwargs: Any) -> None:
     # `ray.init` alone starts a cluster in one pod, and so does a head that is not in the first pod.
     is_joinable = _is_ray_program() and bool(kwargs.get("is_head_node")) == (os.environ.get("NODE_RANK") == "0")
     if is_member() or is_joinable or os.environ.get("NNODES") == "1":
-        ray_cluster.get_directory(_get_attempt_dir()).mkdir(exist_ok=True)
+        ray_cluster.get_directory(get_attempt_dir()).mkdir(exist_ok=True)
         os.environ[ray_cluster.MEMBER_ENV] = ray_cluster.NODE
 
 
@@ -93,8 +89,8 @@ def _keep_hook(context: Any, *_args: Any, **_kwargs: Any) -> None:
 
 def _attach_job_client(module: Any) -> None:
     def mark_detached(*_args: Any, **_kwargs: Any) -> None:
-        if "--no-wait" in sys.argv and ray_cluster.get_directory(_get_attempt_dir()).exists():
-            Fact.DETACHED_DRIVER.record(_get_attempt_dir())
+        if "--no-wait" in sys.argv and ray_cluster.get_directory(get_attempt_dir()).exists():
+            Fact.DETACHED_DRIVER.record(get_attempt_dir())
 
     before_call(module.JobSubmissionClient, "submit_job", mark_detached)
 
@@ -105,7 +101,7 @@ def _attach_worker(module: Any) -> None:
 
 
 def _register_connection(*args: Any, **kwargs: Any) -> None:
-    mode, directory = get_argument(args, kwargs, 2, "mode", WORKER_MODE), _get_attempt_dir()
+    mode, directory = get_argument(args, kwargs, 2, "mode", WORKER_MODE), get_attempt_dir()
     if mode == WORKER_MODE and is_member():
         _get_member().update(role=Role.WORKER)
     if mode != DRIVER_MODE or _is_ray_program() or not ray_cluster.get_directory(directory).exists():
@@ -133,7 +129,7 @@ def _get_member() -> Member:
     current = registration.get()
     if isinstance(current, Member):
         return current
-    registration.initialize(_get_attempt_dir(), Member)
+    registration.initialize(get_attempt_dir(), Member)
     return _get_member()
 
 

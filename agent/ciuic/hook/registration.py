@@ -48,7 +48,6 @@ _create: Callable[[], Registration]
 
 def initialize(directory: Path, create: Callable[[Path, Position | None], Registration]) -> None:
     """Create this process's registration. Forked children, such as data loader workers, start unregistered."""
-
     global _create
     position = _read_position()  # A script may change the variables before it forks.
     _create = partial(create, directory, position)
@@ -69,6 +68,7 @@ def _reset() -> None:
 
 
 def get() -> Registration:
+    """Return the registration of this process. `initialize` must have been called."""
     return _current
 
 
@@ -122,9 +122,8 @@ class Registration:
         parent = exits.find_recorded_ancestor(self._directory)
         if parent is None or parent.program.role is Role.LAUNCHER:
             is_orphan = os.getsid(0) not in (self._pid, *procfs.list_ancestors(self._pid))
-            self._exit_recorder.assume_role(
-                Role.TOOL if is_tool or is_orphan else Role.PROGRAM, self._find_local_rank()
-            )
+            role = Role.TOOL if is_tool or is_orphan else Role.PROGRAM
+            self._exit_recorder.assume_role(role, self._find_local_rank())
         if self._position is None:
             atexit.register(self._request_rank_after_crash)
             return
@@ -183,6 +182,7 @@ class Registration:
         return self._worker is not None
 
     def _claim_rank(self) -> None:
+        """Take the local rank, or renew the claim, whenever there is new evidence that this process is a worker."""
         if self.has_training_ancestor():
             return
         environs = self._read_rank_environs()
@@ -193,14 +193,18 @@ class Registration:
         local_rank = _read_number("LOCAL_RANK", rank % max(1, len(environs)))
         if self._worker is not None:
             local_rank = self._worker.local_rank  # Some scripts reset LOCAL_RANK after selecting a device.
+
         with self._lock_workers() as registered:
             worker = Worker(Stage(self._stage), local_rank, rank, world_size, claimed_at=time.monotonic())
             holder = registered.get(local_rank, ProcessRecord(self._pid))
-            if holder.pid != self._pid and holder.worker.stage >= worker.stage and procfs.is_running(holder.pid):
+            is_taken = holder.pid != self._pid and holder.worker.stage >= worker.stage and procfs.is_running(holder.pid)
+            if is_taken:
                 self._worker = None
                 return
             processes.publish(self._directory, worker=worker, is_tolerated=bool(shell_scripts.is_failure_tolerated()))
-            is_new, self._worker = self._worker is None, worker
+            is_new = self._worker is None
+            self._worker = worker
+
         if is_new and local_rank < len(environs):
             self._open_rank_files(environs[local_rank])
             redirect_output(self._directory, local_rank)
@@ -299,6 +303,7 @@ class Registration:
             self._monitor.join()
 
     def _run_monitor(self) -> None:
+        """Publish the worker's activity each second, and notice when its main thread has ended."""
         while not self._monitor_stop.wait(SAMPLE_SECONDS):
             if self._worker is not None and self._sampler is not None:
                 self._sampler.sample()

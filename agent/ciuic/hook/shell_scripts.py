@@ -60,6 +60,7 @@ def _parse_script(text: str) -> list[_Command]:
 
 
 def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Command]]) -> list[_Command]:
+    """Consume the tokens up to `end`, and return their commands. The definitions of functions are added to `functions`."""
     commands: list[_Command] = []
     words: list[str] = []
     list_start = previous_start = 0
@@ -77,7 +78,9 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
         words = []
         if token in _BLOCK_ENDS:
             block = _parse_block(tokens, _BLOCK_ENDS[token], functions)
-            commands += [replace(item, is_repeated=True) for item in block] if _BLOCK_ENDS[token] == "done" else block
+            if _BLOCK_ENDS[token] == "done":
+                block = [replace(item, is_repeated=True) for item in block]
+            commands += block
         elif token == "||":
             checked.append(range(list_start, len(commands)))
         elif token == "then":
@@ -96,6 +99,7 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
 
 
 def _mark_tolerated(commands: list[_Command], checked: range) -> None:
+    """Mark the commands whose result is checked, unless the commands that handle it may end the script."""
     if not any(command.is_exit for command in commands[checked.stop :]):
         for index in checked:
             commands[index] = replace(commands[index], is_tolerated=True)
@@ -111,9 +115,16 @@ def _measure_match(command: _Command, arguments: list[str]) -> int:
         if (name := word.rpartition("/")[2]) in programs:  # A wrapper, such as `env`, has replaced itself.
             words, arguments = [name, *words[start + 1 :]], arguments[programs.index(name) :]
             break
-    pattern = " ".join("*" if re.search(r"[$`*?~{\[]", word) else word for word in words).replace(" *", "*")
+    pattern = " ".join(map(_to_pattern, words)).replace(" *", "*")
     text = " ".join([arguments[0].rpartition("/")[2], *arguments[1:]])
-    return len(pattern.replace("*", "")) if fnmatch.fnmatchcase(text, pattern) else -1
+    if not fnmatch.fnmatchcase(text, pattern):
+        return -1
+    return len(pattern.replace("*", ""))
+
+
+def _to_pattern(word: str) -> str:
+    """Return a wildcard for a word that the shell would expand, and otherwise the word."""
+    return "*" if re.search(r"[$`*?~{\[]", word) else word
 
 
 def is_tolerated(script: str, arguments: list[str]) -> bool:

@@ -30,7 +30,7 @@ from typing import Any
 
 from ciuic import progress
 from ciuic.ipc import launchers, processes
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir
 
 from . import activity, adapters, launcher_support, numa_binding, ray_support, registration, trackers
 from .divergence import divergence
@@ -61,9 +61,9 @@ def install() -> None:
     """
     if launcher_support.is_warming_up():
         launcher_support.place_worker()
-        _install(Path(os.environ[ATTEMPT_DIR]))
+        _install(get_attempt_dir())
     elif ATTEMPT_DIR in os.environ:
-        guarded(_install)(Path(os.environ[ATTEMPT_DIR]))
+        guarded(_install)(get_attempt_dir())
 
 
 def find_program(arguments: Sequence[str]) -> str | None:
@@ -77,7 +77,9 @@ def find_program(arguments: Sequence[str]) -> str | None:
             next(remaining, None)
         elif program and not program.startswith("-"):
             name = program.rpartition("/")[2]
-            return f"accelerate-{next(remaining, '')}" if name == "accelerate" else name
+            if name == "accelerate":
+                return f"accelerate-{next(remaining, '')}"
+            return name
     return None
 
 
@@ -129,6 +131,7 @@ def _report_step(original: Callable[..., Any], /, *args: Any, **metrics: Any) ->
 
 
 def _register_command_line(process: registration.Registration) -> None:
+    """Record whether this process is a launcher or another program, as far as its command line shows that."""
     arguments = os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[1:-1]
     program, launcher = find_program(arguments), find_launcher(arguments)
     if (launcher or program in launchers.FRONT_ENDS) and "LOCAL_RANK" not in os.environ:
@@ -141,49 +144,62 @@ def _register_command_line(process: registration.Registration) -> None:
 
 @functools.cache
 def _install(directory: Path) -> None:
+    """Find out what this process is, register it, and install the parts of the hook that apply to it."""
     mpi_variables = launchers.translate_mpi_variables(os.environ)
     if "LOCAL_RANK" not in os.environ:
         os.environ.update(mpi_variables)
-    registration.initialize(directory, ray_support.Member if ray_support.is_member() else registration.Registration)
+    is_in_ray = ray_support.is_member()
+    registration.initialize(directory, ray_support.Member if is_in_ray else registration.Registration)
     process = registration.get()
     if process.has_training_ancestor():
         return
-    earlier: dict[int, processes.ProcessRecord] = {}
-    if not ray_support.is_member():  # A launcher in an actor starts that actor's workers, not the job's.
-        earlier = processes.read_workers(directory)
-        if mpi_variables:
-            process.register_mpi_process()
-        _register_command_line(process)
-        launcher_support.install(directory)
-    elif not ray_support.is_below_node():
-        _register_command_line(process)
+
+    if is_in_ray:
+        # A launcher in an actor starts that actor's workers, not the job's. Ray also decides how many actors share a GPU.
+        if not ray_support.is_below_node():
+            _register_command_line(process)
+        _watch_libraries(is_in_ray=True)
+        return
+
+    earlier_workers = processes.read_workers(directory)
+    if mpi_variables:
+        process.register_mpi_process()
+    _register_command_line(process)
+    launcher_support.install(directory)
+    _watch_libraries(is_in_ray=False)
+    numa_binding.install()
+    if not mpi_variables:
+        previous = earlier_workers.get(process.local_rank or 0)
+        is_first_stage = previous is None or previous.worker.stage is processes.Stage.STARTED
+        fork_point.install(directory, _register_forked_worker, is_first_stage=is_first_stage)
+
+
+def _watch_libraries(*, is_in_ray: bool) -> None:
+    """Prepare to wrap each library that the hook knows, when and if the script imports it."""
     _watch_launcher("torch.distributed.launcher.api", "launch_agent", "torchrun")
     _watch_launcher("accelerate.commands.launch", "_validate_launch_command", "accelerate launch")
     after_import("torch.distributed.distributed_c10d", _watch_process_group)
     after_import("torch.distributed.rendezvous", _watch_rendezvous)
     _watch_progress_api()
-    step_timer.is_enabled = not ray_support.is_member()  # An actor waits for its driver, which looks like loading data.
+    step_timer.is_enabled = not is_in_ray  # An actor waits for its driver, which looks like loading data.
     activity.install()
     pending_files.install(heartbeats.refresh)
     ray_support.install()
     installer.install(adapters.ADAPTERS)
-    trackers.install(has_stable_rank=not ray_support.is_member())
-    if not ray_support.is_member():  # Ray decides how many actors share a GPU.
-        numa_binding.install()
-    if not mpi_variables and not ray_support.is_member():
-        previous = earlier.get(process.local_rank or 0)
-        is_first_stage = previous is None or previous.worker.stage is processes.Stage.STARTED
-        fork_point.install(directory, _register_forked_worker, is_first_stage=is_first_stage)
+    trackers.install(has_stable_rank=not is_in_ray)
 
 
 @guarded
 def _register_forked_worker(directory: Path, local_rank: int) -> None:
+    """Register a worker that a parent has just forked, as if it were a new process in the attempt of `directory`."""
     registration.restart(directory)
     installer.publish()
     # The script may have changed the variable after it had selected its device.
-    value, os.environ["LOCAL_RANK"] = os.environ.pop("LOCAL_RANK", None), str(local_rank)
+    value = os.environ.pop("LOCAL_RANK", None)
+    os.environ["LOCAL_RANK"] = str(local_rank)
     try:
         _register_command_line(registration.get())
     finally:
         del os.environ["LOCAL_RANK"]
-        os.environ.update({} if value is None else {"LOCAL_RANK": value})
+        if value is not None:
+            os.environ["LOCAL_RANK"] = value

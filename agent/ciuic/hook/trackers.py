@@ -94,8 +94,10 @@ class _InitFunction:
     def _read_setting(self, arguments: Mapping[str, Any], name: str) -> object:
         settings = arguments.get("settings")
         in_settings = settings.get(name) if isinstance(settings, dict) else getattr(settings, name, None)
-        candidates = (arguments.get(name), in_settings, os.environ.get(f"{self.library}_{name}".upper()))
-        return next((value for value in candidates if value is not None), None)
+        for value in (arguments.get(name), in_settings):
+            if value is not None:
+                return value
+        return os.environ.get(f"{self.library}_{name}".upper())
 
 
 class _SwanLab(_InitFunction):

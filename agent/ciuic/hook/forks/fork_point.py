@@ -246,6 +246,7 @@ class _ForkPoint:
         self._replace(owner, name, call)
 
     def _check(self, is_fork_point: Callable[..., object], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Fork if `is_fork_point` returns true for these arguments. The guards ignore the calls that it makes itself."""
         if not self._is_watching or self._is_observing or threading.current_thread() is not threading.main_thread():
             return
         self._is_observing = True
@@ -275,6 +276,8 @@ class _ForkPoint:
         return any(f"{os.path.abspath(os.fsdecode(path))}/".startswith(f"{volatile}/") for volatile in self._volatile)
 
     def _watch_variables(self) -> None:
+        """Fork before a variable is read that changes between attempts, unless an import only scans the environment."""
+
         def note_scan(environ: object) -> Iterator[Any]:
             self._scanners.add(_find_caller())
             yield from iterate(environ)
@@ -324,25 +327,22 @@ class _ForkPoint:
         process = registration.get()
         process.stop_monitor()
         try:
-            if (obstacle := forking.find_obstacle(self._descriptors)) is None:
+            obstacle = forking.find_obstacle(self._descriptors)
+            if obstacle is None:
                 self._write_inputs()
                 parent = forking.Parent(Path(self._plan.directory), self._local_rank, self._plan.agent_pid)
         except Exception as error:  # noqa: BLE001 - the script must run even if the hook cannot
             obstacle = f"the startup hook has failed with {error!r}"
         if obstacle is not None:
-            log(f"restarts will be cold, because {obstacle}")
-            if self._request is None:
-                process.start_monitor()
-                _announce(self._attempt_dir, ForkPoint(obstacle=obstacle))
-            else:
-                self._start_worker(ForkPoint(obstacle=obstacle))
+            self._continue_without_parent(process, obstacle)
             return
+
         process.resign()
         waits = self._request is None and is_warming_up()
         self._request = parent.serve(self._attempt_dir, self._imports_file.exists, waits=waits) or self._request
         if self._request is not None:
             self._attempt_dir = Path(self._request.attempt_dir)
-        if os.getpid() == self._pid:
+        if os.getpid() == self._pid:  # The parent itself has taken the request, and forks after its late imports.
             self._import_late_packages()
             return
         self._worker_pid = os.getpid()
@@ -350,6 +350,14 @@ class _ForkPoint:
         is_first_worker = self._request is None or self._request.is_first
         if is_first_worker and not self._importer.is_loading:
             imports.record_late_imports(self._imports_file)
+
+    def _continue_without_parent(self, process: registration.Registration, obstacle: str) -> None:
+        log(f"restarts will be cold, because {obstacle}")
+        if self._request is None:
+            process.start_monitor()
+            _announce(self._attempt_dir, ForkPoint(obstacle=obstacle))
+        else:  # This process was a parent, and has to be the requested worker itself.
+            self._start_worker(ForkPoint(obstacle=obstacle))
 
     def _remove_guards(self) -> None:
         self._is_watching = False
@@ -385,8 +393,9 @@ class _ForkPoint:
         """Record the scripts and configuration files that the shells and launchers above this process may have read."""
         words = [word for argument in self._plan.command for word in argument.split()]
         ancestors = procfs.list_ancestors(self._pid)
-        for pid in ancestors[: ancestors.index(self._plan.agent_pid)] if self._plan.agent_pid in ancestors else ():
-            words += os.fsdecode(procfs.read_file(pid, "cmdline")).split("\0")
+        if self._plan.agent_pid in ancestors:
+            for pid in ancestors[: ancestors.index(self._plan.agent_pid)]:
+                words += os.fsdecode(procfs.read_file(pid, "cmdline")).split("\0")
         for word in (word.strip("\"';") for word in words):
             if word.endswith(SCRIPT_SUFFIXES) or (os.path.isfile(word) and os.access(word, os.X_OK)):
                 for path in {os.path.abspath(word), f"/proc/{self._plan.agent_pid}/cwd/{word}"}:
@@ -394,6 +403,7 @@ class _ForkPoint:
                         self._inputs[path] = fork_points.describe_file(path)
 
     def _write_inputs(self) -> None:
+        """Record the files that this process has run, so that the agent does not reuse it after one of them has changed."""
         for module in list(sys.modules.values()):
             with suppress(AttributeError, TypeError, OSError):
                 # Any other way to read this attribute would load a lazy module.

@@ -166,7 +166,8 @@ class Parent:
         try:
             if waits:  # This comes after the signals are blocked, because the agent may now send one.
                 processes.publish(attempt_dir, fork_point=self.fork_point)
-            request = None if not waits and self._fork(attempt_dir) else self._wait_for_request()
+            is_first_worker = not waits and self._fork(attempt_dir)
+            request = None if is_first_worker else self._wait_for_request()
         except BaseException as error:  # noqa: BLE001 - the parent must never return to the script
             os.write(2, f"DeepSeekJob: the parent of this worker has failed with {error!r}\n".encode())
             _libc._exit(1)
@@ -177,6 +178,7 @@ class Parent:
         return request
 
     def _wait_for_request(self) -> Request:
+        """Run the parent's main loop. It returns only in the process that carries out a request."""
         while True:
             received = signal.sigtimedwait(signal.valid_signals(), POLL_SECONDS)
             if received is not None and received.si_signo not in (signal.SIGCHLD, fork_points.WAKE_SIGNAL):
@@ -233,6 +235,7 @@ class Parent:
             os.kill(child, number)
 
     def _reap(self) -> None:
+        """Record the exit of each worker that has ended, and reap it and any orphans."""
         with suppress(ChildProcessError):
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 attempt_dir = self._children.pop(ended.si_pid, None)
@@ -247,6 +250,7 @@ class Parent:
                     self._exit_unless_needed(attempt_dir, ended.si_pid)
 
     def _exit_unless_needed(self, attempt_dir: Path, child: int) -> None:
+        """End like the worker that has just ended, unless the agent may request another one."""
         has_failed_in_training = self._exit_code and fork_points.has_trained(attempt_dir, child)
         if not self._is_stopping and (has_failed_in_training or Fact.KEEPS_PARENTS.read(attempt_dir)):
             return
