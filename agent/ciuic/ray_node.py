@@ -52,13 +52,18 @@ def main(arguments: Sequence[str]) -> None:
             NOT_FOUND_EXIT_CODE,
         )
     host, _, port = os.environ["RAY_ADDRESS"].rpartition(":")
-    if os.environ["NODE_RANK"] != "0":
-        _wait_until(lambda: _learn_head_address(host, int(port)))
-        # The default port of the dashboard agent is fixed, and pods on a node's network would share it.
-        options = [f"--address={os.environ['RAY_ADDRESS']}", "--dashboard-agent-listen-port=0", "--block"]
-        _replace_process(build_start_command(address, options))
+    if os.environ["NODE_RANK"] == "0":
+        _run_head(address, host, int(port), command)
+    _wait_until(lambda: _learn_head_address(host, int(port)))
+    # The default port of the dashboard agent is fixed, and pods on a node's network would share it.
+    options = [f"--address={os.environ['RAY_ADDRESS']}", "--dashboard-agent-listen-port=0", "--block"]
+    _replace_process(build_start_command(address, options))
+
+
+def _run_head(address: str, host: str, port: int, command: Sequence[str]) -> NoReturn:
+    """Start the head, wait until all pods have joined it, and become the job's command."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    listener = socket.create_server(("", int(port)), family=family)
+    listener = socket.create_server(("", port), family=family)
     with socket.create_server(("", 0), family=family) as probe:
         head_port = probe.getsockname()[1]
     os.environ["RAY_ADDRESS"] = f"{host}:{head_port}"
@@ -96,7 +101,9 @@ def wait_for_nodes(expected: int) -> None:
 
     def describe_missing_nodes() -> str | None:
         joined = sum(node["Alive"] for node in ray.nodes())
-        return f"Only {joined} of {expected} pods have joined the Ray cluster" if joined < expected else None
+        if joined >= expected:
+            return None
+        return f"Only {joined} of {expected} pods have joined the Ray cluster"
 
     _wait_until(describe_missing_nodes)
 

@@ -74,7 +74,9 @@ class Save:
 
     @property
     def known_step(self) -> int:
-        return (self.observed_step or 0) if self.step is None else self.step
+        if self.step is not None:
+            return self.step
+        return self.observed_step or 0
 
 
 @dataclass(frozen=True)
@@ -159,4 +161,6 @@ def find_state_dir(root: Path, job_uid: str) -> Path:
     # Scripts expect only their own files in the directory, but hard links cannot leave the volume.
     parent = next(path for path in root.parents if path.exists())
     fits_beside = not root.is_mount() and os.access(parent, os.W_OK)
-    return (root.with_name(f"{STATE_PREFIX}-{root.name}") if fits_beside else root / STATE_PREFIX) / job_uid
+    if fits_beside:
+        return root.with_name(f"{STATE_PREFIX}-{root.name}") / job_uid
+    return root / STATE_PREFIX / job_uid

@@ -229,9 +229,11 @@ def ask(directory: Path, timeout_seconds: float, **details: Any) -> Reply | None
         deadline = time.monotonic() + timeout_seconds
         publish(directory, request=Request(number, is_waiting=True, **details))
         try:
-            while (reply := _find_reply(directory, os.getpid(), number)) is None and time.monotonic() < deadline:
+            while True:
+                reply = _find_reply(directory, os.getpid(), number)
+                if reply is not None or time.monotonic() >= deadline:
+                    return reply
                 time.sleep(REPLY_POLL_SECONDS)
-            return reply
         finally:
             publish(directory, request=Request(number))
 

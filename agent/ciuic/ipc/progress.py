@@ -234,10 +234,13 @@ class ProgressWriter:
     def set_optimizer_metrics(self, learning_rate: float | None, gradient_norm: float | None = None) -> None:
         """Set the metrics that are not None. This is not progress, so they are only published with the next update."""
         current = self._current
-        learning_rate = current.learning_rate if learning_rate is None else float(learning_rate)
-        gradient_norm = current.gradient_norm if gradient_norm is None else float(gradient_norm)
-        if (learning_rate, gradient_norm) != (current.learning_rate, current.gradient_norm):
-            self._current = replace(current, learning_rate=learning_rate, gradient_norm=gradient_norm)
+        rate, norm = current.learning_rate, current.gradient_norm
+        if learning_rate is not None:
+            rate = float(learning_rate)
+        if gradient_norm is not None:
+            norm = float(gradient_norm)
+        if (rate, norm) != (current.learning_rate, current.gradient_norm):
+            self._current = replace(current, learning_rate=rate, gradient_norm=norm)
 
     def set_values(self, values: Mapping[str, float], step: int) -> list[str]:
         """Publish metrics with valid names. Others keep their last value. Returns the new names that exceed the limit."""

@@ -14,5 +14,7 @@ def count_usable_cpus(root: Path = ROOT) -> int:
         files = [root / name for name in limit.split()]
         if all(file.exists() for file in files):
             quota, period = " ".join(file.read_text().strip() for file in files).split()
-            return min(allowed, math.ceil(int(quota) / int(period))) if quota.isdecimal() else allowed
+            if not quota.isdecimal():  # There is no limit.
+                return allowed
+            return min(allowed, math.ceil(int(quota) / int(period)))
     return allowed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -38,33 +39,37 @@ def find_own_cgroup(root: Path = ROOT, groups: Path = Path("/proc/self/cgroup"))
 def read_memory_stats(root: Path = ROOT) -> MemoryStats:
     """Read the container's memory statistics. Returns default values if no cgroup can be read."""
     root = find_own_cgroup(root)
-    for events, limit, usage, statistics, peak, pressure in (
-        ("memory.events", "memory.max", "memory.current", "memory.stat", "memory.peak", "memory.pressure"),
-        (
-            "memory/memory.oom_control",
-            "memory/memory.limit_in_bytes",
-            "memory/memory.usage_in_bytes",
-            "memory/memory.stat",
-            "",
-            "",
-        ),
-    ):
-        event_counts = _read_counters(root / events)
-        if "oom_kill" in event_counts:
-            limit_text = _read(root / limit).strip()
-            limited = limit_text.isdecimal() and int(limit_text) < UNLIMITED_BYTES
-            parts = _read_counters(root / statistics)
-            reclaimable_bytes = (
-                parts.get("file", parts.get("cache", 0)) - parts.get("shmem", 0) + parts.get("slab_reclaimable", 0)
-            )
-            return MemoryStats(
-                kills=event_counts["oom_kill"],
-                limit_bytes=int(limit_text) if limited else None,
-                used_bytes=max(0, int(_read(root / usage).strip() or 0) - reclaimable_bytes),
-                peak_bytes=int(_read(root / peak).strip() or 0) if peak else 0,
-                stalled=_parse_pressure(_read(root / pressure)) if pressure else 0.0,
-            )
+    event_counts = _read_counters(root / "memory.events")
+    if "oom_kill" in event_counts:  # cgroup v2
+        return MemoryStats(
+            kills=event_counts["oom_kill"],
+            limit_bytes=_read_limit_bytes(root / "memory.max"),
+            used_bytes=_read_used_bytes(root / "memory.current"),
+            peak_bytes=int(_read(root / "memory.peak").strip() or 0),
+            stalled=_parse_pressure(_read(root / "memory.pressure")),
+        )
+    event_counts = _read_counters(root / "memory/memory.oom_control")
+    if "oom_kill" in event_counts:  # cgroup v1
+        return MemoryStats(
+            kills=event_counts["oom_kill"],
+            limit_bytes=_read_limit_bytes(root / "memory/memory.limit_in_bytes"),
+            used_bytes=_read_used_bytes(root / "memory/memory.usage_in_bytes"),
+        )
     return MemoryStats()
+
+
+def _read_limit_bytes(file: Path) -> int | None:
+    text = _read(file).strip()
+    if text.isdecimal() and int(text) < UNLIMITED_BYTES:
+        return int(text)
+    return None
+
+
+def _read_used_bytes(file: Path) -> int:
+    """Return the usage in a file, without the memory that the kernel can reclaim."""
+    parts = _read_counters(file.with_name("memory.stat"))
+    page_cache_bytes = parts.get("file", parts.get("cache", 0)) - parts.get("shmem", 0)
+    return max(0, int(_read(file).strip() or 0) - page_cache_bytes - parts.get("slab_reclaimable", 0))
 
 
 def measure_capacity_bytes(pod_limit_bytes: int) -> int:
@@ -107,9 +112,8 @@ def detect_oom_kill(before: MemoryStats, after: MemoryStats) -> OomKill | None:
 
 def _parse_pressure(pressure: str) -> float:
     """Return the 60-second average of a PSI line such as `full avg10=0.00 avg60=0.00 ...` as a fraction."""
-    full = next((line for line in pressure.splitlines() if line.startswith("full ")), "")
-    average = next((word for word in full.split() if word.startswith("avg60=")), "avg60=0")
-    return float(average.removeprefix("avg60=")) / 100
+    match = re.search(r"^full .*\bavg60=(\S+)", pressure, re.MULTILINE)
+    return float(match[1]) / 100 if match else 0.0
 
 
 def _read_counters(path: Path) -> dict[str, int]:

@@ -63,7 +63,9 @@ def select_cpus(
     # A rank whose GPU is hidden from this process may also be on this node.
     neighbors = min(ranks, nodes.count(node) + max(0, ranks - len(nodes)))
     share = max(MIN_CPUS_PER_RANK, usable_cpus // ranks)
-    return local if local != allowed and len(local) >= neighbors * share else None
+    if local == allowed or len(local) < neighbors * share:
+        return None
+    return local
 
 
 class Binding:
@@ -80,7 +82,9 @@ class Binding:
         """Return None if binding is turned off or the machine has only one NUMA node."""
         ranks = environ.get(ENV, "")
         has_several_nodes = len(list(SYSFS.glob("devices/system/node/node[0-9]*"))) > 1
-        return cls(int(ranks)) if has_several_nodes and ranks.isdecimal() and int(ranks) else None
+        if has_several_nodes and ranks.isdecimal() and int(ranks):
+            return cls(int(ranks))
+        return None
 
     def follow_gpu(self, gpu: int) -> str | None:
         """Adjust the affinity after this process has selected a GPU. Return a line for the log if there is one."""
