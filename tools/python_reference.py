@@ -178,7 +178,8 @@ def _render_attributes(attributes: list[Any]) -> str:
     for attribute in attributes:
         declaration = attribute.name
         if attribute.annotation:
-            declaration += f": {attribute.annotation}"
+            # In a table, no spelling of `|` within code works both on GitHub and on the site.
+            declaration += f": {attribute.annotation}".replace(" | ", " or ")
         if isinstance(attribute.value, str):  # Only a literal default means something to a reader.
             declaration += f" = {attribute.value}"
         elif attribute.value and attribute.annotation:
