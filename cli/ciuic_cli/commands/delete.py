@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Annotated
@@ -21,7 +20,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_cli.common.console import err, out, print_hint, print_warning
 from ciuic_cli.views.preflight import render_section
-from ciuic_store.backends.base import ObjectInfo, Store, StoreRejectedError, call_with_retries
+from ciuic_store.backends.base import ObjectInfo, Store, call_with_retries
 from deepseekjob import Client, Job
 from deepseekjob.cluster.job_summary import summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
@@ -186,10 +185,8 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
     cluster_uid, jobs = read_published(cluster, names.ANNOTATION_CLUSTER), cluster.list_jobs()
     existing, cutoff = {job["metadata"]["uid"] for job in jobs}, datetime.now(UTC) - age
     with open_run_store(cluster, base) as store:
-        runs, plans = list(list_owned_runs(store, base, cluster_uid)), []
-        with suppress(StoreRejectedError):  # Runs with a chosen name are here, but the keys may not cover it.
-            runs += list_owned_runs(store, replace(base, run=""), cluster_uid)
-        for location, owner in runs:
+        plans = []
+        for location, owner in list_owned_runs(store, base, cluster_uid):
             if owner.uid in existing:
                 continue
             try:

@@ -9,13 +9,13 @@ the run still has its owner, so the command can be repeated.
 
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
-from ciuic_api.wire.agent_config import get_code_key
+from ciuic_api.wire.agent_config import get_code_key, get_datasets_prefix
 from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.base import ObjectInfo, Store, StoreRejectedError, call_with_retries
 from ciuic_store.claims import ClaimLog
@@ -23,6 +23,7 @@ from ciuic_store.local_files import is_plain_path
 from ciuic_store.pins import PinSet
 from ciuic_store.run_archive import MAX_CONCURRENCY, RunArchive
 from deepseekjob.errors import ClientError
+from deepseekjob.notices import report_warning
 
 from .kube import Json
 from .location import RunLocation
@@ -33,6 +34,7 @@ PARTS = (
 )
 """What agents write to a run, in the order of its deletion. See `ciuic_store.repository`."""
 BATCH_OBJECTS = 500
+MAX_SEARCHED_DIRECTORIES = 20_000
 _NESTED_CLAIM = re.compile(r"(.+/)claims/g\d+\.[\w.-]+\.json")
 
 
@@ -137,22 +139,44 @@ def _list_locations(jobs: Sequence[Json]) -> list[tuple[Json, RunLocation]]:
     return [(job, location) for job in jobs if (location := RunLocation.from_job(job))]
 
 
-def list_owned_runs(store: Store, base: RunLocation, cluster_uid: str) -> Iterator[tuple[RunLocation, Owner]]:
-    """Yield the runs of a namespace's jobs that are directly below `base`, with their owners. Raises StoreError."""
-    directories = store.list_directories(f"{base.prefix}/".lstrip("/"))
-    locations = [replace(base, run=f"{base.run}/{name}".lstrip("/")) for name in directories if is_plain_path(name)]
+def list_owned_runs(store: Store, base: RunLocation, cluster_uid: str) -> list[tuple[RunLocation, Owner]]:
+    """Return the runs of a namespace's jobs in a store, with their owners. Raises StoreError.
 
-    def read(location: RunLocation) -> Owner | None:
+    `base` is the namespace's directory, which has the runs with default names. A run with a chosen name, such as
+    `team/baseline`, can be at any depth, so the whole store is searched level by level, up to a limit.
+    """
+    datasets = get_datasets_prefix(base.path, base.namespace).rpartition("/")[2]
+
+    def inspect(location: RunLocation) -> tuple[Owner | None, list[str]]:
+        """Return the owner of a directory if it is a run, and its subdirectories that may have runs."""
+        owner = None
         try:
-            return read_owner(store, location, cluster_uid)
-        except StoreRejectedError:  # The keys may not cover the runs of other teams.
-            return None
+            names = set(store.list_directories(f"{location.prefix}/".lstrip("/"))) - {datasets}
+            if location.run and not names.isdisjoint(PARTS):
+                owner = read_owner(store, location, cluster_uid)
+        except StoreRejectedError:  # The keys may cover only the namespace's directory.
+            if location is base:
+                raise
+            return None, []
+        if owner is not None:
+            names -= set(PARTS)
+        return owner, [f"{location.run}/{name}".lstrip("/") for name in sorted(names) if is_plain_path(name)]
 
+    runs, pending, remaining = [], [base, replace(base, run="")], MAX_SEARCHED_DIRECTORIES
     with ThreadPoolExecutor(MAX_CONCURRENCY, "owners") as pool:
-        owners = list(pool.map(read, locations))
-    for location, owner in zip(locations, owners, strict=True):
-        if owner is not None and (owner.cluster, owner.namespace) == (cluster_uid, base.namespace):
-            yield location, owner
+        while pending and remaining:
+            level, pending = pending[:remaining], pending[remaining:]
+            remaining -= len(level)
+            for location, (owner, children) in zip(level, pool.map(inspect, level), strict=True):
+                if owner is not None and (owner.cluster, owner.namespace) == (cluster_uid, base.namespace):
+                    runs.append((location, owner))
+                pending += [replace(base, run=child) for child in children if child != base.run]
+    if pending:
+        report_warning(
+            f"{base.path} has more than {MAX_SEARCHED_DIRECTORIES:,} directories, so some were not searched; purge a run"
+            " that is not listed by its job's name, with --run"
+        )
+    return runs
 
 
 def purge_run(store: Store, plan: PurgePlan, report_objects: Callable[[int], object]) -> None:

@@ -201,13 +201,25 @@ def test_old_runs_of_deleted_jobs_are_purged(runs: Runs, job: LiveJob) -> None:
     runs.add("tiny", uid=job.body()["metadata"]["uid"])
     runs.add("old")
     runs.add("named", "baseline")
+    runs.add("nested", "team/sweep/lr")
+    runs.add("inner", f"{job.namespace}/recent/fork")
     runs.add("theirs", "other-team", namespace="other")
+    runs.add("also-theirs", "other-team/nested", namespace="other")
     recent = runs.add("recent")
     for path in runs.s3.find_files("*"):
         os.utime(path, (time.time() - 31 * 86400,) * 2)
     recent.put_file("logs/events", b"new")
-    assert "add --yes to delete 2 runs" in runs.delete("--older-than=30d")
+    assert "add --yes to delete 4 runs" in runs.delete("--older-than=30d")
     assert "no run of a deleted job" in runs.delete("--older-than=32d", "--yes")
     runs.delete("--older-than=30d", "--yes")
     assert {key.partition("/")[0] for key in runs.list_objects()} == {"tiny", "recent"}
-    assert runs.list_objects("other-team") and not runs.list_objects("baseline")
+    assert runs.list_objects("other-team/nested") and runs.list_objects("other-team/claims")
+    assert not any(map(runs.list_objects, ("baseline", "team", f"{job.namespace}/recent/fork")))
+
+
+def test_search_for_old_runs_says_when_it_is_incomplete(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    runs.add("old")
+    runs.add("nested", "team/sweep/lr")
+    monkeypatch.setattr("deepseekjob.cluster.purge.MAX_SEARCHED_DIRECTORIES", 3)
+    output = runs.delete("--older-than=0s")
+    assert "add --yes to delete 1 run" in output and "more than 3 directories" in output
