@@ -22,7 +22,7 @@ from ciuic_cli.common.console import err, out, print_hint, print_warning
 from ciuic_cli.views.preflight import render_section
 from ciuic_store.backends.base import ObjectInfo, Store, call_with_retries
 from deepseekjob import Client, Job
-from deepseekjob.cluster.job_summary import summarize_job
+from deepseekjob.cluster.job_summary import may_have_outputs, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.purge import PurgePlan, PurgeRefusedError, list_owned_runs, plan_purge, purge_run
@@ -121,7 +121,8 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
     if job.last_committed is not None:  # Otherwise the run may still have checkpoints that this job has never seen.
         out.print(describe_saved(job))
     print_hint(f"To read the log:     kubectl deepseek logs {name}{options}")
-    print_hint(f"To get the outputs:  kubectl deepseek download {name}{options}")
+    if may_have_outputs(job):
+        print_hint(f"To get the outputs:  kubectl deepseek download {name}{options}")
     print_hint(f"To list checkpoints: kubectl deepseek checkpoints list {name}{options}")
     # A run with a chosen name may be another job's, unless this job has trained in it.
     has_trained = job.step > 0 or job.last_committed is not None or job.state == State.COMPLETE

@@ -19,12 +19,12 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.status.job import State
-from ciuic_api.status.problems import NO_OUTPUTS, Problem
+from ciuic_api.status.problems import Problem
 from ciuic_cli.common.console import err, print_hint
 from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.status import render_job
 from deepseekjob import Client, Job, Task
-from deepseekjob.cluster.job_summary import JobSummary
+from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs
 from deepseekjob.cluster.liveness import OperatorMonitor, warn_unless_operator_runs
 from deepseekjob.errors import ClientError, NotFoundError
 from deepseekjob.project.launch import JobPlan
@@ -306,7 +306,7 @@ def _follow(job: Job) -> int:
         print_hint(warnings)
     restarts = f" after {format_count(status.restarts.total, 'restart')}" if status.restarts.total else ""
     err.print(Text(f"Job {job.name} completed{restarts}.", style="green"))
-    has_outputs = not any(NO_OUTPUTS in warning.findings for warning in status.warnings)
+    has_outputs = may_have_outputs(status)
     _print_commands(
         job, ({"download its outputs": "download"} if has_outputs else {}) | {"see its curves": "dashboard"}
     )

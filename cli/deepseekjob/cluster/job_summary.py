@@ -21,7 +21,7 @@ from ciuic_api.names import (
 )
 from ciuic_api.reasons import Alerting, Reason, suggest_command
 from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State, flatten_fields
-from ciuic_api.status.problems import JobWarning, Problem
+from ciuic_api.status.problems import NO_OUTPUTS, JobWarning, Problem
 from deepseekjob.errors import ClientError
 
 Json = Mapping[str, Any]
@@ -158,6 +158,11 @@ def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
         pods=tuple(sorted((_parse_pod(pod) for pod in pods), key=lambda pod: (pod.slot, pod.incarnation))),
         retry_pending=_is_retry_pending(job, status),
     )
+
+
+def may_have_outputs(job: JobSummary) -> bool:
+    """Return False if the job has never started its command, or if all of its pods have reported that it wrote no file."""
+    return job.attempt > 0 and not any(NO_OUTPUTS in warning.findings for warning in job.warnings)
 
 
 def find_rank_pod(pods: Iterable[Json], job: JobSummary, rank: int) -> Json:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.spec.job_class import JobClass
+from ciuic_api.status.problems import NO_OUTPUTS
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.factory import open_store
 from deepseekjob.cluster.kube import Cluster
@@ -103,6 +104,26 @@ def test_delete_says_what_stays(
     assert len(opened) == (4 if checkpoint else 0)
     for location in opened:
         assert f"stay in {location.uri}\n" in output and location.secret_name == checkpoint.get("secretName")
+
+
+NO_OUTPUTS_WARNING = {"reason": "Any", "cause": "No file.", "since": "2020-01-01T00:00:00Z", "findings": [NO_OUTPUTS]}
+
+
+@pytest.mark.parametrize(
+    ("status", "is_suggested"),
+    [
+        ({"state": "Complete"}, True),
+        ({"state": "Complete", "warnings": [NO_OUTPUTS_WARNING]}, False),
+        ({"state": "Pending", "attempt": 0}, False),
+    ],
+)
+def test_delete_suggests_download_only_if_there_may_be_outputs(
+    monkeypatch: pytest.MonkeyPatch, status: dict[str, Any], is_suggested: bool
+) -> None:
+    api = FakeApi(responses("running", **status) | {f"DELETE {TINY}": (200, {})})
+    monkeypatch.setattr(RunLocation, "from_job", lambda _: RunLocation(namespace="x", path="s3://bucket", run="x/tiny"))
+    output = run(monkeypatch, api, "delete", "tiny").output
+    assert "deepseek logs" in output and ("deepseek download" in output) == is_suggested
 
 
 def test_new_run_gets_the_code_of_the_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
