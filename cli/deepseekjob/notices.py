@@ -5,6 +5,7 @@ They often quote a job, whose text must not give commands to a terminal.
 
 import logging
 import re
+from collections.abc import Sequence
 
 logger = logging.getLogger("deepseekjob")
 _CONTROLS = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -21,3 +22,10 @@ def report_hint(text: str) -> None:
 
 def report_warning(text: str) -> None:
     logger.warning("%s", remove_controls(text))
+
+
+def format_names(names: Sequence[str], limit: int = 5) -> str:
+    """Join the first `limit` names and count the others, as in "a, b and 3 more"."""
+    if len(names) <= limit:
+        return ", ".join(names)
+    return f"{', '.join(names[:limit])} and {len(names) - limit:,} more"

@@ -118,7 +118,7 @@ def _read_template(file: Path) -> kube.Json:
         raise ClientError(f"{file} contains {len(submission.jobs)} jobs; pass a file with one job")
     for warning in submission.warnings:
         print_warning(warning)
-    if len(submission.documents) > 1:
+    if submission.companions:
         print_warning(f"the Secrets and ConfigMaps in {file} are not applied; they must already exist")
     return submission.jobs[0]
 

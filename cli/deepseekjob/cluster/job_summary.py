@@ -215,6 +215,11 @@ def get_manual_exclusions(job: Json) -> list[str]:
     return list(parse_node_names((job["metadata"].get("annotations") or {}).get(ANNOTATION_AVOID) or ""))
 
 
+def get_command(spec: Json) -> list[str]:
+    """Return the job's command together with its arguments."""
+    return [*(spec.get("command") or ()), *(spec.get("args") or ())]
+
+
 def is_suspended(job: Json) -> bool:
     """Return whether the spec asks for a suspension. The job may not have stopped yet."""
     return bool((job.get("spec", {}).get("runPolicy") or {}).get("suspend"))

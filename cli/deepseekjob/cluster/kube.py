@@ -123,6 +123,12 @@ class Cluster:
                 job = pin_class(job, self.find_class(job["spec"].get("className")))
         return apply_class(job)
 
+    def find_job(self, name: str) -> Json | None:
+        """Return a job like `get_job`, or None if it does not exist."""
+        with suppress(NotFoundError):
+            return self.get_job(name)
+        return None
+
     def find_class(self, requested: str | None = None) -> JobClass:
         """Return the class that the operator would give a new job with this `className`. Raises ClientError."""
         try:
@@ -448,6 +454,11 @@ class Cluster:
         if response.status >= 400:
             raise _translate_error(response.status, response.data)
         return response
+
+
+def merge_class(job: Json, job_class: JobClass) -> Json:
+    """Return a job that has not been created yet as the operator will see it, with the settings of its class."""
+    return apply_class(pin_class(job, job_class))
 
 
 def connect(kubeconfig: Path | None, context: str | None, namespace: str | None) -> Cluster:

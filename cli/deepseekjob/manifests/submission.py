@@ -7,55 +7,58 @@ from pydantic import ValidationError
 from ciuic_api import KIND
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.job_class import apply_class, pin_class
-from ciuic_api.spec.validation import (
-    find_missing_store_error,
-)
+from ciuic_api.spec.validation import find_missing_store_error
 from ciuic_api.status.job import TERMINAL, State
 from deepseekjob.cluster.job_summary import has_watchdog, is_suspended, read_status
-from deepseekjob.cluster.kube import Cluster, Json
-from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
+from deepseekjob.cluster.kube import Cluster, Json, merge_class
+from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError
 from deepseekjob.notices import report_hint, report_warning
 
 from .rejections import explain_rejection, suggest_spec_path
-from .validation import describe_memory, list_deepspeed_notes, parse_spec, validate_job
+from .validation import Submission, describe_memory, list_deepspeed_notes, parse_spec, validate_job
 
 
-def select_namespace(cluster: Cluster, document: Json, requested: str | None) -> Cluster:
-    """Return a client for the object's namespace, which defaults to the one from the command line or context."""
-    namespace = document["metadata"].get("namespace") or cluster.namespace
-    if requested is not None and namespace != requested:
-        raise ClientError(f"the file sets namespace {namespace}, but --namespace is {requested}; they must match")
-    return cluster.with_namespace(namespace)
-
-
-def _find_job(cluster: Cluster, document: Json) -> Json | None:
-    """Return the stored job that this object would update, or None if there is none."""
-    if document["kind"] != KIND:
-        return None
-    try:
-        return cluster.get_job(document["metadata"]["name"])
-    except NotFoundError:
-        return None
+def assign_namespace(submission: Submission, cluster: Cluster, requested: str | None) -> None:
+    """Give the client's namespace to each object that has none. Raises ClientError if one contradicts `requested`."""
+    for document in (*submission.companions, *submission.jobs):
+        namespace = document["metadata"].get("namespace") or cluster.namespace
+        if requested is not None and namespace != requested:
+            raise ClientError(f"the file sets namespace {namespace}, but --namespace is {requested}; they must match")
+        document["metadata"]["namespace"] = namespace
 
 
 def apply_document(cluster: Cluster, document: Json, *, force: bool) -> None:
     """Create or update a job, a ConfigMap or a Secret. `force` overwrites the fields of other clients. Raises ClientError."""
-    cluster, name = select_namespace(cluster, document, None), document["metadata"]["name"]
+    cluster, name = cluster.with_namespace(document["metadata"]["namespace"]), document["metadata"]["name"]
+    if document["kind"] != KIND:
+        _apply(cluster, document, force, is_complete=False)
+        return
     memory = None
-    if document["kind"] == KIND:
-        with suppress(ValidationError):  # The API server decides about unknown fields.
-            memory = describe_memory(document)
-    existing = _find_job(cluster, document)
-    state = read_status(existing).state if existing is not None else None
-    if document["kind"] == KIND and existing is None:
+    with suppress(ValidationError):  # The API server decides about unknown fields.
+        memory = describe_memory(document)
+    existing = cluster.find_job(name)
+    if existing is None:
         _check_with_class(cluster, document)
+        _apply(cluster, document, force, is_complete=False)
+    else:
+        state = read_status(existing).state
+        _apply(cluster, document, force, is_complete=state == State.COMPLETE)
+        if state in TERMINAL:
+            _retry_finished_job(cluster, existing)
+    if memory:
+        report_hint(f"Job {name} needs {memory}.")
+    _report_settings(cluster.find_job(name) or document)
+
+
+def _apply(cluster: Cluster, document: Json, force: bool, *, is_complete: bool) -> None:
+    """Send an object to the API server, and report the result. `is_complete` says that it is a job that has completed."""
+    name = document["metadata"]["name"]
     try:
         created, warnings = cluster.apply(document, force)
     except ApiRejectedError as error:
-        if state == State.COMPLETE and error.causes:
+        if is_complete and error.causes:
             raise ClientError(
-                f"{name} has finished ({state}) and cannot be changed; delete it and run the file again. To continue"
+                f"{name} has finished ({State.COMPLETE}) and cannot be changed; delete it and run the file again. To continue"
                 f" from its checkpoint instead, add --name NEW_NAME --resume {name}"
             ) from error
         raise ClientError(explain_rejection(error, document)) from error
@@ -65,12 +68,6 @@ def apply_document(cluster: Cluster, document: Json, *, force: bool) -> None:
         report_warning(warning)
     action = "created" if created else "applied"
     report_hint(f"{document['kind'].lower()} {name} {action} in namespace {cluster.namespace}")
-    if existing is not None and state in TERMINAL:
-        _retry_finished_job(cluster, existing)
-    if memory:
-        report_hint(f"Job {name} needs {memory}.")
-    if document["kind"] == KIND:
-        _report_settings(_find_job(cluster, document) or document)
 
 
 def _report_settings(job: Json) -> None:
@@ -86,7 +83,7 @@ def _report_settings(job: Json) -> None:
 def _check_with_class(cluster: Cluster, job: Json) -> None:
     """Raise ClientError if a new job cannot get its class, or cannot run with it."""
     job_class = cluster.find_class(job["spec"].get("className"))
-    metadata, effective = job["metadata"], apply_class(pin_class(job, job_class))
+    metadata, effective = job["metadata"], merge_class(job, job_class)
     if job_class.name:
         validate_job(effective, f"with class {job_class.name}")
     if not any(ANNOTATION_CHECKPOINT_PATH in (metadata.get(section) or {}) for section in ("labels", "annotations")):

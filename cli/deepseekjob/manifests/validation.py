@@ -5,7 +5,7 @@ import json
 import re
 import shlex
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args
@@ -78,13 +78,12 @@ MAIN_FIELDS = {"learningRate": "peak", "checkpoint": "path", "data": "path", "mo
 
 @dataclass(frozen=True, kw_only=True)
 class Submission:
-    documents: tuple[Json, ...]
-    """The objects in the order in which they are applied: ConfigMaps and Secrets first, then jobs."""
-    warnings: tuple[str, ...] = ()
+    """The validated content of a job file."""
 
-    @property
-    def jobs(self) -> tuple[Json, ...]:
-        return tuple(document for document in self.documents if document["kind"] == KIND)
+    jobs: Sequence[Json] = ()
+    companions: Sequence[Json] = ()
+    """The ConfigMaps and Secrets, which are applied before the jobs."""
+    warnings: tuple[str, ...] = ()
 
 
 def read_file(file: Path) -> str:
@@ -111,15 +110,12 @@ def parse_submission(text: str, file: str) -> Submission:
         documents = [_validate_document(document, file) for document in load_documents(text)]
     except ValueError as error:
         raise ClientError(f"{file} {error}") from error
-    warnings: list[str] = []
-    for document in documents:
-        if document["kind"] == KIND:
-            warnings += validate_job(document, file)
-    if not any(document["kind"] == KIND for document in documents):
+    jobs = [document for document in documents if document["kind"] == KIND]
+    if not jobs:
         raise ClientError(f"{file} contains no {KIND}; `kubectl apply -f {file}` applies other kinds")
-    return Submission(
-        documents=tuple(sorted(documents, key=lambda document: document["kind"] == KIND)), warnings=tuple(warnings)
-    )
+    companions = [document for document in documents if document["kind"] != KIND]
+    warnings = tuple(warning for job in jobs for warning in validate_job(job, file))
+    return Submission(jobs=jobs, companions=companions, warnings=warnings)
 
 
 def _validate_document(document: Any, file: str) -> Json:

@@ -20,11 +20,12 @@ from ciuic_api.launchers import LAUNCHERS, SHELLS
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.pod.validation import find_trainer_container
+from deepseekjob.cluster.job_summary import get_command
 from deepseekjob.cluster.kube import Json
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import report_warning
 
-from .snapshot import IGNORE_FILE, ProjectFiles
+from .snapshot import IGNORE_FILE, ProjectFiles, resolve_pod_path
 from .task import Task
 
 INTERPRETERS = {".py": "python", ".sh": "bash"}
@@ -35,27 +36,43 @@ _RUNNER = re.compile(r"(.*/)?(python[\d.]*|uv|env)|accelerate|run|launch|exec|ti
 """Like launchers and shells, these programs and subcommands run what follows their options."""
 _OPAQUE_OPTION = re.compile(r"-[A-Za-z]*c|-C|--(directory|chdir|module|no[-_]python)(=.*)?")
 """After one of these options, the next word is not a path in the working directory."""
+_FLAGS = ("-u", "-q", "--frozen", "--locked")
+"""These common options take no value."""
 
 
 def interpret_command(task: Task) -> Task:
     """Return the task with a command that needs no shell of the user's. Raises ClientError."""
     root = Path(task.directory)
-    words = [task.command] if isinstance(task.command, str) else [str(word) for word in task.command]
-    if len(words) == 1 and not _is_file(root / words[0]):
-        if _SHELL_SYNTAX.search(words[0]):
-            words = ["bash" if _BASH_SYNTAX.search(words[0]) else "sh", "-c", words[0]]
-        else:
-            words = split_words("the command", words[0])
+    words = _split_command(task.command, root)
     env = dict(task.env)
-    while words and _ASSIGNMENT.fullmatch(words[0]):
-        name, _, env[name] = words.pop(0).partition("=")
-    if words and (interpreter := INTERPRETERS.get(PurePosixPath(words[0]).suffix)):
-        is_local = _is_file(root / words[0]) and (root / words[0]).resolve().is_relative_to(root.resolve())
-        if is_local and not _is_program(root / words[0]):
-            words.insert(0, interpreter)
-        elif is_local and "/" not in words[0]:
+    while words and _ASSIGNMENT.fullmatch(words[0]):  # For example: LR=1e-3 python train.py
+        name, _, value = words.pop(0).partition("=")
+        env[name] = value
+    if words and _is_project_script(root, words[0]):
+        if not _is_program(root / words[0]):
+            words.insert(0, INTERPRETERS[PurePosixPath(words[0]).suffix])
+        elif "/" not in words[0]:
             words[0] = f"./{words[0]}"
     return replace(task, command=words, env=env)
+
+
+def _split_command(command: str | Sequence[str], root: Path) -> list[str]:
+    """Return the words of a command. A single word that names no file is a whole line, which may need a shell."""
+    words = [command] if isinstance(command, str) else [str(word) for word in command]
+    if len(words) != 1 or _is_file(root / words[0]):
+        return words
+    line = words[0]
+    if not _SHELL_SYNTAX.search(line):
+        return split_words("the command", line)
+    shell = "bash" if _BASH_SYNTAX.search(line) else "sh"
+    return [shell, "-c", line]
+
+
+def _is_project_script(root: Path, word: str) -> bool:
+    path = root / word
+    return (
+        PurePosixPath(word).suffix in INTERPRETERS and _is_file(path) and path.resolve().is_relative_to(root.resolve())
+    )
 
 
 def split_words(subject: str, text: str) -> list[str]:
@@ -67,7 +84,7 @@ def split_words(subject: str, text: str) -> list[str]:
 
 
 def _is_file(path: Path) -> bool:
-    with suppress(OSError):  # A long command is not a valid name.
+    with suppress(OSError, ValueError):  # A word of a command need not be a valid name.
         return path.is_file()
     return False
 
@@ -82,8 +99,10 @@ def relocate_paths(spec: Json, files: ProjectFiles) -> list[str]:
     words = []
     for word in spec["command"]:
         option, separator, path = word.rpartition("=")
-        name = _find_in_project(path, files) if path.startswith("/") and not _is_mounted(path, spec) else None
-        if name == "." or (name and _is_in_workspace(name, files)):
+        name = None
+        if path.startswith("/") and not _is_mounted(path, spec):
+            name = _find_in_project(path, files)
+        if name == "." or (name and files.reaches_pods(name)):
             path = str(PurePosixPath(WORKSPACE_PATH, name))
         elif name:
             report_warning(f"{path} is not uploaded, so it does not exist in the pods; use a relative path")
@@ -94,16 +113,14 @@ def relocate_paths(spec: Json, files: ProjectFiles) -> list[str]:
 def _find_in_project(path: str, files: ProjectFiles) -> str | None:
     """Return the name that a local path has in the project, or None if it is outside."""
     resolved = Path(os.path.realpath(files.root / path))
-    return resolved.relative_to(files.root).as_posix() if resolved.is_relative_to(files.root) else None
-
-
-def _is_in_workspace(name: str, files: ProjectFiles) -> bool:
-    return files.includes(name) or any(map(PurePosixPath(name).is_relative_to, files.data_paths))
+    if not resolved.is_relative_to(files.root):
+        return None
+    return resolved.relative_to(files.root).as_posix()
 
 
 def check_command(spec: Json, files: ProjectFiles) -> None:
     """Raise ClientError if the command of a valid spec, with the settings of its class, cannot start in the pods."""
-    words = _find_first_command([*spec["command"], *spec.get("args", ())])
+    words = _find_first_command(get_command(spec))
     if words and words[0] in ("srun", "sbatch"):
         raise ClientError(
             f"{words[0]} needs Slurm, and run already starts the command in every pod; remove {words[0]} and its options, as in"
@@ -114,38 +131,50 @@ def check_command(spec: Json, files: ProjectFiles) -> None:
     if script is None or _may_come_from_elsewhere(script, spec):
         return
     name = _find_in_project(script, files)
-    if name is not None and _is_in_workspace(name, files):
+    if name is not None and files.reaches_pods(name):
         return
-    close = difflib.get_close_matches(script, [*files.sizes, *files.links], n=1, cutoff=0.8)
+    close = difflib.get_close_matches(script, files.names, n=1, cutoff=0.8)
     close += [path for path in files.sizes if posixpath.basename(path) == posixpath.basename(script)]
     if script == words[0] and "/" not in script:  # The image may have it on its PATH.
         if close:
             report_warning(f"{script} is not in this directory, so the image must have it; did you mean {close[0]}?")
         return
+    raise ClientError(_explain_missing_script(script, name, close, files))
+
+
+def _explain_missing_script(script: str, name: str | None, close: Sequence[str], files: ProjectFiles) -> str:
+    """Say why the pods lack a script. `name` is its name in the project, and `close` has the files with similar names."""
     if name is None:
-        raise ClientError(f"{script} is outside the uploaded directory; run from a directory that contains it")
+        return f"{script} is outside the uploaded directory; run from a directory that contains it"
     if evidence := files.credentials.get(name):
-        raise ClientError(
+        return (
             f"{script} has {evidence}, so it is not uploaded; remove it and pass it with --secret NAME, or add the line"
             f" !{name} to {IGNORE_FILE}"
         )
     if _is_file(files.root / script):
-        raise ClientError(f"{script} is ignored, so it is not uploaded; add the line !{name} to {IGNORE_FILE}")
+        return f"{script} is ignored, so it is not uploaded; add the line !{name} to {IGNORE_FILE}"
     remedy = "correct the path, which is relative to that directory. A script in the image needs its absolute path"
     if close:
         remedy = f"did you mean {close[0]}?"
-    raise ClientError(f"{script} does not exist in {files.root}; {remedy}")
+    return f"{script} does not exist in {files.root}; {remedy}"
 
 
 def _suggest_module(words: Sequence[str], files: ProjectFiles) -> None:
     """Warn if `-m` names a module that the project lacks, although it has one with almost that name."""
-    options = takewhile(lambda word: not word.endswith(".py"), words)
-    module = next((word for previous, word in pairwise(options) if previous == "-m" and word not in LAUNCHERS), "")
-    paths = [path.removeprefix("src/") for path in (*files.sizes, *files.links) if path.endswith(".py")]
+    module = _find_module(words)
+    paths = [path.removeprefix("src/") for path in files.names if path.endswith(".py")]
     names = [path.removesuffix(".py").removesuffix("/__main__").replace("/", ".") for path in paths]
     candidates = [name for name in names if abs(len(name) - len(module)) <= 1]
     if module not in names and (close := difflib.get_close_matches(module, candidates, n=1, cutoff=0.8)):
         report_warning(f"module {module} is not in this directory, so a package must have it; did you mean {close[0]}?")
+
+
+def _find_module(words: Sequence[str]) -> str:
+    """Return the module that a command runs with `-m`, or an empty string. A `-m` after a script belongs to that script."""
+    for previous, word in pairwise(takewhile(lambda word: not word.endswith(".py"), words)):
+        if previous == "-m" and word not in LAUNCHERS:
+            return word
+    return ""
 
 
 def _find_first_command(command: Sequence[str]) -> Sequence[str]:
@@ -158,7 +187,9 @@ def _find_first_command(command: Sequence[str]) -> Sequence[str]:
         words = list(lexer)
     except ValueError:  # The command continues on the next line.
         return ()
-    return () if "||" in words else list(takewhile(lambda word: word.strip(lexer.punctuation_chars), words))
+    if "||" in words:  # The first command is allowed to fail.
+        return ()
+    return list(takewhile(lambda word: word.strip(lexer.punctuation_chars), words))
 
 
 def _find_script(words: Sequence[str]) -> str | None:
@@ -171,8 +202,9 @@ def _find_script(words: Sequence[str]) -> str | None:
         if not is_runner and not word.startswith("-") and not _ASSIGNMENT.fullmatch(word):
             if PurePosixPath(word).suffix in INTERPRETERS or (not previous and "/" in word):
                 return word
-            if not previous.startswith("-") or "=" in previous or re.fullmatch(r"-[uq]|--(frozen|locked)", previous):
-                return None  # This is another program, and not the value of an option.
+            is_option_value = previous.startswith("-") and "=" not in previous and previous not in _FLAGS
+            if not is_option_value:  # This is another program.
+                return None
         previous = word
     return None
 
@@ -186,5 +218,24 @@ def _may_come_from_elsewhere(script: str, spec: Json) -> bool:
 
 def _is_mounted(path: str, spec: Json) -> bool:
     mounts = find_trainer_container(build_effective_template(spec)).get("volumeMounts", ())
-    absolute = PurePosixPath(posixpath.normpath(posixpath.join(WORKSPACE_PATH, path)))
+    absolute = PurePosixPath(resolve_pod_path(path))
     return any(absolute.is_relative_to(mount["mountPath"]) for mount in mounts)
+
+
+def warn_about_missing_arguments(spec: Json, files: ProjectFiles) -> None:
+    """Warn about each word of the command that names a local file which the pods do not get."""
+    for word in get_command(spec):
+        path = Path(os.path.normpath(word.rpartition("=")[2]))
+        if path.is_absolute() or not _is_file(files.root / path) or files.reaches_pods(path.as_posix()):
+            continue
+        remedy = f"add the line !{path} to {IGNORE_FILE}"
+        if ".." in path.parts:
+            remedy = "run from a directory that contains it"
+        report_warning(f"the command names {path}, which is not uploaded; if the job needs it, {remedy}")
+
+
+def suggest_upload(root: Path, spec: Json) -> None:
+    """Say how to upload the directory if the command of a job file names a script in it."""
+    for word in get_command(spec):
+        if word.endswith((".py", ".sh")) and not Path(word).is_absolute() and _is_file(root / word):
+            report_warning(f"{word} is not uploaded, so the image must have it; to upload it, put the command after --")

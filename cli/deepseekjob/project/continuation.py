@@ -5,14 +5,13 @@ job's retention would then delete the other job's checkpoints, and that job coul
 other code. Only a job that takes the name of a deleted one continues its run in place.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
 
 from ciuic.protocol.units import format_bytes
 from ciuic_api.names import default_run
 from ciuic_api.plurals import format_count
-from ciuic_api.spec.job_class import JobClass, apply_class, pin_class
+from ciuic_api.spec.job_class import JobClass
 from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import TERMINAL, State
@@ -21,7 +20,7 @@ from ciuic_store.redaction import MASK
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import LATEST, list_current_checkpoints, select_checkpoint
 from deepseekjob.cluster.job_summary import read_status
-from deepseekjob.cluster.kube import Cluster, Json
+from deepseekjob.cluster.kube import Cluster, Json, merge_class
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.store import open_run_store
 from deepseekjob.cluster.store_pod import STORE_COMMAND, run_in_pod
@@ -42,44 +41,51 @@ class Continuation:
 def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClass) -> Continuation:
     """Find the checkpoint of the job `name`, and write into a new job what it needs to resume. Raises ClientError."""
     new_name = job["metadata"]["name"]
-    if _find_job(cluster, new_name) is not None:
+    if cluster.find_job(new_name) is not None:
         raise ClientError(f"job {new_name} already exists, and --resume creates a new one; choose another --name")
-    effective = apply_class(pin_class(job, job_class))
+    effective = merge_class(job, job_class)
     target = RunLocation.from_job(effective)
     if target is None:
         raise ClientError(f"the new job has no store; add the --store options of job {name}")
-    earlier = _find_job(cluster, name)
+    earlier = cluster.find_job(name)
     source = _locate_source(name, earlier, target)
     if source.run == target.run and name != new_name:  # Both jobs come from a file that names its run.
         target = replace(target, run=default_run(cluster.namespace, new_name))
-    manifest, spec = _read_source(cluster, name, source, earlier)
+    manifest, earlier_spec = _read_source(cluster, name, source, earlier)
     if bool(manifest.compatibility_key) != ("training" in job["spec"]):
         raise ClientError(f"only one of job {name} and the new job uses the built-in trainer; remove --resume")
 
     settings = job["spec"].setdefault("checkpoint", {})
     settings["run"] = target.run  # A job with an explicit run resumes although its code has changed.
-    saved = spec["checkpoint"] if isinstance(spec.get("checkpoint"), dict) else {}
+    saved = _get_checkpoint_settings(earlier_spec)
     inherited = {key: saved[key] for key in INHERITED_FIELDS if key in saved and key not in settings}
     if MASK in str(inherited):
         raise ClientError(f"the store has only a masked copy of the resume arguments of job {name}; add --resume-args")
     settings |= inherited
+
     if earlier is not None and "directory" in saved and saved["directory"] == settings["directory"]:
         _check_shared_directory(earlier, effective["spec"], settings["directory"])
-    size = spec.get("nodes"), spec.get("ranksPerNode", 1)
-    if size[0] is not None and size != (job["spec"]["nodes"], job["spec"].get("ranksPerNode", 1)):
-        report_warning(
-            f"job {name} had {format_count(size[0], 'pod')} with {format_count(size[1], 'rank')} each, and its checkpoint may"
-            " not load at another size; to keep the size, add --nodes and --gpus"
-        )
-    taken = f", and takes its {', '.join(f'checkpoint.{key}' for key in inherited)}" if inherited else ""
-    report_hint(f"The job continues from checkpoint {manifest.checkpoint.step} of job {name}{taken}.")
+    _warn_about_size(name, earlier_spec, job["spec"])
+    hint = f"The job continues from checkpoint {manifest.checkpoint.step} of job {name}"
+    if inherited:
+        hint += ", and takes its " + ", ".join(f"checkpoint.{key}" for key in inherited)
+    report_hint(f"{hint}.")
     return Continuation(source, target, manifest)
 
 
-def _find_job(cluster: Cluster, name: str) -> Json | None:
-    with suppress(NotFoundError):
-        return cluster.get_job(name)
-    return None
+def _get_checkpoint_settings(spec: Json) -> Json:
+    """Return `spec.checkpoint`, or nothing if the spec is an archived one that has a hash in its place."""
+    settings = spec.get("checkpoint")
+    return settings if isinstance(settings, dict) else {}
+
+
+def _warn_about_size(name: str, earlier_spec: Json, spec: Json) -> None:
+    nodes, ranks = earlier_spec.get("nodes"), earlier_spec.get("ranksPerNode", 1)
+    if nodes is not None and (nodes, ranks) != (spec["nodes"], spec.get("ranksPerNode", 1)):
+        report_warning(
+            f"job {name} had {format_count(nodes, 'pod')} with {format_count(ranks, 'rank')} each, and its checkpoint may"
+            " not load at another size; to keep the size, add --nodes and --gpus"
+        )
 
 
 def _locate_source(name: str, earlier: Json | None, target: RunLocation) -> RunLocation:
@@ -102,9 +108,11 @@ def _read_source(cluster: Cluster, name: str, source: RunLocation, earlier: Json
     with open_run_store(cluster, source) as store:
         run = CheckpointRepository(store, source.prefix, compatibility_key="")
         summary = run.archive.read_summary()
-        spec = summary.spec if summary is not None else {}
+        spec = {}
         if earlier is not None:
             spec = earlier["spec"]
+        elif summary is not None:
+            spec = summary.spec
         if not list_current_checkpoints(run):
             if earlier is None and summary is None:
                 raise NotFoundError(
@@ -117,8 +125,7 @@ def _read_source(cluster: Cluster, name: str, source: RunLocation, earlier: Json
 
 def _explain_missing_checkpoint(name: str, namespace: str, spec: Json) -> str:
     cause = f"job {name} has no checkpoint in the store, so there is nothing to resume"
-    settings = spec.get("checkpoint")
-    if "training" in spec or (isinstance(settings, dict) and "directory" in settings):
+    if "training" in spec or "directory" in _get_checkpoint_settings(spec):
         return f"{cause}; remove --resume to start from step 0"
     return (
         f"{cause}. That job was started without --checkpoint-directory, so look for its script's checkpoints among its"
@@ -154,9 +161,8 @@ def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
         is_copied = new.list_checkpoints() == [manifest.checkpoint]
         if is_copied and new.find_writer(manifest.checkpoint) == old.find_writer(manifest.checkpoint):
             return
-        new.put_fingerprint(
-            old.read_fingerprint()
-        )  # The job then warns about settings that the checkpoint may override.
+        # With the fingerprint, the job warns about settings that the checkpoint may override.
+        new.put_fingerprint(old.read_fingerprint())
     report_hint(f"Copying checkpoint {manifest.checkpoint.step} ({format_bytes(manifest.size_bytes)}).")
     arguments, lines = [target.uri, f"--checkpoint={manifest.checkpoint}"], [""]
     if run_in_pod(cluster, source, (*STORE_COMMAND, "fork"), arguments, lines.append):

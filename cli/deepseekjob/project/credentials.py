@@ -70,8 +70,10 @@ def find_credential(path: Path, name: str) -> str | None:
         return "a private key"
     if path.suffix in (".yaml", ".yml", ".json") and _SECRET_KIND.search(content) and _has_secret(content):
         return "a Secret"
-    token = find_token(content)
-    return f"{token[0]} in line {token[1]}" if token else None
+    if token := find_token(content):
+        kind, line = token
+        return f"{kind} in line {line}"
+    return None
 
 
 def find_token(content: bytes) -> tuple[str, int] | None:

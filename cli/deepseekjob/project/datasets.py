@@ -3,6 +3,9 @@
 Planning hashes a local dataset. The hashes are cached on this machine by the files' metadata, so unchanged data is not read again.
 Starting uploads the chunks that the store lacks, before the job is created, so that no GPU waits for this machine's network.
 `ciuic_store.datasets` describes the format.
+
+Code takes another way, through `snapshot.py`, because it is small and changes with every job. A dataset may be large, so it is
+stored in chunks that jobs share. Unlike for code, .gitignore does not apply, and symbolic links are followed.
 """
 
 import hashlib
@@ -36,10 +39,10 @@ from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.store import open_run_store
 from deepseekjob.errors import ClientError
-from deepseekjob.notices import report_hint
+from deepseekjob.notices import format_names, report_hint
 
 from .credentials import may_hold_credentials
-from .snapshot import IGNORE_FILE, read_named_paths
+from .snapshot import IGNORE_FILE, read_named_paths, resolve_pod_path
 from .task import Task
 
 S3_SCHEME = "s3://"
@@ -79,56 +82,82 @@ class DatasetPlan:
     inherited: list[Dataset] = field(default_factory=list)
     """The uploaded datasets that the job file names by their digests."""
 
+    @property
+    def needs_store(self) -> bool:
+        return bool(self.local or self.inherited)
+
 
 # --- Planning ---
 
 
 def plan_datasets(job: Json, task: Task, *, has_code: bool) -> DatasetPlan:
-    """Add a task's datasets to its job. Raises ClientError, or OSError if a file cannot be read."""
-    if isinstance(task.data, str):
-        raise ClientError(f"data is the string {task.data!r}; pass a list, such as [{task.data!r}]")
+    """Add a task's datasets to its job, and hash the local ones. Raises ClientError, or OSError if a file cannot be read."""
     plan, root, spec = DatasetPlan(), Path(task.directory).resolve(), job["spec"]
     entries = {parse_dataset(entry).path: entry for entry in spec.get("datasets") or ()}
     for argument in task.data:
-        source, path = _split_argument(os.fspath(argument), root)
-        if not path.startswith("/") and not has_code:
-            raise ClientError(
-                f"--data {argument} needs an absolute path, because this job has no uploaded directory;"
-                f" write {source}:/data/{path}"
-            )
-        is_directory = path.endswith("/")
-        path = posixpath.normpath(posixpath.join(WORKSPACE_PATH, path))
-        if source.startswith(S3_SCHEME):
-            # Only a listing could tell an object from a prefix. In the working directory, the pod decides.
-            suffix = posixpath.splitext(source)[1]
-            is_directory |= not path.startswith(f"{WORKSPACE_PATH}/") and not (suffix and path.endswith(suffix))
-        else:
-            local = Path(os.path.normpath(root / Path(source).expanduser()))
-            if root.is_relative_to(local):
-                raise ClientError(f"--data {argument} contains the project itself; name the data's own directory")
-            plan.local.append(dataset := _scan_dataset(local, f"--data {argument}", root))
-            source, is_directory = dataset.digest, is_directory or not dataset.manifest.is_file
-            if local.is_relative_to(root):
-                plan.excluded.add(local.relative_to(root).as_posix())
-        path += "/" if is_directory or posixpath.dirname(path) == "/" else ""
-        if path in entries and entries[path] not in spec.get("datasets", ()):
+        source, path = _plan_argument(os.fspath(argument), root, plan, has_code=has_code)
+        if path in entries and entries[path] not in spec.get(
+            "datasets", ()
+        ):  # An option may replace an entry of the file.
             raise ClientError(f"--data puts two datasets at {path}; write SOURCE:PATH with a different path for each")
         entries[path] = f"{source}:{path}"
     if "training" in spec:
-        is_file = isinstance(task.file, str | Path) and str(task.file) != "-"
-        base = Path(str(task.file)).resolve().parent if is_file else root
+        base = root
+        if isinstance(task.file, str | Path) and str(task.file) != "-":
+            base = Path(task.file).resolve().parent
         entries |= _replace_training_files(spec["training"], base, plan)
-    for path in entries:
-        name = path.removeprefix(f"{WORKSPACE_PATH}/").rstrip("/")
-        if has_code and name and not name.startswith("/") and not any(map(Path(name).is_relative_to, plan.excluded)):
-            plan.excluded.add(name)
-            if (root / name).exists():
-                report_hint(f"{name} is not uploaded, because a dataset takes its place.")
+    if has_code:
+        for path in entries:
+            _exclude_from_code(path, root, plan)
     if entries:
         spec["datasets"] = list(entries.values())
     known = (S3_SCHEME, *(dataset.digest for dataset in plan.local))
     plan.inherited = [parse_dataset(entry) for entry in entries.values() if not entry.startswith(known)]
     return plan
+
+
+def _plan_argument(argument: str, root: Path, plan: DatasetPlan, *, has_code: bool) -> tuple[str, str]:
+    """Return the URI or the digest of one `--data`, and its path in the pods, which ends with a slash for a directory."""
+    source, path = _split_argument(argument, root)
+    if not path.startswith("/") and not has_code:
+        raise ClientError(
+            f"--data {argument} needs an absolute path, because this job has no uploaded directory;"
+            f" write {source}:/data/{path}"
+        )
+    is_directory = path.endswith("/")
+    path = resolve_pod_path(path)
+    if source.startswith(S3_SCHEME):
+        # Only a listing could tell an object from a prefix. In the working directory, the pod decides.
+        suffix = posixpath.splitext(source)[1]
+        looks_like_file = bool(suffix) and path.endswith(suffix)
+        is_directory |= not path.startswith(f"{WORKSPACE_PATH}/") and not looks_like_file
+    else:
+        local = _resolve_local_path(root, source)
+        if root.is_relative_to(local):
+            raise ClientError(f"--data {argument} contains the project itself; name the data's own directory")
+        dataset = _scan_dataset(local, f"--data {argument}", root)
+        plan.local.append(dataset)
+        if local.is_relative_to(root):
+            plan.excluded.add(local.relative_to(root).as_posix())
+        source = dataset.digest
+        is_directory |= not dataset.manifest.is_file
+    if is_directory or posixpath.dirname(path) == "/":
+        path += "/"
+    return source, path
+
+
+def _exclude_from_code(path: str, root: Path, plan: DatasetPlan) -> None:
+    """Keep the snapshot from having files at the path where the pods put a dataset."""
+    name = path.removeprefix(f"{WORKSPACE_PATH}/").rstrip("/")
+    is_in_workspace = name and not name.startswith("/")
+    if is_in_workspace and not any(map(Path(name).is_relative_to, plan.excluded)):
+        plan.excluded.add(name)
+        if (root / name).exists():
+            report_hint(f"{name} is not uploaded, because a dataset takes its place.")
+
+
+def _resolve_local_path(base: Path, text: str) -> Path:
+    return Path(os.path.normpath(base / Path(text).expanduser()))
 
 
 def _split_argument(argument: str, root: Path) -> tuple[str, str]:
@@ -144,8 +173,10 @@ def _split_argument(argument: str, root: Path) -> tuple[str, str]:
         )
     if separator:
         return source, path or posixpath.basename(source.rstrip("/"))
-    local = Path(os.path.normpath(root / Path(source).expanduser()))
-    return source, path or (local.relative_to(root).as_posix() if local.is_relative_to(root) else local.name)
+    local = _resolve_local_path(root, source)
+    if local.is_relative_to(root):
+        return source, path or local.relative_to(root).as_posix()
+    return source, path or local.name
 
 
 def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> dict[str, str]:
@@ -157,11 +188,12 @@ def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> di
         value = owner.get("path")
         if not value or value.startswith("/") or "://" in value:
             continue
-        local = Path(os.path.normpath(base / Path(value).expanduser()))
+        local = _resolve_local_path(base, value)
         may_be_hub_id = re.fullmatch(r"\w[^/]*/[^/]+", value) and not _DATA_FILE.fullmatch(value)
         if may_be_hub_id and not local.exists():
             continue
-        plan.local.append(dataset := _scan_dataset(local, f"{name}.path {value}", base))
+        dataset = _scan_dataset(local, f"{name}.path {value}", base)
+        plan.local.append(dataset)
         # With the digest in the path, the rules that keep a run's data from changing also apply to its content.
         short_digest = dataset.digest.removeprefix(DIGEST_PREFIX)[:16]
         owner["path"] = f"{DATASETS_PATH}/{short_digest}/{local.name.replace(':', '_')}"
@@ -178,12 +210,14 @@ def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> di
 
 
 def _scan_dataset(source: Path, subject: str, root: Path) -> LocalDataset:
+    """Divide a local file or directory into chunks, and hash them. `subject` names the dataset in errors."""
     if not source.is_file() and not source.is_dir():
         raise ClientError(f"{subject}: there is no file or directory {source}; check the path")
     with closing(_Cache(source)) as cache:
         named = {Path(os.path.normpath(root / name)) for name in read_named_paths(root)}
-        files, groups = _group_files(source, subject, cache, named)
-        progress, chunks = _Progress(f"Reading {source}", sum(file.size_bytes for file in files)), []
+        selected = _select_data_files(source, subject, cache, named)
+        files = [File(name, whole.size_bytes) for name, whole in selected.items()]
+        groups = _divide_into_chunks(selected)
 
         def hash_chunk(pieces: Sequence[_Piece]) -> Chunk:
             key = "\n".join(f"{piece.version} {piece.offset}" for piece in pieces)
@@ -191,49 +225,64 @@ def _scan_dataset(source: Path, subject: str, root: Path) -> LocalDataset:
             name = cache.get(key, changed_at, lambda: hashlib.sha256(_read_chunk(pieces)).hexdigest())
             return Chunk(name, sum(piece.size_bytes for piece in pieces))
 
+        progress = _Progress(f"Reading {source}", sum(file.size_bytes for file in files))
+        chunks = []
         for chunk in TransferPool(FEW_THREADS).map(hash_chunk, groups, stop=threading.Event()):
             chunks.append(chunk)
             progress.add(chunk.size_bytes)
     manifest = Manifest(files, chunks, source.is_file())
-    return LocalDataset(source, manifest, groups, DIGEST_PREFIX + hashlib.sha256(_encode(manifest)).hexdigest())
+    digest = DIGEST_PREFIX + hashlib.sha256(msgspec.json.encode(manifest)).hexdigest()
+    return LocalDataset(source, manifest, groups, digest)
 
 
-def _group_files(
-    source: Path, subject: str, cache: "_Cache", named: set[Path]
-) -> tuple[list[File], list[list[_Piece]]]:
-    """Return the files to upload, and the pieces of each chunk. A large file has chunks of its own."""
-    files, groups, room_bytes = list[File](), list[list[_Piece]](), 0
-    omitted, outside, real_source = [], [], source.resolve()
+def _select_data_files(source: Path, subject: str, cache: "_Cache", named: set[Path]) -> dict[str, _Piece]:
+    """Return each file to upload as one piece, by its name in the dataset. Those in `named` may hold credentials."""
+    selected, omitted, outside = {}, [], []
+    real_source = source.resolve()
     for path, real in _walk(source, real_source, ()):
-        name, status = path.relative_to(source).as_posix() if path != source else path.name, path.stat()
-        version = _describe_version(path, status)
+        name = path.name if path == source else path.relative_to(source).as_posix()
         if name.encode(errors="replace").decode() != name:
             raise ClientError(f"{subject}: the name {os.fsencode(name)!r} is not UTF-8; rename the file")
+        status = path.stat()
+        version = _describe_version(path, status)
         if path not in named and cache.get(version, status.st_ctime, partial(_judge_file, path, real)):
             omitted.append(name)
             continue
         if not real.is_relative_to(real_source):
             outside.append(name)
-        files.append(File(name, status.st_size))
-        if status.st_size > room_bytes or zlib.crc32(name.encode()) % GROUP_FILES == 0:
-            room_bytes = 0
-        for offset in range(0, status.st_size, PART_BYTES):
-            if room_bytes == 0:
-                groups.append([])
-                room_bytes = PART_BYTES
-            piece = _Piece(path, version, status.st_ctime, offset, min(PART_BYTES, status.st_size - offset))
-            groups[-1].append(piece)
-            room_bytes = 0 if status.st_size >= PART_BYTES else room_bytes - piece.size_bytes
+        selected[name] = _Piece(path, version, status.st_ctime, 0, status.st_size)
     if omitted:
         report_hint(
-            f"Not uploaded from {source}, because they may hold credentials: {_format_names(omitted)}."
+            f"Not uploaded from {source}, because they may hold credentials: {format_names(omitted)}."
             f" To upload one, add its path from the project after a ! to {IGNORE_FILE}."
         )
     if outside:
-        report_hint(f"Links lead out of {source}, and their targets are uploaded: {_format_names(outside)}")
-    if not files:
+        report_hint(f"Links lead out of {source}, and their targets are uploaded: {format_names(outside)}")
+    if not selected:
         raise ClientError(f"{subject}: {source} has no files that can be uploaded; check the path")
-    return files, groups
+    return selected
+
+
+def _divide_into_chunks(files: dict[str, _Piece]) -> list[list[_Piece]]:
+    """Return the pieces of each chunk. Small files share a chunk, and a large file has chunks of its own."""
+    chunks: list[list[_Piece]] = []
+    room_bytes = 0
+    for name, file in files.items():
+        if file.size_bytes >= PART_BYTES:
+            for offset in range(0, file.size_bytes, PART_BYTES):
+                size_bytes = min(PART_BYTES, file.size_bytes - offset)
+                chunks.append([file._replace(offset=offset, size_bytes=size_bytes)])
+            room_bytes = 0
+            continue
+        if zlib.crc32(name.encode()) % GROUP_FILES == 0:
+            room_bytes = 0
+        if file.size_bytes > room_bytes:
+            chunks.append([])
+            room_bytes = PART_BYTES
+        if file.size_bytes:
+            chunks[-1].append(file)
+            room_bytes -= file.size_bytes
+    return chunks
 
 
 def _judge_file(path: Path, real: Path) -> str:
@@ -250,10 +299,6 @@ def _walk(path: Path, real: Path, ancestors: tuple[Path, ...]) -> Iterator[tuple
             if child.name not in SKIPPED_NAMES:
                 target = Path(os.path.realpath(child)) if child.is_symlink() else real / child.name
                 yield from _walk(child, target, (*ancestors, real))
-
-
-def _format_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:5]) + (f" and {len(names) - 5:,} more" if names[5:] else "")
 
 
 def _describe_version(path: Path, status: os.stat_result) -> str:
@@ -273,10 +318,6 @@ def _read_chunk(pieces: Sequence[_Piece]) -> bytearray:
     return content
 
 
-def _encode(manifest: Manifest) -> bytes:
-    return msgspec.json.encode(manifest)
-
-
 class _Cache:
     """A cache of results from one dataset's content, keyed by the versions of its files. It is optional, so errors are ignored."""
 
@@ -291,7 +332,9 @@ class _Cache:
     def get(self, versions: str, changed_at: float, compute: Callable[[], str]) -> str:
         key = hashlib.sha256(os.fsencode(versions)).digest()[:16]
         is_settled = time.time() - changed_at > SETTLED_SECONDS
-        value = self._stored[key] if key in self._stored else compute()
+        value = self._stored.get(key)
+        if value is None:
+            value = compute()
         if is_settled:
             self._used[key] = value
         return value
@@ -330,10 +373,9 @@ def check_buckets(cluster: Cluster, location: RunLocation, job: Json) -> None:
         if not dataset.source.startswith(S3_SCHEME) or location.secret_name is None:
             continue
         bucket, _, key = dataset.source.removeprefix(S3_SCHEME).partition("/")
+        source = replace(location, path=S3_SCHEME + bucket, run=key.strip("/") or "_")
         try:
-            with open_run_store(
-                cluster, replace(location, path=S3_SCHEME + bucket, run=key.strip("/") or "_")
-            ) as store:
+            with open_run_store(cluster, source) as store:
                 prefix = f"{key.rstrip('/')}/".lstrip("/")
                 exists = store.list_directories(prefix) or list_bucket_objects(store, key)[0]
         except ClientError as error:
@@ -346,8 +388,10 @@ def check_buckets(cluster: Cluster, location: RunLocation, job: Json) -> None:
 
 def upload_datasets(store: Store, location: RunLocation, plan: DatasetPlan) -> None:
     """Upload what the store lacks. Raises ClientError, OSError or StoreError."""
+    if not plan.needs_store:
+        return
     prefix = get_datasets_prefix(location.path, location.namespace)
-    stored = {entry.key: entry.size_bytes for entry in store.list(f"{prefix}/")} if plan.local or plan.inherited else {}
+    stored = {entry.key: entry.size_bytes for entry in store.list(f"{prefix}/")}
     for entry in plan.inherited:
         if get_manifest_key(prefix, entry.source) not in stored:
             raise ClientError(
@@ -379,7 +423,7 @@ def _upload_dataset(store: Store, prefix: str, dataset: LocalDataset, stored: di
 
     for size_bytes in TransferPool(FEW_THREADS).map(upload_chunk, missing, stop=threading.Event()):
         progress.add(size_bytes)
-    key, content = get_manifest_key(prefix, dataset.digest), _encode(manifest)
+    key, content = get_manifest_key(prefix, dataset.digest), msgspec.json.encode(manifest)
     if stored.get(key) != len(content):
         put(key, content)
     size = f"{format_count(len(manifest.files), 'file')}, {format_bytes(manifest.size_bytes)}"

@@ -26,9 +26,10 @@ from ciuic_api.requirements import (
     parse_requirement,
     split_extras,
 )
+from deepseekjob.cluster.job_summary import get_command
 from deepseekjob.cluster.kube import Json
 from deepseekjob.errors import ClientError
-from deepseekjob.notices import report_hint, report_warning
+from deepseekjob.notices import format_names, report_hint, report_warning
 
 from .snapshot import ProjectFiles
 from .task import Task
@@ -47,10 +48,10 @@ def apply_packages(spec: Json, task: Task, files: ProjectFiles, given: str | Non
     """Set `code.requirements`, and report it. `given` is its value in the job file. Raises ClientError."""
     if task.no_requirements:
         return
-    uv_calls = find_uv_calls(files.root, [*spec["command"], *spec.get("args", ())])
+    uv_calls = find_uv_calls(files.root, get_command(spec))
     path, extras = split_extras(str(task.requirements or given or ""))
     extras += map(normalize_name, task.extras)
-    path = _locate_file(files, path) if path else _choose_file(files, prefers_project=bool(uv_calls or extras))
+    path = _choose_file(files, path, prefers_project=bool(uv_calls or extras))
     if extras and not is_project(path):
         raise ClientError(f"--extra {extras[0]} needs {PYPROJECT} or {SETUP_SCRIPT}; select one with --requirements")
     for arguments in re.findall(r"\buv run ([^;&|\n]*)", "\n".join(uv_calls)):
@@ -60,10 +61,11 @@ def apply_packages(spec: Json, task: Task, files: ProjectFiles, given: str | Non
         extras = _select_extras(project, extras, uv_calls)
         _report_project(project, path, extras, files)
     elif path:
-        lines = (files.root / path).read_text(errors="replace").splitlines()
-        report_hint(f"Each pod installs {path}{_format_packages(lines)}.")
-    if path:
-        spec["code"]["requirements"] = f"{path}[{','.join(extras)}]" if extras else path
+        _report_packages(path, files.read_text(path).splitlines())
+    if extras:
+        spec["code"]["requirements"] = f"{path}[{','.join(extras)}]"
+    elif path:
+        spec["code"]["requirements"] = path
     spec["command"] = remove_uv_run(spec["command"])
     if not task.requirements and not given:
         _report_unused(files, path)
@@ -73,34 +75,37 @@ def _check_uv_run(words: Sequence[str], files: ProjectFiles, path: str) -> None:
     """Refuse packages that uv would fetch itself, without the job's index and without the same versions in all pods."""
     remedy = "add them with `uv add`" if path == PYPROJECT else f"list them in {path}"
     for previous, word in pairwise(("", *words)):
-        if _UV_ADDITION.fullmatch(option := word.partition("=")[0]):
+        option = word.partition("=")[0]
+        if _UV_ADDITION.fullmatch(option):
             raise ClientError(
                 f"the pods do not install the packages of `uv run {option}`; {remedy}, and remove {option}"
             )
         if word.startswith("-") or previous in UV_VALUE_OPTIONS:
             continue
         is_uploaded = word.endswith(".py") and os.path.normpath(word) in files.sizes
-        if is_uploaded and _INLINE_DEPENDENCIES.search((files.root / word).read_text(errors="replace")):
+        if is_uploaded and _INLINE_DEPENDENCIES.search(files.read_text(word)):
             raise ClientError(
                 f"the pods do not install the inline dependencies of {word}; {remedy}, and write `uv run python {word}`"
             )
         return
 
 
-def _locate_file(files: ProjectFiles, requested: str) -> str:
-    path = Path(os.path.relpath(files.root / requested, files.root)).as_posix()
-    if path not in files.sizes and path not in files.links:
-        raise ClientError(
-            f"the requirements file {requested} is not among the uploaded files; it must be in this directory and not be ignored"
-        )
-    return path
-
-
-def _choose_file(files: ProjectFiles, *, prefers_project: bool) -> str:
+def _choose_file(files: ProjectFiles, requested: str, *, prefers_project: bool) -> str:
+    """Return the file to install, or an empty string if none was requested and the project has none."""
+    if requested:
+        path = Path(os.path.relpath(files.root / requested, files.root)).as_posix()
+        if path not in files.names:
+            raise ClientError(
+                f"the requirements file {requested} is not among the uploaded files; it must be in this directory and not be"
+                " ignored"
+            )
+        return path
     project_file = _find_project_file(files)
     if project_file and (prefers_project or files.includes(LOCK_FILE)):
         return project_file
-    return DEFAULT_REQUIREMENTS if files.includes(DEFAULT_REQUIREMENTS) else project_file
+    if files.includes(DEFAULT_REQUIREMENTS):
+        return DEFAULT_REQUIREMENTS
+    return project_file
 
 
 def _find_project_file(files: ProjectFiles) -> str:
@@ -109,7 +114,9 @@ def _find_project_file(files: ProjectFiles) -> str:
         project = _read_project(files.root / PYPROJECT)
         if project.get("project") or project.get("build-system") or project.groups:
             return PYPROJECT
-    return SETUP_SCRIPT if files.includes(SETUP_SCRIPT) else ""
+    if files.includes(SETUP_SCRIPT):
+        return SETUP_SCRIPT
+    return ""
 
 
 def _read_project(file: Path) -> PythonProject:
@@ -132,7 +139,10 @@ def _select_extras(project: PythonProject, requested: Sequence[str], uv_calls: S
         if any("--all-extras" in call for call in uv_calls):
             names += project.extras
     defaults = project.get("tool", "uv", "default-groups") or ()
-    names += project.groups if defaults == "all" else map(normalize_name, defaults)
+    if defaults == "all":
+        names += project.groups
+    else:
+        names += map(normalize_name, defaults)
     return list(dict.fromkeys(names))
 
 
@@ -148,32 +158,45 @@ def remove_uv_run(command: Sequence[str]) -> list[str]:
             del words[0]
         elif words[0] == "-m" or words[0].endswith(".py"):
             return ["python", *words]
+        elif words[0].startswith("-"):
+            break
         else:
-            return list(command) if words[0].startswith("-") else words
+            return words
     return list(command)
 
 
 def _report_project(project: PythonProject, path: str, extras: Sequence[str], files: ProjectFiles) -> None:
+    """Say what the pods install from a Python project, and where that differs from what uv or pip would do here."""
     lines = [*(project.get("project", "dependencies") or ()), *project.list_group_requirements(extras)]
     for name in extras:
         lines += project.extras.get(name, ())
     lock = Path(path).with_name(LOCK_FILE).as_posix()
-    selection = f" with {', '.join(extras)}" if extras else ""
-    versions = f", in the versions of {lock}" if files.includes(lock) else ""
-    report_hint(f"Each pod installs {path}{selection}{versions}{_format_packages(lines)}.")
-    if not versions and (files.root / lock).exists():
+    is_locked = files.includes(lock)
+    subject = path
+    if extras:
+        subject += f" with {', '.join(extras)}"
+    if is_locked:
+        subject += f", in the versions of {lock}"
+    _report_packages(subject, lines)
+    if not is_locked and (files.root / lock).exists():
         report_warning(f"{lock} is ignored, so its versions are not used; to use them, run `git add --force {lock}`")
     if unused := [name for name in (*project.extras, *project.groups) if name not in extras]:
         report_hint(f"Not installed: the extras and groups {', '.join(unused)}. Add one with --extra NAME.")
     packages = {parse_requirement(line)[0] for line in lines}
-    if versions:
-        locked = (files.root / lock).read_text(errors="replace")
+    if is_locked:
+        locked = files.read_text(lock)
         if missing := sorted(name for name in packages if f'name = "{name}"' not in locked):
             report_warning(f"{lock} lacks {', '.join(missing)}, which will not be installed; run `uv lock`")
-    if "torch" in packages and REPLACE_TORCH not in (files.root / path).read_text(errors="replace"):
+    if "torch" in packages and REPLACE_TORCH not in files.read_text(path):
         report_hint("If the image has PyTorch, that version is kept, whichever one the project asks for.")
+    _warn_about_indexes(project, path, packages)
+
+
+def _warn_about_indexes(project: PythonProject, path: str, packages: set[str]) -> None:
     for name, sources in project.get_table("tool", "uv", "sources").items():
-        has_index = any("index" in source for source in (sources if isinstance(sources, list) else [sources]))
+        if not isinstance(sources, list):
+            sources = [sources]
+        has_index = any("index" in source for source in sources)
         if has_index and name in packages and not name.startswith(("torch", "triton", "pytorch-triton")):
             report_warning(
                 f"{path} takes {name} from its own index, but the pods search only the job's; if that lacks {name} or has"
@@ -181,11 +204,12 @@ def _report_project(project: PythonProject, path: str, extras: Sequence[str], fi
             )
 
 
-def _format_packages(lines: Sequence[str]) -> str:
-    names = list(dict.fromkeys(parse_requirement(line)[0] for line in lines if not re.match(r"[\w+]+://", line)))
-    names = [name for name in names if name]
-    remainder = f" and {len(names) - MAX_LISTED_PACKAGES} more" if len(names) > MAX_LISTED_PACKAGES else ""
-    return f": {', '.join(names[:MAX_LISTED_PACKAGES])}{remainder}" if names else ""
+def _report_packages(subject: str, lines: Sequence[str]) -> None:
+    names = dict.fromkeys(parse_requirement(line)[0] for line in lines if not re.match(r"[\w+]+://", line))
+    names.pop("", None)  # Comments and options name no package.
+    if names:
+        subject += f": {format_names(list(names), MAX_LISTED_PACKAGES)}"
+    report_hint(f"Each pod installs {subject}.")
 
 
 def _report_unused(files: ProjectFiles, chosen: str) -> None:

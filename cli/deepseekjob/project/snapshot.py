@@ -15,22 +15,26 @@ import gzip
 import hashlib
 import io
 import os
+import posixpath
 import re
+import stat
 import subprocess
 import tarfile
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import IO
 
 from pathspec import GitIgnoreSpec
 
 from ciuic.protocol.units import format_bytes
+from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.project import DIGEST_PREFIX
+from deepseekjob.cluster.kube import Json
 from deepseekjob.errors import ClientError
-from deepseekjob.notices import report_warning
+from deepseekjob.notices import format_names, report_hint, report_warning
 
 from .credentials import find_credential
 
@@ -46,11 +50,12 @@ GENERATED_PATTERNS = (
 )
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 GIT_TIMEOUT_SECONDS = 60
+MAX_LISTED_CREDENTIALS = 50
 
 
 @dataclass
 class ProjectFiles:
-    """All paths are relative to `root` and use slashes."""
+    """The files of a project that are uploaded, and those that are left out. All paths are relative to `root` and use slashes."""
 
     root: Path
     data_paths: Collection[str] = ()
@@ -69,12 +74,24 @@ class ProjectFiles:
     """Like `credentials`, these were left out although no ignore file says so."""
 
     @property
+    def names(self) -> list[str]:
+        """The selected files and symbolic links."""
+        return [*self.sizes, *self.links]
+
+    @property
     def size_bytes(self) -> int:
         return sum(self.sizes.values())
 
+    def read_text(self, name: str) -> str:
+        return (self.root / name).read_text(errors="replace")
+
     def includes(self, path: str) -> bool:
         """Return whether a file, or any file below a directory, is selected."""
-        return any(name == path or name.startswith(f"{path}/") for name in (*self.sizes, *self.links))
+        return any(name == path or name.startswith(f"{path}/") for name in self.names)
+
+    def reaches_pods(self, path: str) -> bool:
+        """Return whether the pods get a path, from the snapshot or from a dataset."""
+        return self.includes(path) or any(map(PurePosixPath(path).is_relative_to, self.data_paths))
 
 
 @dataclass(frozen=True)
@@ -87,9 +104,11 @@ class _Rules:
         return cls(directory, GitIgnoreSpec.from_lines(filter(_is_valid_pattern, _read_lines(file))))
 
     def ignores(self, path: Path, is_directory: bool) -> bool | None:
-        """Return None if no pattern matches."""
+        """Return whether the last pattern that matches a path ignores it, or None if no pattern matches."""
         name = _make_readable(path.relative_to(self.directory).as_posix())
-        return self.patterns.check_file(f"{name}/" if is_directory else name).include
+        if is_directory:
+            name += "/"
+        return self.patterns.check_file(name).include
 
 
 def _is_valid_pattern(line: str) -> bool:
@@ -104,49 +123,14 @@ def select_files(root: Path, data_paths: Collection[str] = ()) -> ProjectFiles:
     """Return the files to upload. Raises ClientError if they are too many or too large, and OSError if one cannot be read."""
     root = root.resolve()
     selection = ProjectFiles(root, data_paths)
-    own_rules = _Rules.read(root / IGNORE_FILE, root)
     named = read_named_paths(root)
-    generated = _Rules(root, GitIgnoreSpec.from_lines(GENERATED_PATTERNS))
-    tracked = _list_tracked(root)
-
-    def is_ignored_by_git(path: Path, is_directory: bool, git_rules: Sequence[_Rules]) -> bool:
-        decisions = (rules.ignores(path, is_directory) for rules in git_rules)
-        return next((decision for decision in decisions if decision is not None), False)
-
-    def is_generated(path: Path, is_directory: bool) -> bool:
-        is_environment = is_directory and any((path / marker).exists() for marker in ENVIRONMENT_MARKERS)
-        return is_environment or bool(generated.ignores(path, is_directory))
-
-    def walk(directory: Path, outer_rules: Sequence[_Rules], is_ignored: bool) -> Iterator[Path]:
-        """Yield files and empty directories. An ignored directory is entered only for the files that git tracks."""
-        git_rules = [_Rules.read(directory / ".gitignore", directory), *outer_rules]
-        paths = sorted(directory.iterdir())
-        if not paths and directory != root:
-            yield directory
-        for path in paths:
-            is_directory = path.is_dir() and not path.is_symlink()
-            if path.relative_to(root).as_posix() in data_paths:
-                continue
-            own_decision = own_rules.ignores(path, is_directory)
-            is_cache = own_decision is None and is_generated(path, is_directory)
-            is_unwanted = own_decision is None and (
-                is_cache or is_ignored or is_ignored_by_git(path, is_directory, git_rules)
-            )
-            if own_decision or (is_unwanted and path not in tracked):
-                if not is_cache:
-                    selection.ignored.append(_make_readable(path.relative_to(root).as_posix()) + "/" * is_directory)
-            elif is_directory:
-                yield from walk(path, git_rules, is_unwanted)
-            elif path.is_symlink() or path.is_file():
-                yield path
-
-    for path in walk(root, _read_outer_rules(root), False):
+    for path in _Walker(selection).walk(root, _read_outer_rules(root), is_ignored=False):
         name = path.relative_to(root).as_posix()
-        if (readable := _make_readable(name)) != name:
+        if _make_readable(name) != name:
             raise ClientError(
-                f"the file name {readable} is not valid UTF-8; rename the file, or match it in {IGNORE_FILE}"
+                f"the file name {_make_readable(name)} is not valid UTF-8; rename the file, or match it in {IGNORE_FILE}"
             )
-        if path.is_dir() and not path.is_symlink():
+        if _is_directory(path):
             selection.empty_directories.append(name)
         elif name not in named and (evidence := find_credential(path, name)) is not None:
             selection.credentials[name] = evidence
@@ -163,13 +147,71 @@ def select_files(root: Path, data_paths: Collection[str] = ()) -> ProjectFiles:
     return selection
 
 
+class _Walker:
+    """Applies rules 2 to 5 of this module to a project, and records in `selection.ignored` what they leave out."""
+
+    def __init__(self, selection: ProjectFiles) -> None:
+        self._selection = selection
+        self._own_rules = _Rules.read(selection.root / IGNORE_FILE, selection.root)
+        self._generated = _Rules(selection.root, GitIgnoreSpec.from_lines(GENERATED_PATTERNS))
+        self._tracked = _list_tracked(selection.root)
+
+    def walk(self, directory: Path, outer_rules: Sequence[_Rules], is_ignored: bool) -> Iterator[Path]:
+        """Yield files and empty directories. An ignored directory is entered only for the files that git tracks."""
+        git_rules = [_Rules.read(directory / ".gitignore", directory), *outer_rules]
+        paths = sorted(directory.iterdir())
+        if not paths and directory != self._selection.root:
+            yield directory
+        for path in paths:
+            name = path.relative_to(self._selection.root).as_posix()
+            if name in self._selection.data_paths:
+                continue
+            is_directory = _is_directory(path)
+            is_left_out = self._own_rules.ignores(path, is_directory)
+            is_cache = is_unwanted = False
+            if is_left_out is None:
+                is_cache = self._is_generated(path, is_directory)
+                is_unwanted = is_cache or is_ignored or _is_ignored_by_git(path, is_directory, git_rules)
+                is_left_out = is_unwanted and path not in self._tracked
+            if is_left_out:
+                if not is_cache:  # Nobody would miss a cache.
+                    self._selection.ignored.append(_make_readable(f"{name}/" if is_directory else name))
+            elif is_directory:
+                yield from self.walk(path, git_rules, is_unwanted)
+            elif path.is_symlink() or path.is_file():
+                yield path
+
+    def _is_generated(self, path: Path, is_directory: bool) -> bool:
+        is_environment = is_directory and any((path / marker).exists() for marker in ENVIRONMENT_MARKERS)
+        return is_environment or bool(self._generated.ignores(path, is_directory))
+
+
+def _is_directory(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
+
+
+def _is_ignored_by_git(path: Path, is_directory: bool, git_rules: Sequence[_Rules]) -> bool:
+    for rules in git_rules:
+        decision = rules.ignores(path, is_directory)
+        if decision is not None:
+            return decision
+    return False
+
+
+def resolve_pod_path(path: str) -> str:
+    """Return the absolute form of a path in the pods, whose working directory is the unpacked snapshot."""
+    return posixpath.normpath(posixpath.join(WORKSPACE_PATH, path))
+
+
 def read_named_paths(root: Path) -> set[str]:
     """Return the paths that are uploaded even if they look like credentials."""
     return {line[1:].strip("/ ") for line in _read_lines(root / IGNORE_FILE) if line.startswith("!")}
 
 
 def _read_lines(file: Path) -> list[str]:
-    return file.read_text(encoding="utf-8-sig", errors="replace").splitlines() if file.is_file() else []
+    if not file.is_file():
+        return []
+    return file.read_text(encoding="utf-8-sig", errors="replace").splitlines()
 
 
 def _read_outer_rules(root: Path) -> list[_Rules]:
@@ -205,7 +247,10 @@ def _list_tracked(root: Path) -> set[Path]:
 
 
 def _find_repository(root: Path) -> Path | None:
-    return next((directory for directory in (root, *root.parents) if (directory / ".git").exists()), None)
+    for directory in (root, *root.parents):
+        if (directory / ".git").exists():
+            return directory
+    return None
 
 
 def _make_readable(name: str) -> str:
@@ -221,10 +266,13 @@ def _explain_size(selection: ProjectFiles, has_too_many_files: bool) -> str:
         counts[top + slash] += 1
     if has_too_many_files:
         cause = f"the project has more than {MAX_FILES:,} files, which is the limit for an upload"
+        largest = counts.most_common(5)
     else:
         cause = f"the project has {format_bytes(selection.size_bytes)}, and the limit for an upload is {format_bytes(MAX_BYTES)}"
-    largest = [name for name, _ in (counts if has_too_many_files else sizes).most_common(5)]
-    rows = [f"  {format_bytes(sizes[name]):>10}  {format_count(counts[name], 'file'):>13}  {name}" for name in largest]
+        largest = sizes.most_common(5)
+    rows = [
+        f"  {format_bytes(sizes[name]):>10}  {format_count(counts[name], 'file'):>13}  {name}" for name, _ in largest
+    ]
     remedy = f"List what the job does not need in {IGNORE_FILE}. Pass data and models with --data PATH."
     return "\n".join([f"{cause}. The largest parts of {selection.root} are:", *rows, remedy])
 
@@ -244,19 +292,53 @@ def write_snapshot(selection: ProjectFiles, target: IO[bytes]) -> str:
     with gzip.GzipFile("", "wb", compresslevel=3, fileobj=target, mtime=0) as compressed:
         writer = _HashingWriter(compressed)
         with tarfile.open(fileobj=writer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
-            for name in sorted([*selection.sizes, *selection.links, *selection.empty_directories]):
-                entry = tarfile.TarInfo(name)
-                entry.mtime = MODIFICATION_TIME
-                if name in selection.links:
-                    entry.type, entry.linkname = tarfile.SYMTYPE, selection.links[name]
-                    archive.addfile(entry)
-                    continue
-                if name not in selection.sizes:
-                    entry.type, entry.mode = tarfile.DIRTYPE, 0o755
-                    archive.addfile(entry)
-                    continue
-                with (selection.root / name).open("rb") as file:
-                    status = os.fstat(file.fileno())
-                    entry.size, entry.mode = status.st_size, 0o755 if status.st_mode & 0o100 else 0o644
-                    archive.addfile(entry, file)
+            for name in sorted([*selection.names, *selection.empty_directories]):
+                _add_entry(archive, selection, name)
     return DIGEST_PREFIX + writer.hash.hexdigest()
+
+
+def _add_entry(archive: tarfile.TarFile, selection: ProjectFiles, name: str) -> None:
+    entry = tarfile.TarInfo(name)
+    entry.mtime = MODIFICATION_TIME
+    if name in selection.links:
+        entry.type, entry.linkname = tarfile.SYMTYPE, selection.links[name]
+        archive.addfile(entry)
+    elif name in selection.sizes:
+        with (selection.root / name).open("rb") as file:
+            status = os.fstat(file.fileno())
+            entry.size = status.st_size
+            entry.mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
+            archive.addfile(entry, file)
+    else:
+        entry.type, entry.mode = tarfile.DIRTYPE, 0o755
+        archive.addfile(entry)
+
+
+def report_local_checkpoints(files: ProjectFiles, spec: Json) -> None:
+    """Warn if the checkpoint directory is uploaded with files, such as those of a test on this machine."""
+    directory = spec.get("checkpoint", {}).get("directory", "")
+    if not directory.startswith(f"{WORKSPACE_PATH}/"):
+        return
+    prefix = directory.removeprefix(f"{WORKSPACE_PATH}/").rstrip("/") + "/"
+    uploaded = [name for name, size_bytes in files.sizes.items() if name.startswith(prefix) and size_bytes > 0]
+    if found := [name for name in uploaded if not name.endswith((".py", ".sh", ".md", ".gitignore"))]:
+        report_warning(
+            f"the checkpoint directory already has {format_names(found)}, so the script may resume from this machine's files"
+            f" instead of the job's checkpoint; to leave them out, add the line /{prefix} to {IGNORE_FILE}"
+        )
+
+
+def report_omissions(files: ProjectFiles) -> None:
+    """Say which files were left out, and why."""
+    if files.ignored:
+        report_hint(f"Not uploaded, because they are ignored: {format_names(files.ignored)}")
+    if files.credentials:
+        # Those that were found by their content come first, because they are a surprise.
+        names = [f"{name} ({evidence})" for name, evidence in files.credentials.items() if evidence]
+        names += [name for name, evidence in files.credentials.items() if not evidence]
+        report_hint(
+            f"Not uploaded, because they may hold credentials: {format_names(names, MAX_LISTED_CREDENTIALS)}."
+            f" Pass tokens with --secret. To upload such a file, add the line !PATH to {IGNORE_FILE}."
+        )
+    if files.outside_links:
+        report_warning(f"links that lead out of this directory are not uploaded: {format_names(files.outside_links)}")

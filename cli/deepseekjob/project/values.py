@@ -36,9 +36,10 @@ def check_values(task: Task) -> Task:
     """Return the task with numbers converted to text wherever a job needs text. Raises ClientError."""
     if not Path(task.directory).is_dir():
         raise ClientError(f"directory is '{task.directory}', which is not a directory; name that of the project")
-    gpus = parse_gpus(task.gpus) if isinstance(task.gpus, str) else task.gpus
+    if isinstance(task.gpus, str):
+        task = replace(task, gpus=parse_gpus(task.gpus))
     _check_count("--nodes", task.nodes, 1, 4096)
-    _check_count("--gpus", gpus, 0, 64)
+    _check_count("--gpus", task.gpus, 0, 64)
     _check_count("--max-restarts", task.max_restarts, 0, MAX_RESTARTS)
     if task.time_limit is not None:
         parse_time_limit(task.time_limit)
@@ -47,30 +48,34 @@ def check_values(task: Task) -> Task:
             f"--resume is {task.resume!r}, but it takes the name of a job; `kubectl deepseek list` shows them. Put an"
             " option of your script after --"
         )
-    resume_args = (
-        split_words("--resume-args", task.resume_args) if isinstance(task.resume_args, str) else task.resume_args
-    )
+    resume_args = task.resume_args
+    if isinstance(resume_args, str):
+        resume_args = split_words("--resume-args", resume_args)
     if task.accelerator is not None and task.accelerator not in list(Accelerator):
         raise ClientError(f"--accelerator is {task.accelerator!r}; choose one of {', '.join(Accelerator)}")
+    if task.cpu is not None:
+        task = replace(task, cpu=str(task.cpu))
     if task.memory is not None:
-        _check_memory(str(task.memory))
-    labels = _convert_to_text("--label", task.labels)
-    for key, value in labels.items():
-        if not _LABEL.fullmatch(f"{key}={value}"):
-            raise ClientError(
-                f"--label {key}={value} is not a valid label; use up to 63 letters, digits, dots, dashes and underscores in"
-                " the key and in the value, with a letter or digit at both ends"
-            )
+        task = replace(task, memory=_check_memory(str(task.memory)))
+    for name, value in (("data", task.data), ("mounts", task.mounts)):
+        if isinstance(value, str):
+            raise ClientError(f"{name} is the string {value!r}; pass a list, such as [{value!r}]")
+    if task.no_requirements and (option := find_package_option(task)):
+        raise ClientError(f"{option} and --no-requirements cannot be combined; remove one of them")
     return replace(
         task,
-        gpus=gpus,
-        cpu=None if task.cpu is None else str(task.cpu),
-        memory=None if task.memory is None else str(task.memory),
         resume_args=[str(word) for word in resume_args],
-        labels=labels,
+        labels=_check_labels(task.labels),
         env=_check_variables("--env", task.env),
         secrets=_check_variables("--secret", task.secrets),
     )
+
+
+def find_package_option(task: Task) -> str | None:
+    """Return an option with which the task selects packages, or None if it has none."""
+    if task.extras:
+        return "--extra"
+    return None if task.requirements is None else "--requirements"
 
 
 def parse_gpus(text: str) -> int:
@@ -78,24 +83,33 @@ def parse_gpus(text: str) -> int:
     if re.fullmatch(r"-?\d+", text):
         return int(text)
     count = text.rpartition(":")[2]
+    if not count.isdecimal():
+        count = "1"
     raise ClientError(
-        f"--gpus is {text!r}, but it takes only a number; write --gpus {count if count.isdecimal() else 1}. To choose the type,"
+        f"--gpus is {text!r}, but it takes only a number; write --gpus {count}. To choose the type,"
         " add --class with a class for it (`kubectl get dsjc`), or set podTemplate.spec.nodeSelector in a job file"
     )
 
 
 def parse_time_limit(value: str | timedelta) -> int:
     """Return a time limit in seconds. Raises ClientError."""
-    duration = value if isinstance(value, timedelta) else timedelta(0)
-    for pattern in _DURATIONS:
-        if isinstance(value, str) and (match := re.fullmatch(pattern.replace("N", r"\d{1,8}(?:\.\d+)?"), value)):
-            duration = timedelta(**{unit: float(amount) for unit, amount in match.groupdict("0").items()})
+    duration = _parse_duration(value)
     if not timedelta(0) < duration <= MAX_TIME_LIMIT:
         raise ClientError(
             f"--time is '{value}'; write a duration of up to {MAX_TIME_LIMIT.days} days with its unit, such as 90m, 12h or 2d,"
             " or as H:MM:SS or D-HH:MM:SS"
         )
     return math.ceil(duration.total_seconds())
+
+
+def _parse_duration(value: str | timedelta) -> timedelta:
+    """Return a duration, which is zero if the text has no known format."""
+    if isinstance(value, timedelta):
+        return value
+    for pattern in _DURATIONS:
+        if match := re.fullmatch(pattern.replace("N", r"\d{1,8}(?:\.\d+)?"), str(value)):
+            return timedelta(**{unit: float(amount) for unit, amount in match.groupdict("0").items()})
+    return timedelta(0)
 
 
 def describe_variable(option: str, name: str) -> str:
@@ -110,11 +124,23 @@ def _check_count(option: str, value: object, lowest: int, highest: int) -> None:
         raise ClientError(f"{option} is {value!r}; use a whole number from {lowest} to {highest}")
 
 
-def _check_memory(text: str) -> None:
+def _check_memory(text: str) -> str:
     with suppress(ValueError, ArithmeticError):  # The validation of the job explains a wrong unit.
         if parse_quantity(text) < MIN_MEMORY_BYTES:
             example = f"{text}Gi" if text.isdecimal() and int(text) else "64Gi"
             raise ClientError(f"--memory is {text}, which Kubernetes reads as less than 1 MiB; write {example}")
+    return text
+
+
+def _check_labels(given: Mapping[str, object]) -> dict[str, str]:
+    labels = _convert_to_text("--label", given)
+    for key, value in labels.items():
+        if not _LABEL.fullmatch(f"{key}={value}"):
+            raise ClientError(
+                f"--label {key}={value} is not a valid label; use up to 63 letters, digits, dots, dashes and underscores in"
+                " the key and in the value, with a letter or digit at both ends"
+            )
+    return labels
 
 
 def _check_variables(option: str, variables: Mapping[str, object]) -> dict[str, str]:

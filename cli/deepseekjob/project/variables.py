@@ -65,7 +65,9 @@ def plan_secret(cluster: Cluster, job: Json, values: Mapping[str, str], *, may_e
     A job that is applied again keeps the variables that have no new value, so that its pods are not replaced.
     """
     spec, name = job["spec"], job["metadata"]["name"]
-    current = _list_references(_find_job(cluster, name) or {}) if may_exist else {}
+    current = {}
+    if may_exist:
+        current = _list_references(_find_job(cluster, name) or {})
     given = _list_references(job)
     if lost := sorted(given.keys() - current.keys() - values.keys()):
         raise ClientError(f"the job file takes {lost[0]} from the Secret of another job; add --secret {lost[0]}")
@@ -81,8 +83,11 @@ def plan_secret(cluster: Cluster, job: Json, values: Mapping[str, str], *, may_e
             references[variable], changed[variable] = secret_name, value
     if references:
         # They come first, so that other variables can refer to them as $(NAME).
-        keys = [{"name": source, "key": variable} for variable, source in sorted(references.items())]
-        spec["env"] = [*({"name": key["key"], "valueFrom": {"secretKeyRef": key}} for key in keys), *others]
+        spec["env"] = [
+            {"name": variable, "valueFrom": {"secretKeyRef": {"name": source, "key": variable}}}
+            for variable, source in sorted(references.items())
+        ]
+        spec["env"] += others
     return JobSecret(secret_name, changed) if changed else None
 
 
@@ -92,9 +97,10 @@ def provide_secret(cluster: Cluster, job_name: str, secret: JobSecret | None) ->
     if secret is None:
         yield
         return
-    data = {name: base64.b64encode(value.encode(errors="surrogateescape")) for name, value in secret.values.items()}
-    body: Json = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": secret.name}, "immutable": True}
-    body["data"] = {name: encoded.decode() for name, encoded in data.items()}
+    data = {
+        name: base64.b64encode(value.encode(errors="surrogateescape")).decode() for name, value in secret.values.items()
+    }
+    body = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": secret.name}, "immutable": True, "data": data}
     try:
         cluster.apply(body)
     except ApiRejectedError as error:

@@ -84,7 +84,8 @@ def test_model_that_is_too_large_is_rejected() -> None:
 
 
 def test_secrets_are_applied_before_jobs() -> None:
-    assert [d["kind"] for d in parse_submission(to_yaml(JOB, SECRET), "f").documents] == ["Secret", "DeepSeekJob"]
+    submission = parse_submission(to_yaml(JOB, SECRET), "f")
+    assert [d["kind"] for d in (*submission.companions, *submission.jobs)] == ["Secret", "DeepSeekJob"]
 
 
 @pytest.mark.parametrize(
