@@ -2,16 +2,15 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from ciuic_api.pod_log import LogLine
-from ciuic_api.records import Sample
+from ciuic_api.records import History, Sample
 from ciuic_api.status.job import State
 from ciuic_store.run_archive import RunArchive
 from deepseekjob.cluster import records, results
 from deepseekjob.cluster.checkpoints import open_repository, parse_checkpoint
-from deepseekjob.cluster.job_summary import JobSummary, is_suspended, read_status, summarize_job
+from deepseekjob.cluster.job_summary import JobSummary, has_ended, is_suspended, read_status, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.liveness import OperatorMonitor
 from deepseekjob.cluster.log_requests import LogRequest, read_log
@@ -65,7 +64,8 @@ class Job:
         Raises:
             NotFoundError: The job does not exist.
         """
-        return self.cluster.get_summary(self.name)
+        body = self.cluster.get_job(self.name)
+        return summarize_job(body, self.cluster.list_pods(body))
 
     def wait(self, timeout_seconds: float | None = None, *, check: bool = True) -> JobSummary:
         """Wait until the job has completed, has failed or was stopped.
@@ -94,9 +94,8 @@ class Job:
             ```
         """
         for body in self.poll(timeout_seconds, "finished"):
-            status = summarize_job(body, [])
-            # A job that was just resumed still has the state Suspended.
-            if status.is_finished or (status.state == State.SUSPENDED and is_suspended(body)):
+            status = summarize_job(body)
+            if has_ended(body, status):
                 break
         if check and status.state != State.COMPLETE:
             raise JobFailedError(f"job {self.name} is {status.state} ({status.reason}): {status.message}", status)
@@ -199,10 +198,9 @@ class Job:
             losses = [sample.loss for sample in job.metrics() if sample.loss is not None]
             ```
         """
-        if not self._store:
-            with suppress(NotFoundError):
-                history = records.read_history(self.cluster, self.cluster.get_job(self.name))
-                return list(history.samples) if history else []
+        if not self._store and (body := self.cluster.find_job(self.name)):
+            history = records.read_history(self.cluster, body) or History()
+            return list(history.samples)
         location = locate_run(self.cluster, self.name, self._store)
         with open_run_store(self.cluster, location) as store:
             archive = RunArchive(store, location.prefix)
@@ -253,10 +251,10 @@ class Job:
             raise ClientError(
                 "--attempt selects outputs, so it cannot be combined with --checkpoint; remove one of them"
             )
+        if isinstance(include, str):
+            include = [include]
+        target = results.Target(Path(destination or self.name), force, on_progress, include)
         requested = None if checkpoint is None else parse_checkpoint(str(checkpoint))
-        target = results.Target(
-            Path(destination or self.name), force, on_progress, [include] if isinstance(include, str) else include
-        )
         location = locate_run(self.cluster, self.name, self._store)
         if requested is None:
             return results.download_results(self.cluster, location, attempt, target)

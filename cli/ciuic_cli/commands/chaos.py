@@ -38,7 +38,7 @@ def inject_fault(
     """
     cluster = kube.connect(kubeconfig, context, namespace)
     job = cluster.get_job(name)
-    summary = summarize_job(job, [])
+    summary = summarize_job(job)
     if summary.is_finished:
         raise ClientError(f"{name} has finished ({summary.state}); cannot inject a fault")
     pod = find_target_pod(cluster.list_pods(job), summary, rank)

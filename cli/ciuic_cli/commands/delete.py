@@ -106,7 +106,7 @@ def _parse_age(text: str) -> timedelta:
 
 
 def _delete_job(cluster: Cluster, body: Json) -> None:
-    name, job, location = body["metadata"]["name"], summarize_job(body, []), RunLocation.from_job(body)
+    name, job, location = body["metadata"]["name"], summarize_job(body), RunLocation.from_job(body)
     options = _format_run_options(cluster, name, location) if location else ""
     Job(cluster, name).delete()
     out.print(f"Deleted job {name}.")
@@ -166,7 +166,7 @@ def _purge_job(cluster: Cluster, name: str, settings: Json, *, is_confirmed: boo
             return
         plan = plan_purge(store, location, name, uid, cluster_uid, cluster.list_jobs())
         _print_plan(plan)
-        subject = "this run" if job is None else f"job {name} ({summarize_job(job, []).state}) and its run"
+        subject = "this run" if job is None else f"job {name} ({summarize_job(job).state}) and its run"
         _confirm(subject, is_confirmed)
         if job is not None:
             cluster.delete_job(name, uid)

@@ -117,7 +117,7 @@ def _wait_until_stopped(job: Job, timeout_seconds: float) -> JobSummary:
     print_hint(f"Stopping {job.name}. Ctrl+C ends the wait, and the job still stops.")
     bodies, printed = job.poll(timeout_seconds, "stopped"), None
     while is_suspended(body := next(bodies)):
-        status = summarize_job(body, [])
+        status = summarize_job(body)
         if status.state == State.SUSPENDED or status.state in TERMINAL:
             return status
         if status.state == State.SUSPENDING and status.message != printed:
@@ -184,7 +184,7 @@ def restart_job(
     """
     cluster = kube.connect(kubeconfig, context, namespace)
     body = cluster.get_job(name)
-    job = summarize_job(body, [])
+    job = summarize_job(body)
     if (new_run or same_run) and (force or rehearse or from_step is not None):
         raise ClientError("--new-run and --same-run cannot be combined with --force, --from-step or --rehearse")
     if new_run or same_run or job.reason == Reason.RUN_HAS_OTHER_SETTINGS:
@@ -278,7 +278,7 @@ def _wait_for_resume(cluster: Cluster, before: JobSummary, timeout_seconds: int)
     jobs = Job(cluster, before.name).poll(timeout_seconds, "resumed")
     printed, resume, since = before.message, before.resume, 0.0
     while True:
-        job = summarize_job(next(jobs), [])
+        job = summarize_job(next(jobs))
         if failure := next((entry for entry in job.failure_history if entry.attempt > before.attempt), None):
             raise ClientError(f"{job.name} failed after the restart ({failure.reason}). {failure.cause}")
         if job.resume != resume:

@@ -34,7 +34,7 @@ def execute_command(
     """
     cluster = kube.connect(kubeconfig, context, namespace)
     job = cluster.get_job(name)
-    pod = find_rank_pod(cluster.list_pods(job), summarize_job(job, []), rank)
+    pod = find_rank_pod(cluster.list_pods(job), summarize_job(job), rank)
     pod_name = pod["metadata"]["name"]
     if pod["status"]["phase"] != "Running":
         raise ClientError(

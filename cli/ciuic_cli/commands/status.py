@@ -60,7 +60,7 @@ def list_jobs(
     if output is not OutputFormat.TABLE:
         print_data({"apiVersion": "v1", "kind": "List", "items": [omit_managed_fields(job) for job in jobs]}, output)
     elif jobs:
-        out.print(render_job_list([summarize_job(job, []) for job in jobs], datetime.now(UTC), all_namespaces))
+        out.print(render_job_list([summarize_job(job) for job in jobs], datetime.now(UTC), all_namespaces))
     else:
         print_hint(f"No jobs found in {describe_scope(cluster, all_namespaces)}.")
     if missing := set(names or ()) - {job["metadata"]["name"] for job in jobs}:
@@ -128,7 +128,7 @@ def _show_summary(cluster: Cluster, name: str, *, watch: bool) -> None:
 def _show_history(cluster: Cluster, name: str, output: OutputFormat) -> None:
     job = cluster.get_job(name)
     if output is OutputFormat.TABLE:
-        out.print(render_history(summarize_job(job, [])), crop=False)
+        out.print(render_history(summarize_job(job)), crop=False)
         return
     status = job.get("status") or {}
     print_data({"restarts": status.get("restarts", {}), "failureHistory": status.get("failureHistory", [])}, output)

@@ -83,9 +83,9 @@ def show_usage(
 
 def _read_jobs(cluster: Cluster, all_namespaces: bool) -> tuple[Any, RenderableType]:
     def read_usage(job: Json) -> JobUsage:
-        return summarize_usage(summarize_job(job, []), read_ranks(cluster, job))
+        return summarize_usage(summarize_job(job), read_ranks(cluster, job))
 
-    active = [job for job in cluster.list_jobs(all_namespaces) if summarize_job(job, []).state not in WITHOUT_RANKS]
+    active = [job for job in cluster.list_jobs(all_namespaces) if summarize_job(job).state not in WITHOUT_RANKS]
     with ThreadPoolExecutor(4) as threads:
         jobs = list(threads.map(read_usage, active))
     if not jobs:
@@ -95,7 +95,7 @@ def _read_jobs(cluster: Cluster, all_namespaces: bool) -> tuple[Any, RenderableT
 
 def _read_job(cluster: Cluster, name: str, sort_by: SortKey | None) -> tuple[Any, RenderableType]:
     body = cluster.get_job(name)
-    job = summarize_job(body, [])
+    job = summarize_job(body)
     table = None if job.state in WITHOUT_RANKS else read_ranks(cluster, body)
     ranks = list_rank_usage(table) if table else []
     if sort_by is not None:

@@ -49,7 +49,7 @@ def list_all_jobs(cluster: Cluster) -> Json:
 
 def describe_job(cluster: Cluster, name: str) -> Json:
     job, now = cluster.get_job(name), datetime.now(UTC)
-    summary = summarize_job(job, ())
+    summary = summarize_job(job)
     incidents, records_error = read_incidents(cluster, job)
     table, _ = records.read_if_allowed(records.read_ranks, cluster, job)
     return {
@@ -67,12 +67,12 @@ def describe_job(cluster: Cluster, name: str) -> Json:
 def get_history(cluster: Cluster, name: str) -> Json:
     job = cluster.get_job(name)
     history = records.read_if_allowed(records.read_history, cluster, job)[0] or History()
-    return _serialize_history(history) | {"run": describe_job_run(job, summarize_job(job, ()))}
+    return _serialize_history(history) | {"run": describe_job_run(job, summarize_job(job))}
 
 
 def describe_failure(cluster: Cluster, name: str, attempt: str) -> Json:
     job = cluster.get_job(name)
-    summary = summarize_job(job, ())
+    summary = summarize_job(job)
     incidents, records_error = read_incidents(cluster, job)
     incident = next((incident for incident in incidents if incident.attempt == int(attempt)), None)
     if incident is None:
@@ -91,7 +91,7 @@ def describe_failure(cluster: Cluster, name: str, attempt: str) -> Json:
 def read_log(cluster: Cluster, name: str, rank: str) -> Json:
     """Return the last lines of a rank and of its agent from the rank's newest pod."""
     job = cluster.get_job(name)
-    summary = summarize_job(job, ())
+    summary = summarize_job(job)
     slot = int(rank) // summary.ranks_per_node
     selector = f"{LABEL_JOB}={name},{LABEL_JOB_UID}={job['metadata']['uid']},{LABEL_SLOT}={slot}"
     pods = summarize_job(job, cluster.list_objects(f"/api/v1/namespaces/{cluster.namespace}/pods", selector)).pods
@@ -119,7 +119,7 @@ def read_complete_log(stores: Stores, cluster: Cluster, name: str, rank: str, pa
         with stores.open(cluster, location) as store:
             yield RunArchive(store, location.prefix)
 
-    selection = LogFilter.of_rank(int(rank), summarize_job(job, ()).ranks_per_node, agent=True)
+    selection = LogFilter.of_rank(int(rank), summarize_job(job).ranks_per_node, agent=True)
     return _select_page(JobLog(cluster, job, selection, open_archive if location else None).read(), page)
 
 
@@ -207,7 +207,7 @@ def _serialize_history(history: History) -> Json:
 
 
 def _serialize_listed_job(job: Json) -> Json:
-    summary = summarize_job(job, ())
+    summary = summarize_job(job)
     return _serialize_job(summary) | {"run": describe_job_run(job, summary)}
 
 

@@ -5,7 +5,7 @@ checkpoints, and run in a pod; see `store_pod.py`.
 """
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -81,12 +81,14 @@ def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
             checkpoint=str(checkpoint),
             step=checkpoint.step,
             committed=f"{times[checkpoint]:%Y-%m-%dT%H:%M:%SZ}",
-            state=CheckpointState.AVAILABLE if checkpoint in current else CheckpointState.ABANDONED,
+            state=CheckpointState.AVAILABLE,
             best=checkpoint == best,
             pins=tuple(pin.describe() for pin in pins if pin.checkpoint == checkpoint),
         )
         if checkpoint.attempt < run_start:
             entry.state = CheckpointState.EARLIER_RUN
+        elif checkpoint not in current:
+            entry.state = CheckpointState.ABANDONED
         try:
             manifest = run.get_manifest(checkpoint)
             entry.shards, entry.size_bytes = manifest.world_size, manifest.size_bytes
@@ -152,7 +154,8 @@ def prune_checkpoints(
             raise ClientError("a job has started or restarted in this run since the command began; run it again")
         return True
 
-    inventory = run.take_inventory(find_last_attempt(run), (), now if abandoned else now - MIN_ABANDONED_AGE)
+    abandoned_before = now if abandoned else now - MIN_ABANDONED_AGE
+    inventory = run.take_inventory(find_last_attempt(run), (), abandoned_before)
     committed, protected = dict(inventory.committed), set(inventory.protected)
     for checkpoint, traits in inventory.committed.items():
         try:
@@ -169,9 +172,12 @@ def prune_checkpoints(
         earlier = {checkpoint for checkpoint in committed if checkpoint.attempt < inventory.run_start}
         inventory = replace(inventory, run_start=0, old={*inventory.old, *earlier})
     causes = select_deletions(inventory, keep)
-    for checkpoint in run.delete_checkpoints(causes, is_unchanged) if delete else causes:
-        size_bytes = committed[checkpoint].size_bytes if checkpoint in committed else None
-        yield Deletion(checkpoint, causes[checkpoint], size_bytes)
+    sizes = {checkpoint: traits.size_bytes for checkpoint, traits in committed.items()}
+    selected: Iterable[CheckpointId] = causes
+    if delete:
+        selected = run.delete_checkpoints(causes, is_unchanged)
+    for checkpoint in selected:
+        yield Deletion(checkpoint, causes[checkpoint], sizes.get(checkpoint))
     if delete:
         run.abort_stale_uploads(inventory, now, is_unchanged)
 

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.records import Evidence, Incident, RankLines
+from ciuic_api.records import Evidence, Failures, Incident, RankLines
 from ciuic_api.stacks import group_stacks
 from ciuic_api.wire.messages import Collective, Stack
 from deepseekjob.errors import ClientError
@@ -49,7 +49,7 @@ class Diagnostics:
 def read_incidents(cluster: Cluster, job: Json) -> tuple[list[Incident], str]:
     """Return a job's incidents, oldest first, and the reason if the user may not read their evidence. Raises ClientError."""
     failures, error = read_if_allowed(read_failures, cluster, job)
-    return merge_incidents(summarize_job(job, ()), failures.incidents if failures else ()), error
+    return merge_incidents(summarize_job(job), (failures or Failures()).incidents), error
 
 
 def merge_incidents(job: JobSummary, recorded: Iterable[Incident]) -> list[Incident]:
@@ -137,12 +137,15 @@ def find_suspect(incident: Incident) -> int | None:
 
 def read_stack(process: Json) -> Stack:
     """Return the most recently sampled stack of a process's main thread, and its last collective."""
-    frames = next((threads[0]["frames"] for threads in reversed(process["stacks"]) if threads), None)
+    if samples := [threads for threads in process["stacks"] if threads]:
+        frames = tuple(samples[-1][0]["frames"])
+    else:
+        frames = (f"its stack could not be read: {process['unread']}",)
     return Stack(
         rank=int(process["rank"]),
         process_state=str(process.get("process_state", "")),
         cpu_share=float(process.get("cpu_share", 0.0)),
-        frames=(f"its stack could not be read: {process['unread']}",) if frames is None else tuple(frames),
+        frames=frames,
         collectives=tuple(msgspec.convert(call, Collective) for call in process.get("collectives", ())[-1:]),
     )
 
@@ -150,5 +153,7 @@ def read_stack(process: Json) -> Stack:
 def _select_last_lines(output: Iterable[object]) -> tuple[str, ...]:
     """Return the last lines, extended to the start of the last traceback, whose first frames show the user's own code."""
     lines = tuple(map(str, output))
-    starts = [index for index, line in enumerate(lines) if TRACEBACK_HEADER in line]
-    return lines[min([max(0, len(lines) - MAX_LINES), *starts[-1:]]) :]
+    start = max(0, len(lines) - MAX_LINES)
+    if tracebacks := [index for index, line in enumerate(lines) if TRACEBACK_HEADER in line]:
+        start = min(start, tracebacks[-1])
+    return lines[start:]

@@ -29,7 +29,7 @@ from ciuic_api.status.job import State
 from ciuic_store.run_archive import RunArchive, Segment
 from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
 
-from .job_summary import JobSummary, Pod, is_suspended, summarize_job
+from .job_summary import JobSummary, Pod, has_ended, summarize_job
 from .kube import Cluster, Json
 from .location import RunLocation
 from .store import open_run_store
@@ -86,11 +86,17 @@ class LogFilter:
 
 def read_archived_log(archive: RunArchive, selection: LogFilter, tail: int | None = None) -> Iterator[LogLine]:
     """Yield the stored log of all jobs of the current run or of one attempt, or its last `tail` lines. Raises StoreError."""
-    hidden = archive.list_earlier_jobs() if selection.attempt is None else set()
+    hidden = set[str]()
+    if selection.attempt is None:
+        hidden = archive.list_earlier_jobs()
     shown = (segment for segment in archive.list_segments() if segment.job_uid not in hidden)
     pods = groupby(shown, lambda segment: (segment.job_uid, segment.incarnation))
     logs = [_read_stored(archive, list(segments), selection, tail) for _, segments in pods]
-    return _finish([*logs, archive.list_notices()], selection, tail)
+    return _merge_pods([*logs, archive.list_notices()], selection, tail)
+
+
+def make_notice(text: str) -> LogLine:
+    return LogLine(time.time(), None, None, None, text, is_notice=True)
 
 
 def build_archive_opener(cluster: Cluster, location: RunLocation | None) -> ArchiveOpener | None:
@@ -150,7 +156,9 @@ class JobLog:
         """Yield the undelivered lines of some live pods, and of the deleted pods with the given incarnations."""
         live = {pod.incarnation: self._read_pod(pod, tail) for pod in pods}
         partial = {pod.incarnation for pod in pods if not self._is_whole(pod, live[pod.incarnation])}
-        lacking = set() if self._covers_tail(pods, live.values(), tail) else deleted | partial
+        lacking = deleted | partial
+        if self._covers_tail(pods, live.values(), tail):
+            lacking.clear()
         for incarnation in deleted:
             self._get_cursor(incarnation).is_complete = True
 
@@ -159,7 +167,7 @@ class JobLog:
                 self._get_cursor(number).list_new(_join_sources(stored.get(number, ()), live.get(number, [])))
                 for number in sorted({*live, *stored})
             ]
-            return _finish([*logs, notices], self._selection, tail)
+            return _merge_pods([*logs, notices], self._selection, tail)
 
         problem = "the job has no store; set checkpoint.path to keep the whole log"
         if lacking and self._open_archive is not None:
@@ -171,13 +179,13 @@ class JobLog:
                         for number, of_pod in groupby(segments, lambda segment: segment.incarnation)
                         if number in lacking
                     }
-                    yield from join(stored, [] if self._has_delivered() else archive.list_notices())
+                    notices = [] if self._has_delivered() else archive.list_notices()
+                    yield from join(stored, notices)
                 return
             except ClientError as error:
                 problem = f"the store cannot be read: {error}"
         if lacking and self._last.attempt:
-            text = f"Old lines and those of deleted pods may be missing, because {problem}"
-            yield LogLine(time.time(), None, None, None, text, is_notice=True)
+            yield make_notice(f"Old lines and those of deleted pods may be missing, because {problem}")
         yield from join({}, [])
 
     def _read_pod(self, pod: Pod, tail: int | None) -> list[LogLine]:
@@ -189,8 +197,11 @@ class JobLog:
         return self._read_containers(pod, None)
 
     def _read_containers(self, pod: Pod, server_tail: int | None) -> list[LogLine]:
+        """Read the log of the pod's previous container, if it has restarted, and then that of its current one."""
         lines: list[LogLine] = []
-        for previous in (True, False) if pod.restarts else (False,):
+        for previous in (True, False):
+            if previous and not pod.restarts:
+                continue
             with _ignore_missing_log():
                 texts = self._cluster.log_lines(pod.name, previous=previous, tail=server_tail, timestamps=True)
                 lines += _decode_finite(list(texts), pod.slot)
@@ -206,7 +217,8 @@ class JobLog:
         if len({position.boot for position in positions}) <= pod.restarts:
             return False
         for position in positions:
-            if position > last and position.number != (last.number + 1 if position.boot == last.boot else 0):
+            expected = last.number + 1 if position.boot == last.boot else 0
+            if position > last and position.number != expected:
                 return False
             last = max(last, position)
         return True
@@ -261,8 +273,9 @@ class JobLog:
         cursor = self._get_cursor(pod.incarnation)
         unread = _Cursor(cursor.position, cursor.time)  # Only the consumer knows what has been delivered.
         try:
-            for line in unread.list_new(self._read_containers(pod, None) if pod.restarts else ()):
-                arrived.put((pod.incarnation, line))
+            if pod.restarts:
+                for line in unread.list_new(self._read_containers(pod, None)):
+                    arrived.put((pod.incarnation, line))
             texts = self._cluster.log_lines(pod.name, follow=True, timestamps=True)
             for line in unread.list_new(_decode(texts, pod.slot)):
                 arrived.put((pod.incarnation, line))
@@ -306,9 +319,7 @@ class JobLog:
             self.job, self._last = None, summarize_job(self._body, self._cluster.list_pods(self._body))
 
     def _has_ended(self) -> bool:
-        if self.job is None:
-            return True
-        return self.job.is_finished or (self.job.state == State.SUSPENDED and is_suspended(self._body))
+        return self.job is None or has_ended(self._body, self.job)
 
     def _wait_for_pod_status(self) -> None:
         """Wait a bounded time until the status of the pods has caught up with the job.
@@ -398,10 +409,10 @@ def _read_stored(
 ) -> Iterator[LogLine]:
     """Yield the stored lines of one pod. With `tail`, older segments than those with that many lines are skipped."""
     wanted = [segment for segment in segments if selection.includes_segment(segment)]
-    count = 1 if tail is not None else len(wanted)
-    while count < len(wanted):
+    count = 1
+    while tail is not None and count < len(wanted):
         lines = list(archive.read_pod_log(segments, set(wanted[-count:]).__contains__))
-        if sum(selection.includes(line) and not line.is_unfinished for line in lines) >= (tail or 0):
+        if sum(selection.includes(line) and not line.is_unfinished for line in lines) >= tail:
             return iter(lines)
         count *= 4
     return archive.read_pod_log(segments, selection.includes_segment)
@@ -427,10 +438,14 @@ def _join_sources(stored: Iterable[LogLine], live: Sequence[LogLine]) -> Iterato
         yield line
 
 
-def _finish(logs: Sequence[Iterable[LogLine]], selection: LogFilter, tail: int | None) -> Iterator[LogLine]:
+def _merge_pods(logs: Sequence[Iterable[LogLine]], selection: LogFilter, tail: int | None) -> Iterator[LogLine]:
+    """Yield the selected lines of several pods in the order of their times, or only the last `tail` of them."""
     selected = [_drop_replaced(filter(selection.includes, lines)) for lines in logs]
     merged = heapq.merge(*selected, key=lambda line: line.time)
-    yield from merged if tail is None else deque(merged, tail)
+    if tail is None:
+        yield from merged
+    else:
+        yield from deque(merged, tail)
 
 
 def _drop_replaced(lines: Iterable[LogLine]) -> Iterator[LogLine]:

@@ -98,8 +98,9 @@ class JobSummary(JobStatus):
     @property
     def started(self) -> str | None:
         """The time of the job's first start, or None. Unlike `start_time`, it does not change when the job is resumed."""
-        times = (self.start_time, self.goodput.since if self.goodput is not None else None)
-        return min((time for time in times if time is not None), default=None)
+        if self.goodput is None:
+            return self.start_time
+        return min(self.goodput.since, self.start_time or self.goodput.since)
 
     @property
     def other_warnings(self) -> list[JobWarning]:
@@ -135,9 +136,12 @@ def read_preflight(job: Json) -> dict[str, Any]:
     return {} if preflight is None else preflight.to_json()
 
 
-def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
+def summarize_job(job: Json, pods: Iterable[Json] = ()) -> JobSummary:
+    """Summarize a job that has the settings of its class. Values that its status lacks are taken from its spec."""
     spec, status, metadata = job.get("spec", {}), read_status(job), job["metadata"]
-    planned_steps = (spec.get("training") or {}).get("steps") if status.reason else None
+    planned_steps = None
+    if status.reason:  # The operator has processed the job.
+        planned_steps = (spec.get("training") or {}).get("steps")
     fields = dict(
         status,
         state=(job.get("status") or {}).get("state", State.PENDING),
@@ -155,7 +159,7 @@ def summarize_job(job: Json, pods: Iterable[Json]) -> JobSummary:
         capabilities=read_capabilities(spec),
         avoided_nodes=tuple(get_manual_exclusions(job)),
         created=metadata.get("creationTimestamp"),
-        pods=tuple(sorted((_parse_pod(pod) for pod in pods), key=lambda pod: (pod.slot, pod.incarnation))),
+        pods=tuple(sorted(map(_parse_pod, pods), key=lambda pod: (pod.slot, pod.incarnation))),
         retry_pending=_is_retry_pending(job, status),
     )
 
@@ -185,18 +189,16 @@ def _is_active(pod: Json) -> bool:
 def _is_retry_pending(job: Json, status: JobStatus) -> bool:
     if status.state is not State.FAILED or is_suspended(job):
         return False
-    metadata = job["metadata"]
-    generation = metadata.get("generation", 0)
+    generation = job["metadata"].get("generation", 0)
     if 0 < status.observed_generation < generation:
         return True
     if any(warning.reason == Reason.SPEC_IGNORED for warning in status.warnings):
         return False  # The operator has refused the retry.
-    request = (metadata.get("annotations") or {}).get(ANNOTATION_RESTART, "")[:MAX_REQUEST_CHARACTERS]
-    return (
-        request not in ("", status.handled_restart_request)
-        or (status.revision is not None and generation > status.revision.generation)
-        or (status.reason == Reason.WATCHDOG_OFF and has_watchdog(job))
-    )
+    request = get_annotations(job).get(ANNOTATION_RESTART, "")[:MAX_REQUEST_CHARACTERS]
+    is_requested = request not in ("", status.handled_restart_request)
+    is_edited = status.revision is not None and generation > status.revision.generation
+    has_gained_watchdog = status.reason == Reason.WATCHDOG_OFF and has_watchdog(job)
+    return is_requested or is_edited or has_gained_watchdog
 
 
 def describe_excluded_nodes(status: JobStatus) -> dict[str, str]:
@@ -205,14 +207,19 @@ def describe_excluded_nodes(status: JobStatus) -> dict[str, str]:
     for entry in status.excluded_nodes:
         until = entry.until.replace("T", " ").removesuffix("Z")
         duration = "while it is flagged" if entry.reason is ExclusionReason.FLAGGED else f"until {until} UTC"
-        fallback_note = "" if entry.required else "; no other node could run the pod, so this node is a last resort"
-        descriptions[entry.node] = f"{entry.node} {duration}: {entry.message}{fallback_note}"
+        descriptions[entry.node] = f"{entry.node} {duration}: {entry.message}"
+        if not entry.required:
+            descriptions[entry.node] += "; no other node could run the pod, so this node is a last resort"
     return descriptions
 
 
 def get_manual_exclusions(job: Json) -> list[str]:
     """Return the nodes that the user has excluded through the job's annotation."""
-    return list(parse_node_names((job["metadata"].get("annotations") or {}).get(ANNOTATION_AVOID) or ""))
+    return list(parse_node_names(get_annotations(job).get(ANNOTATION_AVOID) or ""))
+
+
+def get_annotations(body: Json) -> dict[str, str]:
+    return body.get("metadata", {}).get("annotations") or {}
 
 
 def get_command(spec: Json) -> list[str]:
@@ -225,6 +232,19 @@ def is_suspended(job: Json) -> bool:
     return bool((job.get("spec", {}).get("runPolicy") or {}).get("suspend"))
 
 
+def has_ended(job: Json, summary: JobSummary) -> bool:
+    """Return whether a job has finished or was stopped. One that was just resumed still has the state Suspended."""
+    return summary.is_finished or (summary.state == State.SUSPENDED and is_suspended(job))
+
+
+def get_container_status(pod: Json) -> Json:
+    """Return the status of a pod's trainer container, which is empty until the kubelet has reported it."""
+    for container in (pod.get("status") or {}).get("containerStatuses") or ():
+        if container.get("name") == CONTAINER:
+            return dict(container)
+    return {}
+
+
 def has_watchdog(job: Json) -> bool:
     """Return whether the watchdog is enabled, so that the job is restarted after failures."""
     labels = job["metadata"].get("labels") or {}
@@ -234,8 +254,7 @@ def has_watchdog(job: Json) -> bool:
 def _parse_pod(body: Json) -> Pod:
     metadata, status = body["metadata"], body.get("status") or {}
     labels = metadata.get("labels", {})
-    containers = [c for c in status.get("containerStatuses") or () if c.get("name") == CONTAINER]
-    container = containers[0] if containers else {}
+    container = get_container_status(body)
     state, restarts = container.get("state") or {}, container.get("restartCount", 0)
     return Pod(
         name=metadata["name"],
@@ -257,9 +276,9 @@ def _get_pod_phase(metadata: Json, status: Json, state: Json) -> str:
     terminated = (state.get("terminated") or {}).get("reason")
     if terminated == "Completed" and status.get("reason") == "DeadlineExceeded":
         return "Completed"  # The operator has stopped a sidecar after the trainer exited.
-    unscheduled = any(
-        c.get("type") == "PodScheduled" and c.get("status") == "False" for c in status.get("conditions") or ()
-    )
-    return str(
-        status.get("reason") or waiting or terminated or ("Unschedulable" if unscheduled else status.get("phase", ""))
-    )
+    if reason := status.get("reason") or waiting or terminated:
+        return str(reason)
+    for condition in status.get("conditions") or ():
+        if (condition.get("type"), condition.get("status")) == ("PodScheduled", "False"):
+            return "Unschedulable"
+    return str(status.get("phase", ""))

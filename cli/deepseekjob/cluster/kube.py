@@ -35,7 +35,7 @@ from ciuic_api.status.job import flatten_fields
 from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
 from deepseekjob.notices import report_warning
 
-from .job_summary import JobSummary, summarize_job
+from .job_summary import get_annotations
 
 Json = dict[str, Any]
 FIELD_MANAGER = "kubectl-deepseek"
@@ -99,6 +99,8 @@ class ExecStream:
 
 
 class Cluster:
+    """Sends requests for one namespace. Each method raises a subclass of ClientError if its request fails."""
+
     def __init__(self, api: Any, namespace: str, options: str = "") -> None:
         self._api = api
         self.namespace = namespace
@@ -111,7 +113,7 @@ class Cluster:
     def get_job(self, name: str) -> Json:
         """Return a job with the settings of its class. Raises NotFoundError."""
         try:
-            job = self._json("GET", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}")
+            job = self.get_object(f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}")
         except NotFoundError as error:
             self._require_crd()
             raise NotFoundError(
@@ -147,11 +149,6 @@ class Cluster:
         except ClassError as error:
             raise ClientError(str(error)) from error
 
-    def get_summary(self, name: str) -> JobSummary:
-        """Fetch a job and its pods, and summarize them for display."""
-        job = self.get_job(name)
-        return summarize_job(job, self.list_pods(job))
-
     def list_jobs(self, all_namespaces: bool = False, selector: str = "") -> list[Json]:
         """Return the jobs in the cluster's namespace, or in all namespaces, that match a label selector."""
         scope = "" if all_namespaces else f"/namespaces/{self.namespace}"
@@ -163,16 +160,17 @@ class Cluster:
 
     def list_pods(self, job: Json) -> list[Json]:
         """Return the job's pods, without those of an earlier job of that name or with an unissued incarnation."""
-        query = {"labelSelector": f"{LABEL_JOB}={job['metadata']['name']}"}
-        labeled = self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods", query)["items"]
+        labeled = self.list_objects(
+            f"/api/v1/namespaces/{self.namespace}/pods", f"{LABEL_JOB}={job['metadata']['name']}"
+        )
         return [pod for pod in labeled if _belongs_to(pod, job)]
 
-    def get_object(self, path: str) -> Json:
-        return self._json("GET", path)
+    def get_object(self, path: str, query: dict[str, str] | None = None) -> Json:
+        return self._decode(self._call("GET", path, query=query))
 
     def get_object_and_time(self, path: str) -> tuple[Json, datetime | None]:
         """Return an object and the API server's current time, which is None if the response has no valid Date header."""
-        response = self._call("GET", path, {})
+        response = self._call("GET", path)
         body = self._decode(response)
         try:
             return body, parsedate_to_datetime(response.headers.get("Date", "")).astimezone()
@@ -181,23 +179,23 @@ class Cluster:
 
     def replace_object(self, path: str, body: Json) -> None:
         """Replace an object. Raises ApiRejectedError with code 409 if it no longer has the body's resourceVersion."""
-        self._call("PUT", path, {"fieldManager": FIELD_MANAGER}, body).drain_conn()
+        self._call("PUT", path, body, query={"fieldManager": FIELD_MANAGER}).drain_conn()
 
     def list_objects(self, path: str, selector: str = "") -> list[Json]:
         """Return the objects at an API path that match a label selector."""
-        return list(self._json("GET", path, {"labelSelector": selector})["items"])
+        return list(self.get_object(path, {"labelSelector": selector})["items"])
 
     def read_secret(self, name: str) -> dict[str, str]:
         """Return the Base64-decoded data of a Secret."""
         if not NODE_NAME.fullmatch(name):  # A job could reach another namespace with `../`.
             raise ClientError(f"{name!r} is not the name of a Secret; correct checkpoint.secretName or --store-secret")
-        body = self._json("GET", f"/api/v1/namespaces/{self.namespace}/secrets/{name}")
+        body = self.get_object(f"/api/v1/namespaces/{self.namespace}/secrets/{name}")
         return {
             key: base64.b64decode(value).decode(errors="replace") for key, value in (body.get("data") or {}).items()
         }
 
     def delete_secret(self, name: str) -> None:
-        self._call("DELETE", f"/api/v1/namespaces/{self.namespace}/secrets/{name}", {}).drain_conn()
+        self._call("DELETE", f"/api/v1/namespaces/{self.namespace}/secrets/{name}").drain_conn()
 
     def log_lines(
         self, pod: str, follow: bool = False, previous: bool = False, tail: int | None = None, timestamps: bool = False
@@ -209,7 +207,7 @@ class Cluster:
         if tail is not None:
             query["tailLines"] = str(tail)
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log"
-        response = self._call("GET", path, query, read_timeout=not follow)
+        response = self._call("GET", path, query=query, read_timeout=not follow)
         pending = b""
         try:
             for chunk in response.stream(16384):
@@ -233,7 +231,7 @@ class Cluster:
 
     def _lacks_object(self, path: str) -> bool:
         try:
-            self._call("GET", path, {}).drain_conn()
+            self._call("GET", path).drain_conn()
         except NotFoundError:
             return True
         except ApiRejectedError:
@@ -249,7 +247,7 @@ class Cluster:
         if plural == PLURAL:
             document = self._add_owner(document, path)
         try:
-            response = self._call("PATCH", path, query, document, "application/apply-patch+yaml")
+            response = self._call("PATCH", path, document, query=query, content_type="application/apply-patch+yaml")
         except NotFoundError as error:
             if plural == PLURAL:
                 self._require_crd()
@@ -259,13 +257,15 @@ class Cluster:
         warnings = response.headers.getlist("Warning")
         response.drain_conn()
         # A warning header is `299 - "text"`.
-        return response.status == 201, tuple(w.split('"', 1)[-1].rstrip('"') for w in warnings)
+        return response.status == 201, tuple(warning.split('"', 1)[-1].rstrip('"') for warning in warnings)
 
     def create_job(self, job: Json) -> None:
         """Create a job. Raises ApiRejectedError with code 409 if its name is taken."""
         query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict"}
         try:
-            self._call("POST", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}", query, self._add_owner(job)).drain_conn()
+            self._call(
+                "POST", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}", self._add_owner(job), query=query
+            ).drain_conn()
         except NotFoundError:
             self._require_crd()
             raise
@@ -273,7 +273,7 @@ class Cluster:
     def delete_job(self, name: str, uid: str | None = None) -> None:
         """Delete a job. With `uid`, raises ApiRejectedError if it has been replaced by another of that name."""
         options = {"preconditions": {"uid": uid}} if uid else None
-        self._call("DELETE", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}", {}, options).drain_conn()
+        self._call("DELETE", f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}", options).drain_conn()
 
     def suspend(self, job: Json, suspended: bool) -> None:
         """Set the job's `spec.runPolicy.suspend` field."""
@@ -354,41 +354,38 @@ class Cluster:
             ) from error
 
     def create_pod(self, manifest: Json) -> Json:
-        return self._decode(self._call("POST", f"/api/v1/namespaces/{self.namespace}/pods", {}, manifest))
+        return self._decode(self._call("POST", f"/api/v1/namespaces/{self.namespace}/pods", manifest))
 
     def get_pod(self, pod: str) -> Json:
-        return self._json("GET", f"/api/v1/namespaces/{self.namespace}/pods/{pod}")
+        return self.get_object(f"/api/v1/namespaces/{self.namespace}/pods/{pod}")
 
     def delete_pod(self, pod: str, evict: bool) -> None:
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}"
         if evict:
             eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
-            self._call("POST", f"{path}/eviction", {}, eviction).drain_conn()
+            self._call("POST", f"{path}/eviction", eviction).drain_conn()
         else:
-            self._call("DELETE", path, {}).drain_conn()
+            self._call("DELETE", path).drain_conn()
 
     def _add_owner(self, job: Json, existing_path: str | None = None) -> Json:
-        """Return the job with the user's name as its owner, unless it names one or already exists at `existing_path`."""
-        annotations = job["metadata"].get("annotations") or {}
-        if ANNOTATION_OWNER in annotations:
-            return job
-        existing = None
+        """Return the job with the annotation that names its owner, unless it has one or the owner is unknown."""
+        annotations = get_annotations(job)
+        if ANNOTATION_OWNER not in annotations and (owner := self._find_owner(existing_path)):
+            return job | {"metadata": job["metadata"] | {"annotations": annotations | {ANNOTATION_OWNER: owner}}}
+        return job
+
+    def _find_owner(self, existing_path: str | None) -> str | None:
+        """Return the owner of the job at `existing_path`, which server-side apply would otherwise remove, or else the user."""
         if existing_path is not None:
             with suppress(NotFoundError, ApiRejectedError):
-                existing = self.get_object(existing_path)
-        if existing is None:
-            owner = self.find_user_name()
-        else:  # Server-side apply would remove the annotation if it were left out.
-            owner = (existing.get("metadata", {}).get("annotations") or {}).get(ANNOTATION_OWNER)
-        if not owner:
-            return job
-        return job | {"metadata": job["metadata"] | {"annotations": annotations | {ANNOTATION_OWNER: owner}}}
+                return get_annotations(self.get_object(existing_path)).get(ANNOTATION_OWNER)
+        return self.find_user_name()
 
     def find_user_name(self) -> str | None:
         """Return the name under which the API server knows the user, or None if it does not say."""
         review = {"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}
         try:
-            answer = self._decode(self._call("POST", f"/apis/{review['apiVersion']}/selfsubjectreviews", {}, review))
+            answer = self._decode(self._call("POST", f"/apis/{review['apiVersion']}/selfsubjectreviews", review))
         except (NotFoundError, ApiRejectedError):
             return None
         name: str | None = answer.get("status", {}).get("userInfo", {}).get("username")
@@ -399,19 +396,16 @@ class Cluster:
         path = f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{job['metadata']['name']}"
         body = {**body, "metadata": {**body.get("metadata", {}), "uid": job["metadata"]["uid"]}}
         query = {"fieldManager": FIELD_MANAGER}
-        self._call("PATCH", path, query, body, "application/merge-patch+json").drain_conn()
+        self._call("PATCH", path, body, query=query, content_type="application/merge-patch+json").drain_conn()
 
     def _require_crd(self) -> None:
         try:
-            self._json("GET", JOBS)
+            self.get_object(JOBS)
         except NotFoundError as error:
             raise NotFoundError(
                 "the DeepSeekJob CRD is not installed in this cluster; install the chart first:"
                 " helm install deepseekjob charts/deepseekjob -n deepseekjob-system --create-namespace"
             ) from error
-
-    def _json(self, method: str, path: str, query: dict[str, str] | None = None) -> Json:
-        return self._decode(self._call(method, path, query or {}))
 
     def _decode(self, response: urllib3.BaseHTTPResponse) -> Json:
         try:
@@ -430,8 +424,9 @@ class Cluster:
         self,
         method: str,
         path: str,
-        query: dict[str, str],
         body: Json | None = None,
+        *,
+        query: dict[str, str] | None = None,
         content_type: str = "application/json",
         read_timeout: bool = True,
     ) -> urllib3.BaseHTTPResponse:
@@ -440,7 +435,7 @@ class Cluster:
         prepared = self._api.param_serialize(
             method,
             path,
-            query_params=list(query.items()),
+            query_params=list((query or {}).items()),
             header_params=headers,
             body=body,
             auth_settings=["BearerToken"],
@@ -475,7 +470,11 @@ def connect(kubeconfig: Path | None, context: str | None, namespace: str | None)
     except (config.ConfigException, yaml.YAMLError, OSError) as error:
         detail = str(error).rstrip(".")
         raise ClientError(f"the kubeconfig cannot be used: {detail}; check --kubeconfig and --context") from error
-    options = (f" --context {context}" if context else "") + (f" --kubeconfig {kubeconfig}" if kubeconfig else "")
+    options = ""
+    if context:
+        options += f" --context {context}"
+    if kubeconfig:
+        options += f" --kubeconfig {kubeconfig}"
     return Cluster(client.ApiClient(configuration), namespace or default_namespace or "default", options)
 
 
@@ -498,7 +497,9 @@ def _resolve_context(paths: str, requested: str | None) -> tuple[str | None, str
     """
     current, namespaces = None, dict[str, str | None]()
     for path in (Path(entry).expanduser() for entry in paths.split(os.pathsep) if entry):
-        content = (yaml.safe_load(path.read_text()) if path.exists() else None) or {}
+        if not path.exists():
+            continue
+        content = yaml.safe_load(path.read_text()) or {}
         current = current or content.get("current-context") or None
         for entry in content.get("contexts") or ():
             namespaces.setdefault(entry["name"], (entry.get("context") or {}).get("namespace"))
@@ -539,8 +540,9 @@ def _translate_error(status: int, body: bytes) -> ClientError:
 
 def _root_cause(error: BaseException) -> str:
     reason = getattr(error, "reason", None)
-    text = str(reason if isinstance(reason, BaseException) else error)
-    return text.rpartition(": ")[2] or text
+    if isinstance(reason, BaseException):
+        error = reason
+    return str(error).rpartition(": ")[2] or str(error)
 
 
 def _extract_exec_error(error: client.ApiException) -> str:

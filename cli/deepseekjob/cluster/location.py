@@ -12,6 +12,7 @@ from ciuic_api.wire.agent_config import STORE_VOLUME_PATH, StoreConfig
 from ciuic_store.local_files import is_plain_path
 from deepseekjob.errors import ClientError
 
+from .job_summary import get_annotations
 from .kube import Json
 
 TRUSTED_STORES_ENV = "CIUIC_TRUSTED_STORES"
@@ -50,7 +51,7 @@ class RunLocation:
     def from_job(cls, job: Json) -> "RunLocation | None":
         """Locate a job's run. Returns None if the job has no store."""
         metadata, checkpoint = job["metadata"], job["spec"].get("checkpoint") or {}
-        path = checkpoint.get("path") or (metadata.get("annotations") or {}).get(names.ANNOTATION_CHECKPOINT_PATH)
+        path = checkpoint.get("path") or get_annotations(job).get(names.ANNOTATION_CHECKPOINT_PATH)
         if not path:
             return None
         location = cls.from_settings(metadata["namespace"], metadata["name"], checkpoint | {"path": path}, job)
@@ -67,7 +68,9 @@ class RunLocation:
     @property
     def address(self) -> str:
         """Return the URL of the store's endpoint, or `pvc://CLAIM`."""
-        return self.root_uri if self.path.startswith(PVC_SCHEME) else format_endpoint(self.s3)
+        if self.path.startswith(PVC_SCHEME):
+            return self.root_uri
+        return format_endpoint(self.s3)
 
     @property
     def is_trusted(self) -> bool:

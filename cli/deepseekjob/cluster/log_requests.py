@@ -1,7 +1,7 @@
 """Answers a request for a log. It selects the ranks and the attempt, and reads the store if the job was deleted."""
 
-import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from ciuic_api.plurals import format_count
@@ -11,7 +11,7 @@ from ciuic_api.training.spec import TrackerKind
 from ciuic_store.run_archive import RunArchive
 from deepseekjob.errors import ClientError, NotFoundError
 
-from .job_log import JobLog, LogFilter, build_archive_opener, read_archived_log
+from .job_log import JobLog, LogFilter, build_archive_opener, make_notice, read_archived_log
 from .job_summary import JobSummary, summarize_job
 from .kube import Cluster, Json
 from .location import RunLocation
@@ -35,15 +35,15 @@ def read_log(
     cluster: Cluster, name: str, store: Json, request: LogRequest, on_poll: Callable[[JobSummary], None]
 ) -> Iterator[LogLine]:
     """Yield the requested lines. With settings in `store`, only that store is read. Raises ClientError."""
-    try:
-        body = None if store else cluster.get_job(name)
-    except NotFoundError:
-        body = None
+    body = None
+    if not store:
+        with suppress(NotFoundError):
+            body = cluster.get_job(name)
     if body is None:
         yield from _read_archive(cluster, name, locate_run(cluster, name, store), request)
         return
 
-    job = summarize_job(body, ())
+    job = summarize_job(body)
     _check_request(body, job, request)
     attempts = [request.attempt]
     if request.rank != FAILED_RANK:
@@ -52,7 +52,7 @@ def read_log(
         raise ClientError(f"job {name} has had no failure; use --rank all")
     else:
         selection, subject = _select_failed(failure, job.ranks_per_node)
-        yield _make_notice(f"{subject}{failure.reason}: {failure.cause}")
+        yield make_notice(f"{subject}{failure.reason}: {failure.cause}")
         if request.attempt is None and not request.follow and failure.attempt:
             attempts.insert(0, failure.attempt)  # A pod that failed before its ranks started has no such lines.
 
@@ -69,7 +69,9 @@ def read_log(
         if has_lines:
             return
     if log.job is not None and not any(pod.ready_to_log for pod in log.job.pods):
-        state = f"{job.state}, {job.reason}" if job.reason else job.state
+        state = job.state
+        if job.reason:
+            state += f", {job.reason}"
         raise ClientError(f"job {name} has no log for --rank {request.rank}; it is {state}: {job.message}")
 
 
@@ -97,7 +99,7 @@ def _read_archive(cluster: Cluster, name: str, location: RunLocation, request: L
         if request.attempt is not None and request.attempt > summary.attempt:
             raise ClientError(f"--attempt is {request.attempt} but the last attempt of job {name} is {summary.attempt}")
         selection = parse_rank(request.rank, name, summary.nodes, summary.ranks_per_node)
-        yield _make_notice(f"Reading {location.uri}. The job's last known result: {summary.final_state or 'unknown'}.")
+        yield make_notice(f"Reading {location.uri}. The job's last known result: {summary.final_state or 'unknown'}.")
         selection = replace(selection, attempt=request.attempt, records=request.records)
         yield from read_archived_log(archive, selection, request.tail)
 
@@ -121,13 +123,8 @@ def _select_failed(failure: Failure, ranks_per_node: int) -> tuple[LogFilter, st
     """Select the rank or the pod that has failed, and return the words that name it."""
     if failure.rank is not None:
         slot = failure.rank // ranks_per_node if failure.slot is None else failure.slot
-        return LogFilter(
-            slots=frozenset({slot}), ranks=frozenset({failure.rank}), agent=False
-        ), f"rank {failure.rank}, "
+        selection = LogFilter(slots=frozenset({slot}), ranks=frozenset({failure.rank}), agent=False)
+        return selection, f"rank {failure.rank}, "
     if failure.slot is not None:
         return LogFilter(slots=frozenset({failure.slot})), f"pod {failure.slot}, "
     return LogFilter(), ""
-
-
-def _make_notice(text: str) -> LogLine:
-    return LogLine(time.time(), None, None, None, text, is_notice=True)

@@ -112,7 +112,12 @@ def plan_purge(
                 f"checkpoint {pin.checkpoint} of {uri} is {pin.describe()}; `kubectl deepseek checkpoints unpin` removes"
                 " the pin"
             )
-    root = f"{location.prefix}/"
+    return _select_objects(store, location, owner, jobs)
+
+
+def _select_objects(store: Store, location: RunLocation, owner: Owner, jobs: Sequence[Json]) -> PurgePlan:
+    """Divide the objects below a run into those that its agents have written and those that stay."""
+    uri, root = location.uri, f"{location.prefix}/"
     listed = [entry for entry in store.list(root) if entry.key.startswith(root)]
     nested = {match[1] for entry in listed if (match := _NESTED_CLAIM.fullmatch(entry.key))}
     nested |= {f"{other.prefix}/" for _, other in _list_locations(jobs) if other.uri.startswith(f"{uri}/")}
@@ -121,7 +126,11 @@ def plan_purge(
     for entry in listed:
         path = entry.key.removeprefix(root)
         is_foreign = entry.key.startswith(other_runs) or not is_plain_path(path.removesuffix("/"))
-        (plan.kept if is_foreign else plan.parts.get(path.partition("/")[0], plan.kept)).append(entry)
+        part = path.partition("/")[0]
+        if part in PARTS and not is_foreign:
+            plan.parts[part].append(entry)
+        else:
+            plan.kept.append(entry)
     return plan
 
 

@@ -33,7 +33,7 @@ from deepseekjob.cluster.job_summary import read_status
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.store import open_run_store
-from deepseekjob.cluster.store_pod import SERVER_RESPONSE_SECONDS, list_running_pods
+from deepseekjob.cluster.store_pod import SERVER_RESPONSE_SECONDS, index_by_slot, list_running_pods
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import report_hint, report_warning
 
@@ -70,16 +70,24 @@ class Download:
 def download_results(cluster: Cluster, location: RunLocation, attempt: int | None, target: Target) -> Download:
     """Download the export of the built-in trainer, or else the outputs. Raises ClientError or OSError."""
     job = location.job
-    spec = job["spec"] if job is not None else {}
-    is_live = job is not None and attempt is None and read_status(job).state not in INACTIVE_STATES
-    if is_live and "training" not in spec and (download := _download_from_pods(cluster, location, spec, target)):
-        return download
-    if "training" not in spec:
-        with open_run_store(cluster, location) as store:
-            summary = RunArchive(store, location.prefix).read_summary() if job is None else None
-            spec = summary.spec if summary is not None else {}
-            if "training" not in spec:
-                return _download_outputs(store, location, attempt, target)
+    if job is not None and "training" in job["spec"]:
+        return _download_export(cluster, location, job["spec"], attempt, target)
+    if job is not None and attempt is None and read_status(job).state not in INACTIVE_STATES:
+        download = _download_from_pods(cluster, location, job["spec"], target)
+        if download is not None:
+            return download
+    with open_run_store(cluster, location) as store:
+        # Only the archive knows whether a deleted job has used the built-in trainer.
+        summary = RunArchive(store, location.prefix).read_summary() if job is None else None
+        if summary is None or "training" not in summary.spec:
+            return _download_outputs(store, location, attempt, target)
+    return _download_export(cluster, location, summary.spec, attempt, target)
+
+
+def _download_export(
+    cluster: Cluster, location: RunLocation, spec: Json, attempt: int | None, target: Target
+) -> Download:
+    """Download the model that the built-in trainer has exported or, if only `logs` is selected, the files of its trackers."""
     if attempt is not None:
         raise ClientError(
             "--attempt selects the outputs of a command, but this job uses the built-in trainer; remove it"
@@ -111,7 +119,9 @@ def _locate_export(location: RunLocation, spec: Json) -> RunLocation:
         return replace(location, path=f"s3://{bucket}", run=key.strip("/"))
     if path.startswith(f"{STORE_VOLUME_PATH}/"):
         return replace(location, path=location.root_uri, run=path.removeprefix(STORE_VOLUME_PATH).strip("/"))
-    template = build_effective_template(spec) if location.job is not None else {}
+    template = {}
+    if location.job is not None:
+        template = build_effective_template(spec)
     claims = {
         volume["name"]: volume.get("persistentVolumeClaim") for volume in template.get("spec", {}).get("volumes", ())
     }
@@ -127,23 +137,23 @@ def _locate_export(location: RunLocation, spec: Json) -> RunLocation:
 
 def _download_from_pods(cluster: Cluster, location: RunLocation, spec: Json, target: Target) -> Download | None:
     """Download from pod 0, or from the pods that the patterns name. Returns None if none of them is running."""
-    roots = [names.WORKSPACE_PATH] if "code" in spec else []
+    roots = []
+    if "code" in spec:
+        roots.append(names.WORKSPACE_PATH)
     directory = (spec.get("checkpoint") or {}).get("directory")
     if directory and not any(map(PurePosixPath(directory).is_relative_to, roots)):
         roots.append(directory)
-    patterns: dict[int, list[str]] = {} if target.include else {0: []}
-    for pattern in target.include:
-        match = re.fullmatch(r"pod-([1-9]\d{0,5})(?:/(.*))?", pattern)
-        patterns.setdefault(int(match[1]) if match else 0, []).append((match[2] or "*") if match else pattern)
-    running = list_running_pods(cluster, location) if roots else []
-    pods = {names.parse_slot_label(pod["metadata"]["labels"].get(names.LABEL_SLOT)): pod for pod in running}
+    if not roots:
+        return None
+    patterns = _group_patterns_by_slot(target.include)
+    pods = index_by_slot(list_running_pods(cluster, location))
     if pods.keys().isdisjoint(patterns):
         return None
     files, command = [], (*LIVE_COMMAND, *roots)
     try:
         with ExitStack() as stack:
             for slot in patterns.keys() & pods.keys():
-                name = pods[slot]["metadata"]["name"]
+                name = pods[slot]
                 connect = partial(cluster.open_stream, name, command, SERVER_RESPONSE_SECONDS, StoreUnreachableError)
                 store = stack.enter_context(closing(RemoteStore(connect, f"pod {name}")))
                 for entry in store.list("\n".join(patterns[slot])):
@@ -157,9 +167,20 @@ def _download_from_pods(cluster: Cluster, location: RunLocation, spec: Json, tar
         raise ClientError(str(error)) from error
 
 
+def _group_patterns_by_slot(include: Sequence[str]) -> dict[int, list[str]]:
+    """Assign a pattern such as `pod-2/*.csv` to that pod, and any other to pod 0. An empty list selects all files."""
+    patterns: dict[int, list[str]] = {}
+    for pattern in include:
+        if match := re.fullmatch(r"pod-([1-9]\d{0,5})(?:/(.*))?", pattern):
+            patterns.setdefault(int(match[1]), []).append(match[2] or "*")
+        else:
+            patterns.setdefault(0, []).append(pattern)
+    return patterns or {0: []}
+
+
 def _download_live_files(files: list[StoredFile], target: Target) -> Download:
-    large = [] if target.include else [file for file in files if file.size_bytes > MAX_LIVE_FILE_BYTES]
-    if large:
+    large = [file for file in files if file.size_bytes > MAX_LIVE_FILE_BYTES]
+    if large and not target.include:
         report_hint(
             f"The job is running, so files above {format_bytes(MAX_LIVE_FILE_BYTES)} are left out, such as"
             f" {large[0].name!r:.200}. Name them with --include, or use --checkpoint latest."
@@ -223,13 +244,10 @@ def download_checkpoint(
         raise ClientError(f"{location.uri} has no checkpoint; without --checkpoint, the outputs are downloaded")
     with hold_checkpoint(run, requested, "download") as manifest:
         reader, subject = run.open_reader(manifest), f"the checkpoint of step {manifest.checkpoint.step}"
-        is_directory = is_archive(reader)
-        files = list_saved_files(reader) if is_directory else _list_shards(reader, run.find_writer(manifest.checkpoint))
-        download = _download(subject, files, target)
-    if not is_directory:
-        report_hint(
-            "These are the shards of all ranks. `kubectl deepseek checkpoints export` writes a Hugging Face model."
-        )
+        if is_archive(reader):
+            return _download(subject, list_saved_files(reader), target)
+        download = _download(subject, _list_shards(reader, run.find_writer(manifest.checkpoint)), target)
+    report_hint("These are the shards of all ranks. `kubectl deepseek checkpoints export` writes a Hugging Face model.")
     return download
 
 

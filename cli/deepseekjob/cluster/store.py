@@ -19,7 +19,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN
-from ciuic_api.spec.job_class import apply_class, pin_class, read_pinned_class
+from ciuic_api.spec.job_class import read_pinned_class
 from ciuic_api.wire.agent_config import STORE_KEYS
 from ciuic_store.backends.base import Store, StoreError, StoreRejectedError
 from ciuic_store.backends.remote import RemoteStore
@@ -29,7 +29,7 @@ from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.pins import PinRefusedError
 from deepseekjob.errors import ApiRejectedError, ClientError, NotFoundError
 
-from .kube import Cluster, Json
+from .kube import Cluster, Json, merge_class
 from .location import AWS_ENDPOINT, RunLocation, format_endpoint
 from .store_pod import StoreServer
 
@@ -43,13 +43,10 @@ def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> R
     is looked up in the store of the namespace's default class.
     """
     checkpoint = checkpoint or {}
-    if not checkpoint.get("path"):
-        with suppress(NotFoundError):
-            if location := RunLocation.from_job(cluster.get_job(name)):
-                return replace(location, run=checkpoint.get("run") or location.run)
-            raise ClientError(
-                f"job {name} has no store, so nothing of it is kept outside its pods; set checkpoint.path"
-            )
+    if not checkpoint.get("path") and (job := cluster.find_job(name)):
+        if location := RunLocation.from_job(job):
+            return replace(location, run=checkpoint.get("run") or location.run)
+        raise ClientError(f"job {name} has no store, so nothing of it is kept outside its pods; set checkpoint.path")
     if location := locate_deleted_run(cluster, name, checkpoint):
         return location
     raise NotFoundError(
@@ -64,7 +61,7 @@ def locate_deleted_run(cluster: Cluster, name: str, checkpoint: Json) -> RunLoca
     Returns None if neither names a store.
     """
     job = {"metadata": {"namespace": cluster.namespace, "name": name}, "spec": {"checkpoint": checkpoint}}
-    location = RunLocation.from_job(apply_class(pin_class(job, cluster.find_class())))
+    location = RunLocation.from_job(merge_class(job, cluster.find_class()))
     return location and replace(location, job=None)
 
 
@@ -92,8 +89,9 @@ def open_run_store(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
 def _open_remotely(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
     alternative = ""
     if location.config.directory is None and not _may_connect(location):
-        keys = "" if location.secret_name else " with its own cloud credentials"
-        alternative = f"If you trust this store, set {location.trust_setting} to use it from this machine{keys}"
+        alternative = f"If you trust this store, set {location.trust_setting} to use it from this machine"
+        if not location.secret_name:
+            alternative += " with its own cloud credentials"
     try:
         server = StoreServer(cluster, location)
     except ClientError as error:
@@ -122,6 +120,7 @@ def _may_connect(location: RunLocation) -> bool:
 
 
 def _open_directly(cluster: Cluster, location: RunLocation) -> Store | None:
+    """Connect to a bucket from this machine, or return None if that is not allowed or does not work."""
     config, keys = location.config, None
     if config.directory is not None or not _may_connect(location):
         return None
@@ -174,7 +173,9 @@ def build_store_settings(path: str | None, secret: str | None, endpoint: str | N
         raise ClientError(f"--store is {path!r}; use s3://BUCKET/PREFIX or pvc://CLAIM/PREFIX")
     if run is not None:
         check_run_name(run)
-    settings = {"path": path, "run": run, "secretName": secret, "s3": {"endpoint": endpoint} if endpoint else None}
+    settings: Json = {"path": path, "run": run, "secretName": secret}
+    if endpoint:
+        settings["s3"] = {"endpoint": endpoint}
     return {name: value for name, value in settings.items() if value}
 
 

@@ -21,6 +21,7 @@ from ciuic_store.backends.base import StoreUnreachableError
 from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
 from deepseekjob.notices import report_hint, report_warning
 
+from .job_summary import get_annotations, get_container_status
 from .kube import EXEC_TIMEOUT_SECONDS, Cluster, ExecStream, Json
 from .liveness import LEASE_PATH
 from .location import RunLocation
@@ -113,20 +114,14 @@ class StoreServer:
         return self._cluster.open_stream(self._select_pod(), command, SERVER_RESPONSE_SECONDS, StoreUnreachableError)
 
     def _select_pod(self) -> str:
+        """Return a started pod. The job's own is taken if the temporary one has no room or cannot write to the run."""
         if self._name is None and (job_pod := self._find_job_pod()):
             return job_pod
         if self._name is None or self._has_ended(self._name):  # It was evicted, or this machine was asleep.
             self._name = self._create_pod(self._user)
         job_pod = _wait_until_started(self._cluster, self._name, self._find_job_pod)
-        if job_pod is None and self._location.config.directory is not None and (owner := self.find_owner()):
-            try:
-                name = self._create_pod(owner)
-            except ClientError as error:
-                self.limitation = f"{self._location.uri} can only be read, because another user owns it and {error}"
-            else:
-                self.close()
-                self._name, self._user = name, owner
-                _wait_until_started(self._cluster, name)
+        if job_pod is None and self._location.config.directory is not None:
+            self._switch_to_owner()
         if job_pod is None and self.limitation:
             job_pod = self._find_job_pod()
         if job_pod is None:
@@ -134,6 +129,20 @@ class StoreServer:
         self.close()
         self._name, self.limitation = None, None
         return job_pod
+
+    def _switch_to_owner(self) -> None:
+        """Replace the temporary pod with one that runs as the owner of the run on a volume, if it needs that user."""
+        owner = self.find_owner()
+        if owner is None:
+            return
+        try:
+            name = self._create_pod(owner)
+        except ClientError as error:
+            self.limitation = f"{self._location.uri} can only be read, because another user owns it and {error}"
+            return
+        self.close()
+        self._name, self._user = name, owner
+        _wait_until_started(self._cluster, name)
 
     def find_owner(self) -> Json | None:
         """Return the user and group that own a run on a volume, if a pod needs them and may have them. Raises ClientError.
@@ -166,9 +175,10 @@ class StoreServer:
 
     def _find_job_pod(self) -> str | None:
         """Return the running pod of the job that has the least to do: a spare, or else the one in the last slot."""
-        pods = list_running_pods(self._cluster, self._location) if self._may_use_job else []
-        slots = {names.parse_slot_label(pod["metadata"]["labels"].get(names.LABEL_SLOT)): pod for pod in pods}
-        return str((slots.get(names.SPARE) or slots[max(slots)])["metadata"]["name"]) if slots else None
+        if not self._may_use_job:
+            return None
+        pods = index_by_slot(list_running_pods(self._cluster, self._location))
+        return pods.get(names.SPARE) or pods.get(max(pods, default=0))
 
     def _create_pod(self, user: Json | None) -> str:
         image = read_published(self._cluster, names.ANNOTATION_AGENT_IMAGE)
@@ -179,19 +189,25 @@ class StoreServer:
 
 def list_running_pods(cluster: Cluster, location: RunLocation) -> list[Json]:
     def is_running(pod: Json) -> bool:
-        states = {entry["name"]: entry["state"] for entry in pod["status"].get("containerStatuses", ())}
-        return "running" in states.get(names.CONTAINER, {}) and "deletionTimestamp" not in pod["metadata"]
+        return "running" in get_container_status(pod).get("state", {}) and "deletionTimestamp" not in pod["metadata"]
 
     if location.job is None or "uid" not in location.job["metadata"]:
         return []
     return list(filter(is_running, cluster.list_pods(location.job)))
 
 
+def index_by_slot(pods: Sequence[Json]) -> dict[int, str]:
+    """Return the name of each pod by its slot."""
+    return {
+        names.parse_slot_label(pod["metadata"]["labels"].get(names.LABEL_SLOT)): pod["metadata"]["name"] for pod in pods
+    }
+
+
 def read_published(cluster: Cluster, annotation: str) -> str:
     """Return a value that the operator has published in an annotation of its Lease. Raises ClientError."""
     with suppress(NotFoundError, ApiRejectedError):
-        if value := cluster.get_object(LEASE_PATH)["metadata"].get("annotations", {}).get(annotation):
-            return str(value)
+        if value := get_annotations(cluster.get_object(LEASE_PATH)).get(annotation):
+            return value
     raise ClientError(
         f"this command needs the annotation {annotation} of the operator's Lease, which cannot be read;"
         " `kubectl deepseek doctor` checks the operator"
@@ -216,8 +232,10 @@ def _create_pod(cluster: Cluster, location: RunLocation, manifest: Json, role: s
             spec["tolerations"] = pod["spec"].get("tolerations", [])
         return str(cluster.create_pod(manifest)["metadata"]["name"])
     except ApiRejectedError as error:
-        remedy = f"; {QUOTA_REMEDY}" if "exceeded quota" in str(error) else ""  # The API server has no code for it.
-        raise ClientError(f"a temporary pod for the store was refused: {error}{remedy}") from error
+        message = f"a temporary pod for the store was refused: {error}"
+        if "exceeded quota" in str(error):  # The API server has no code for it.
+            message += f"; {QUOTA_REMEDY}"
+        raise ClientError(message) from error
 
 
 def _is_abandoned(pod: Json) -> bool:
@@ -260,16 +278,19 @@ def _describe_wait(status: Json) -> str:
         *(container["state"].get("waiting", {}) for container in containers),
         *status.get("conditions", ()),
     ]
-    return next((state["message"] for state in states if state.get("message")), "see `kubectl get events`")
+    for state in states:
+        if state.get("message"):
+            return str(state["message"])
+    return "see `kubectl get events`"
 
 
 def _follow_output(cluster: Cluster, name: str, print_line: Callable[[str], None]) -> int:
+    """Print the log of a pod until its command has exited, and return the exit code."""
     printed = 0
     while True:
         with suppress(ApiUnreachableError):  # A proxy may close the connection during a long copy.
-            status = cluster.get_pod(name)["status"]
-            states = {entry["name"]: entry["state"] for entry in status.get("containerStatuses", ())}
-            result = states.get(names.CONTAINER, {}).get("terminated")
+            pod = cluster.get_pod(name)
+            status, result = pod["status"], get_container_status(pod).get("state", {}).get("terminated")
             if result is None and status["phase"] == "Failed":
                 raise ClientError(f"pod {name} failed: {_describe_wait(status)}")
             for line in itertools.islice(cluster.log_lines(name, follow=result is None), printed, None):

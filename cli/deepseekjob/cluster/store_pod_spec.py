@@ -76,14 +76,18 @@ def build_pod(
     path_variables = _mount_job_files(volumes, job_template, converts_model)
     if "/tmp" not in volumes.mounts:
         volumes.mount({"mountPath": "/tmp"}, {"emptyDir": {}})
-    store_claim = {location.config.directory: location.config.bucket} if location.config.directory else {}
-    for path, claim in {**(claims or {}), **store_claim}.items():
+    claims = dict(claims or {})
+    if location.config.directory:
+        claims[location.config.directory] = location.config.bucket
+    for path, claim in claims.items():
         volumes.mount({"mountPath": path}, {CLAIM: {"claimName": claim}})
 
     user = user or _pick(get_security_context(job_template), USER_FIELDS)
     if user.get("runAsUser") == 0 and not may_run_as_root(location):
         user = {}
-    limits = _pick(job_trainer.get("resources", {}).get("limits", {}), LIMITS) if converts_model else LIMITS
+    limits = LIMITS
+    if converts_model:
+        limits = _pick(job_trainer.get("resources", {}).get("limits", {}), LIMITS)
     container = {
         "name": names.CONTAINER,
         "image": image,
@@ -130,17 +134,22 @@ def fit_resources(resources: Json, rules: Sequence[Json], room: Mapping[str, flo
     A limit also shrinks to its amount in `room`, but not below the request.
     """
     for name, unit, scale in (("cpu", "m", 1000), ("memory", "", 1)):
-
-        def list_amounts(field: str, sources: Iterable[Json] = rules, name: str = name) -> list[float]:
-            return [float(parse_quantity(str(item[field][name]))) for item in sources if name in item.get(field, {})]
-
-        request = max(list_amounts("requests", [resources]) + list_amounts("min"))
-        if limits := list_amounts("limits", [resources]) or list_amounts("default"):
+        minimums = _list_amounts(rules, "min", name)
+        request = max(_list_amounts([resources], "requests", name) + minimums)
+        if limits := _list_amounts([resources], "limits", name) or _list_amounts(rules, "default", name):
             limit = min(limits[0], max(request, room.get(name, math.inf)))
-            limit = min([max([limit, *list_amounts("min")]), *list_amounts("max")])
-            request = max([min(request, limit), *(limit / ratio for ratio in list_amounts("maxLimitRequestRatio"))])
+            limit = max([limit, *minimums])
+            limit = min([limit, *_list_amounts(rules, "max", name)])
+            request = min(request, limit)
+            for ratio in _list_amounts(rules, "maxLimitRequestRatio", name):
+                request = max(request, limit / ratio)
             resources["limits"][name] = f"{round(limit * scale)}{unit}"
         resources["requests"][name] = f"{math.ceil(round(request * scale, 3))}{unit}"
+
+
+def _list_amounts(sources: Iterable[Json], field: str, name: str) -> list[float]:
+    """Return the amount of the resource `name` from each source that has one in `field`."""
+    return [float(parse_quantity(str(source[field][name]))) for source in sources if name in source.get(field, {})]
 
 
 def _pick(source: Json, fields: Iterable[str]) -> Json:
@@ -183,7 +192,9 @@ def _list_mounts(template: Json) -> list[tuple[Json, Json]]:
 
 def _mount_job_files(volumes: _Volumes, template: Json, with_data: bool) -> list[Json]:
     """Mount the job's volumes that the pod needs and may have. Returns the variables that point into them."""
-    kinds = {"configMap", "secret", CLAIM} if with_data else {"configMap", "secret"}
+    kinds = {"configMap", "secret"}
+    if with_data:
+        kinds.add(CLAIM)
     class_paths, variables = list(volumes.mounts), []
     for mount, source in _list_mounts(template):
         path = mount["mountPath"].rstrip("/")

@@ -36,13 +36,15 @@ class JobUsage(msgspec.Struct, frozen=True, kw_only=True):
     """See `summarize_gpus`."""
 
 
-def list_rank_usage(table: RankTable) -> list[RankUsage]:
+def list_rank_usage(table: RankTable | None) -> list[RankUsage]:
+    if table is None:
+        return []
     return [RankUsage(pod, row) for pod in table.pods for row in pod.ranks]
 
 
 def summarize_usage(job: JobSummary, table: RankTable | None) -> JobUsage:
     """Aggregate the usage of a job's ranks. Values that no rank reports are None or left out."""
-    ranks = [rank.row for rank in list_rank_usage(table)] if table else []
+    ranks = [rank.row for rank in list_rank_usage(table)]
     gpus = [rank.gpu for rank in ranks if rank.gpu != GpuUsage()]
     return JobUsage(
         namespace=job.namespace,
@@ -68,4 +70,6 @@ def find_unusual_idle_seconds(job: JobSummary, table: RankTable | None) -> int |
         return None
     step_seconds = (job.eta_seconds or 0) / max((job.total_steps or 0) - job.step, 1)
     idle_seconds = min(rank.stalled_seconds for rank in ranks)
-    return idle_seconds if idle_seconds >= max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * step_seconds) else None
+    if idle_seconds < max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * step_seconds):
+        return None
+    return idle_seconds

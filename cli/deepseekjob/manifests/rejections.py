@@ -51,7 +51,9 @@ def _format_value(document: Json, field: str) -> str:
             value = value[int(key) if isinstance(value, list) else key]
     except (LookupError, TypeError, ValueError):
         return ""
-    return json.dumps(value, ensure_ascii=False) if isinstance(value, str | int | float) else ""
+    if not isinstance(value, str | int | float):
+        return ""
+    return json.dumps(value, ensure_ascii=False)
 
 
 def _format_cause(field: str, message: str, document: Json) -> str:
@@ -63,15 +65,14 @@ def _format_cause(field: str, message: str, document: Json) -> str:
             # Kubernetes 1.34 and older report the field's type instead of its value.
             value = _format_value(document, field)
             return f"{field} is {value}: {detail}" if value else detail
-        plain = separator and value not in ("", "object", "null") and " " not in value
-        return f"{field} is {value}: {detail}" if plain else _strip_object_prefix(rest)
+        if separator and value not in ("", "object", "null") and " " not in value:
+            return f"{field} is {value}: {detail}"
+        return rest.removeprefix("object: ")
     if head == "Required value":
         return f"{field} is missing"
-    return _strip_policy_prefix(f"{field}: {message}" if field and field != "<nil>" else message)
-
-
-def _strip_object_prefix(rest: str) -> str:
-    return rest.removeprefix('"object": ').removeprefix("object: ")
+    if field not in ("", "<nil>"):
+        message = f"{field}: {message}"
+    return _strip_policy_prefix(message)
 
 
 def _strip_policy_prefix(message: str) -> str:

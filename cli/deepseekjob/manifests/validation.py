@@ -89,7 +89,9 @@ class Submission:
 def read_file(file: Path) -> str:
     """Read a file argument, or standard input if the argument is `-`. Raises ClientError."""
     try:
-        return sys.stdin.read() if str(file) == "-" else file.read_text(encoding="utf-8")
+        if str(file) == "-":
+            return sys.stdin.read()
+        return file.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise ClientError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
 
@@ -152,18 +154,8 @@ def _validate_document(document: Any, file: str) -> Json:
 
 def validate_job(job: Json, file: str) -> list[str]:
     """Validate a job, and return warnings for unknown fields, which a newer server may accept. Raises ClientError."""
-    name, spec = job["metadata"]["name"], job.get("spec")
-    if len(name) > MAX_JOB_NAME:
-        raise ClientError(
-            f"{file}: metadata.name has {len(name)} characters and must not have more than {MAX_JOB_NAME}:"
-            " pod names are derived from it; shorten it"
-        )
-    if not JOB_NAME.fullmatch(name):
-        example = re.sub("[^a-z0-9]+", "-", name.lower()).strip("-") or "my-job"
-        raise ClientError(
-            f"{file}: metadata.name is {name!r}: a name consists of lowercase letters and digits, with dashes or dots"
-            f" between them; write {example}"
-        )
+    _check_name(job["metadata"]["name"], file)
+    spec = job.get("spec")
     if not isinstance(spec, dict):
         raise ClientError(f"{file}: spec is missing; see docs/api.md")
     if size_error := find_size_error(spec) or limit_metadata(job["metadata"])[2]:
@@ -187,6 +179,20 @@ def validate_job(job: Json, file: str) -> list[str]:
     if errors := [*errors, *find_setting_errors(parsed)]:
         raise ClientError("\n".join(f"{file}: {message}" for message in errors))
     return []
+
+
+def _check_name(name: str, file: str) -> None:
+    if len(name) > MAX_JOB_NAME:
+        raise ClientError(
+            f"{file}: metadata.name has {len(name)} characters and must not have more than {MAX_JOB_NAME}:"
+            " pod names are derived from it; shorten it"
+        )
+    if not JOB_NAME.fullmatch(name):
+        example = re.sub("[^a-z0-9]+", "-", name.lower()).strip("-") or "my-job"
+        raise ClientError(
+            f"{file}: metadata.name is {name!r}: a name consists of lowercase letters and digits, with dashes or dots"
+            f" between them; write {example}"
+        )
 
 
 def parse_spec(job: Json) -> JobSpec:
@@ -216,7 +222,9 @@ def describe_memory(job: Json) -> str | None:
 def list_deepspeed_notes(job: Json) -> tuple[str, ...]:
     """Return the notes about keys of an inline DeepSpeed configuration that have no effect or replace a field."""
     config = (job["spec"].get("training") or {}).get("deepspeed")
-    return DeepSpeed.model_validate(config).parsed.notes if config else ()
+    if not config:
+        return ()
+    return DeepSpeed.model_validate(config).parsed.notes
 
 
 def resolve_training(job: Json) -> Training | None:
@@ -231,37 +239,46 @@ def resolve_training(job: Json) -> Training | None:
 
 
 def _format_error(problem: Mapping[str, Any]) -> str:
-    if problem["type"] == "invalid_key":
-        parent = _format_path(problem["loc"][:-1])
+    """Rewrite one error of pydantic, with the remedy for the mistakes that are common in YAML."""
+    kind, location, value = problem["type"], problem["loc"], problem["input"]
+    if kind == "invalid_key":
+        parent = _format_path(location[:-1])
         return (
             f"{parent} has a key that YAML reads as true or false, such as `on` or `no`; in alerts, use the key `when`"
         )
-    field = _format_path(problem["loc"])
-    if problem["type"] == "missing":
+    field = _format_path(location)
+    if kind == "missing":
         return f"{field} is missing; see docs/api.md"
-    prefix = f"{field} is {problem['input']!r}"
-    name, is_scalar = problem["loc"][-1] if problem["loc"] else None, not isinstance(problem["input"], dict | list)
-    if problem["type"] == "tuple_type" and name == "env":
+    if kind == "tuple_type" and location[-1] == "env":
         return f"{field} must be a list; write [{{name: NAME, value: VALUE}}]"  # The values may be secret.
-    if problem["type"] == "tuple_type" and not is_scalar:
-        return f"{prefix}: it must be a list; begin each item with a dash"
-    if problem["type"] == "model_type" and is_scalar and problem["loc"] == ("memory",):
-        return f"{prefix}: it must be an object; set the memory of the pods in spec.resources.limits.memory"
-    if problem["type"] == "model_type" and is_scalar and name in MAIN_FIELDS and not isinstance(problem["input"], bool):
-        return f"{prefix}: it must be an object; write {{{MAIN_FIELDS[name]}: {problem['input']}}}"
-    if problem["type"] == "tuple_type":
-        return f"{prefix}: it must be a list; write [{', '.join(_split_arguments(problem['input']))}]"
-    if problem["type"] == "model_type":
-        return f"{prefix}: it must be an object; see docs/api.md, or write {{}} for the defaults"
-    if problem["type"] == "string_type" and _is_quantity(problem["loc"]):
-        return f"{prefix}: add a unit, for example {problem['input']}Gi"
-    if problem["type"] == "string_type":
-        return f'{prefix}: it must be a string; write "{problem["input"]}"'
-    if problem["type"] == "string_pattern_mismatch" and problem["ctx"]["pattern"] == QUANTITY:
-        return f"{prefix}: write a quantity, for example 500G or 500Gi"
-    if problem["input"] == "auto":  # This is common in configs for the Hugging Face Trainer, which fills it in.
-        return f"{prefix}: auto is not supported for this field; write a number, or remove it"
+    if remedy := _suggest_remedy(problem):
+        return f"{field} is {value!r}: {remedy}"
     return describe_invalid_field(problem, "spec")
+
+
+def _suggest_remedy(problem: Mapping[str, Any]) -> str | None:
+    location, value = problem["loc"], problem["input"]
+    is_scalar = not isinstance(value, dict | list)
+    match problem["type"]:
+        case "tuple_type" if is_scalar:
+            return f"it must be a list; write [{', '.join(_split_arguments(value))}]"
+        case "tuple_type":
+            return "it must be a list; begin each item with a dash"
+        case "model_type" if is_scalar and location == ("memory",):
+            return "it must be an object; set the memory of the pods in spec.resources.limits.memory"
+        case "model_type" if is_scalar and location[-1] in MAIN_FIELDS and not isinstance(value, bool):
+            return f"it must be an object; write {{{MAIN_FIELDS[location[-1]]}: {value}}}"
+        case "model_type":
+            return "it must be an object; see docs/api.md, or write {} for the defaults"
+        case "string_type" if _is_quantity(location):
+            return f"add a unit, for example {value}Gi"
+        case "string_type":
+            return f'it must be a string; write "{value}"'
+        case "string_pattern_mismatch" if problem["ctx"]["pattern"] == QUANTITY:
+            return "write a quantity, for example 500G or 500Gi"
+    if value == "auto":  # This is common in configs for the Hugging Face Trainer, which fills it in.
+        return "auto is not supported for this field; write a number, or remove it"
+    return None
 
 
 def _split_arguments(text: object) -> list[str]:
@@ -276,28 +293,23 @@ def _format_unknown_field(location: tuple[int | str, ...]) -> str:
     problem, parent, name = f"{_format_path(location)} is an unknown field", location[:-1], str(location[-1])
     if not parent and name in MISPLACED_FIELDS:
         return f"{problem}; {MISPLACED_FIELDS[name]}"
-    if close := difflib.get_close_matches(name, _fields_at(parent), n=1, cutoff=0.8):
+    if close := difflib.get_close_matches(name, _find_fields(parent), n=1, cutoff=0.8):
         return f"{problem}; did you mean {close[0]}?"
     if places := [_format_path(path) for path in _list_field_paths() if path[-1] == name]:
         return f"{problem}; did you mean {' or '.join(places[:3])}?"
-    if close := difflib.get_close_matches(name, _fields_at(parent), n=1):
+    if close := difflib.get_close_matches(name, _find_fields(parent), n=1):
         return f"{problem}; did you mean {close[0]}?"
     return problem
 
 
 def _list_field_paths(parent: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
-    for name in _fields_at(parent):
+    for name in _find_fields(parent):
         yield (*parent, name)
         yield from _list_field_paths((*parent, name))
 
 
-def _fields_at(location: Iterable[int | str]) -> list[str]:
-    """Return the valid field names of the object at a path in the job spec."""
-    return [str(info.alias) for info in _infos_at(location)]
-
-
 def _is_quantity(location: tuple[int | str, ...]) -> bool:
-    info = next((info for info in _infos_at(location[:-1]) if info.alias == location[-1]), None)
+    info = _find_fields(location[:-1]).get(str(location[-1]))
     if info is None:
         return False
     return Quantity in get_args(info.annotation) or any(
@@ -305,17 +317,22 @@ def _is_quantity(location: tuple[int | str, ...]) -> bool:
     )
 
 
-def _infos_at(location: Iterable[int | str]) -> list[FieldInfo]:
-    model: type[BaseModel] | None = JobSpec
+def _find_fields(location: Iterable[int | str]) -> dict[str, FieldInfo]:
+    """Return the fields of the object at a path in the job spec, by their names in YAML. Other paths have none."""
+    fields = _index_fields(JobSpec)
     for part in location:
-        fields = model.model_fields.values() if model else ()
-        model = next((_model_of(info.annotation) for info in fields if info.alias == part), None)
-    return [*model.model_fields.values()] if model else []
+        if part not in fields:
+            return {}
+        fields = _index_fields(fields[str(part)].annotation)
+    return fields
 
 
-def _model_of(annotation: Any) -> type[BaseModel] | None:
-    candidates = (annotation, *getattr(annotation, "__args__", ()))
-    return next((c for c in candidates if isinstance(c, type) and issubclass(c, BaseModel)), None)
+def _index_fields(annotation: Any) -> dict[str, FieldInfo]:
+    """Return the fields of the first model in a type, such as `Model | None`."""
+    for candidate in (annotation, *getattr(annotation, "__args__", ())):
+        if isinstance(candidate, type) and issubclass(candidate, BaseModel):
+            return {str(info.alias): info for info in candidate.model_fields.values()}
+    return {}
 
 
 def _format_path(location: Iterable[int | str]) -> str:

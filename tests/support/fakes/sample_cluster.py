@@ -101,8 +101,8 @@ class SampleCluster(Cluster):
     def get_object_and_time(self, path: str) -> tuple[Json, datetime | None]:
         return self.lease, datetime.fromtimestamp(self.now, UTC)
 
-    def _json(self, method: str, path: str, query: dict[str, str] | None = None) -> Json:
-        self.requests.append((method, path))
+    def get_object(self, path: str, query: dict[str, str] | None = None) -> Json:
+        self.requests.append(("GET", path))
         if self.outage:
             raise ApiUnreachableError("the API server at https://10.0.0.1:6443 is unreachable (timed out)")
         if self.namespace not in ("research", "empty") or any(resource in path for resource in self.forbidden):

@@ -579,5 +579,5 @@ def test_pods_that_only_share_the_job_label_are_ignored(
     data = load_recording("running")
     genuine, foreign = data["pods"]
     foreign["metadata"]["labels"] |= labels
-    monkeypatch.setattr(Cluster, "_json", lambda *_: {"items": [genuine, foreign]})
+    monkeypatch.setattr(Cluster, "get_object", lambda *_: {"items": [genuine, foreign]})
     assert Cluster(client.ApiClient(client.Configuration()), "x").list_pods(data["job"]) == [genuine]
