@@ -27,7 +27,7 @@ from .commands import (
     shell,
     status,
 )
-from .commands.options import Context, Kubeconfig, Namespace
+from .commands.options import Context, Kubeconfig, Namespace, expand_option_groups
 from .common.console import print_error, show_notices
 from .completion import complete
 from .views.help_pages import MainPage, RunPage, complete_help_pages
@@ -64,6 +64,9 @@ app.command("chaos")(chaos.inject_fault)
 app.add_typer(checkpoints.app, name="checkpoints")
 app.command("lr")(lr.plot_learning_rate)
 app.command("version")(doctor.show_version)
+for registered in (*app.registered_commands, *checkpoints.app.registered_commands):
+    assert registered.callback is not None
+    registered.callback = expand_option_groups(registered.callback)
 complete_help_pages(app)
 show_notices()
 

@@ -5,9 +5,10 @@ has one candidate per line, with an optional description after a tab, and ends w
 """
 
 import enum
+import inspect
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, get_args, get_type_hints
+from typing import Any, get_args
 
 from deepseekjob.cluster import kube
 from deepseekjob.errors import ClientError
@@ -46,7 +47,9 @@ def list_choices(command: Any, parameter: Any) -> list[str]:
 
 def _get_types(command: Any, parameter: Any) -> list[type]:
     """Return the classes in a parameter's annotation. Typer's own representation of them differs between versions."""
-    annotation = get_type_hints(command.callback)[parameter.name]
+    annotation = get_args(inspect.signature(command.callback).parameters[parameter.name].annotation)[
+        0
+    ]  # It is Annotated.
     return [kind for kind in get_args(annotation) or (annotation,) if isinstance(kind, type)]
 
 

@@ -4,12 +4,10 @@ from collections.abc import Sequence
 from typing import Annotated
 
 import typer
-from rich.text import Text
 
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHAOS
-from ciuic_cli.common.console import out
-from deepseekjob.cluster import kube
+from ciuic_cli.common.console import print_result
 from deepseekjob.cluster.job_summary import (
     JobSummary,
     Json,
@@ -19,7 +17,7 @@ from deepseekjob.cluster.job_summary import (
 from deepseekjob.cluster.kube import EXEC_TIMEOUT_SECONDS
 from deepseekjob.errors import ClientError
 
-from .options import Context, JobName, Kubeconfig, Namespace, print_watch_hint
+from .options import ClusterOptions, JobName, print_watch_hint
 
 INJECT_COMMAND = (AGENT_PYTHON, "-m", "ciuic_agent.chaos")
 
@@ -28,15 +26,14 @@ def inject_fault(
     fault: Annotated[Chaos, typer.Argument(help="Type of fault to inject.", metavar="FAULT")],
     name: JobName,
     rank: Annotated[int, typer.Option("--rank", "-r", min=0, help="Target rank; pod faults affect its pod.")] = 0,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Inject a fault into a job to test its recovery.
 
     Requires the chart value chaos.allowed=true.
     """
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     job = cluster.get_job(name)
     summary = summarize_job(job)
     if summary.is_finished:
@@ -51,7 +48,7 @@ def inject_fault(
         )
         if code:
             raise ClientError(f"{output or f'exit code {code}'} ({target})")
-    out.print(Text(f"Injected a fault into {target}: {fault.value}"), soft_wrap=True)
+    print_result(f"Injected a fault into {target}: {fault.value}")
     print_watch_hint(cluster, name)
 
 

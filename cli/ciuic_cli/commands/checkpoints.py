@@ -16,31 +16,26 @@ from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
 from ciuic_api.status.saves import SaveOutcome, SaveRequest
 from ciuic_api.training.spec import ExportDtype
 from ciuic_api.wire.messages import RetentionPolicy
-from ciuic_cli.common.console import out, print_hint, print_line
+from ciuic_cli.common.console import out, print_hint, print_line, print_result
 from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.preflight import render_section
 from ciuic_store.local_files import is_plain_path
 from ciuic_store.retention import MIN_RECENT_CHECKPOINTS
 from ciuic_store.selection import select_checkpoint
-from deepseekjob.cluster import checkpoints, kube
+from deepseekjob.cluster import checkpoints
 from deepseekjob.cluster.checkpoints import open_repository, parse_checkpoint
 from deepseekjob.cluster.job_summary import read_status
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.liveness import OperatorMonitor
-from deepseekjob.cluster.store import build_store_settings, check_run_name, locate_run
+from deepseekjob.cluster.store import check_run_name
 from deepseekjob.cluster.store_pod import STORE_COMMAND, read_published, run_in_pod
 from deepseekjob.errors import ClientError
 
 from .options import (
-    Context,
+    ClusterOptions,
     JobName,
-    Kubeconfig,
-    Namespace,
     Output,
-    RunName,
-    StoreEndpoint,
-    StorePath,
-    StoreSecret,
+    RunOptions,
     format_options,
 )
 
@@ -63,12 +58,11 @@ Step = Annotated[
 def save_checkpoint(
     name: JobName,
     timeout_seconds: Annotated[int, typer.Option("--timeout", min=0, help="Seconds to wait; 0 does not wait.")] = 1800,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Save a checkpoint now, and wait until it is stored. Training continues."""
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     request_id = cluster.request_save(cluster.get_job(name))
     print_hint(f"Requested a checkpoint of {name}.")
     if not timeout_seconds:
@@ -98,19 +92,11 @@ def _wait_for_save(cluster: Cluster, name: str, request_id: str, timeout_seconds
 
 @app.command("list")
 def list_checkpoints(
-    name: JobName,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    output: Output = OutputFormat.TABLE,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    name: JobName, *, run_options: RunOptions, output: Output = OutputFormat.TABLE, cluster_options: ClusterOptions
 ) -> None:
     """List the committed checkpoints, newest first."""
-    cluster = kube.connect(kubeconfig, context, namespace)
-    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    cluster = cluster_options.connect()
+    location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         entries = checkpoints.list_checkpoints(repository)
         outputs, sizes = repository.list_outputs(), repository.measure_directories()
@@ -122,11 +108,11 @@ def list_checkpoints(
         headers = ("CHECKPOINT", "SHARDS", "SIZE", "COMMITTED", "STATE")
         out.print(render_section(location.uri, headers, map(_format_entry, entries)))
     else:
-        out.print(f"{location.uri} has no checkpoints.", soft_wrap=True)
+        print_result(f"{location.uri} has no checkpoints.")
     if parts := [f"{format_bytes(size)} in {directory}/" for directory, size in sizes.items() if size]:
         out.print(f"Stored: {', '.join(parts)}")
     for uri in outputs:
-        out.print(f"Final outputs: {uri}", soft_wrap=True)
+        print_result(f"Final outputs: {uri}")
 
 
 def _format_entry(entry: checkpoints.CheckpointEntry) -> tuple[object, ...]:
@@ -144,20 +130,16 @@ def verify_checkpoints(
     name: JobName,
     step: Step = None,
     verify_all: Annotated[bool, typer.Option("--all", help="Verify every checkpoint.")] = False,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Read a whole checkpoint and compare its checksums. The exit code is 1 if it is damaged."""
     if verify_all and step is not None:
         raise ClientError("--all and --step cannot be combined; remove one of them")
     arguments = ["--all"] if verify_all else [f"--checkpoint={parse_checkpoint(step)}"]
-    cluster = kube.connect(kubeconfig, context, namespace)
-    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    cluster = cluster_options.connect()
+    location = run_options.locate(cluster, name)
     raise typer.Exit(run_in_pod(cluster, location, (*STORE_COMMAND, "verify"), arguments, print_line))
 
 
@@ -187,13 +169,9 @@ def export_checkpoint(
     image: Annotated[
         str | None, typer.Option(help="Trainer image that converts the model (default: the operator's).")
     ] = None,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Export a checkpoint as a Hugging Face model or, for a custom script, as the files that it saved."""
     volume, _, directory = destination.partition("://")[2].partition("/")
@@ -209,8 +187,8 @@ def export_checkpoint(
         model_options.append("--adapter")
     if not tokenizer:
         model_options.append("--no-tokenizer")
-    cluster = kube.connect(kubeconfig, context, namespace)
-    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    cluster = cluster_options.connect()
+    location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         is_model = bool(
             select_checkpoint(repository, requested).compatibility_key
@@ -234,19 +212,15 @@ def fork_run(
     name: JobName,
     new_run: Annotated[str, typer.Argument(help="Name of the new run, such as team/lower-lr.")],
     step: Step = None,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Start a new run from a checkpoint by copying it. The checkpoint is pinned during the copy."""
     check_run_name(new_run)
     requested = parse_checkpoint(step)
-    cluster = kube.connect(kubeconfig, context, namespace)
-    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    cluster = cluster_options.connect()
+    location = run_options.locate(cluster, name)
     arguments = [f"{location.path}/{new_run}", f"--checkpoint={requested}"]
     if exit_code := run_in_pod(cluster, location, (*STORE_COMMAND, "fork"), arguments, print_line):
         raise typer.Exit(exit_code)
@@ -261,21 +235,17 @@ def pin_checkpoint(
     days: Annotated[
         int | None, typer.Option(min=1, max=MAX_PIN_DAYS, help="Remove the pin after this many days (default: never).")
     ] = None,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Keep a checkpoint, whatever checkpoint.keep says."""
     requested, user = parse_checkpoint(step), None
     with suppress(KeyError, OSError):  # A user in a container may have no name.
         user = getpass.getuser()
     expires = datetime.now(UTC) + timedelta(days=days) if days else None
-    cluster = kube.connect(kubeconfig, context, namespace)
-    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    cluster = cluster_options.connect()
+    location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         manifest = select_checkpoint(repository, requested)
         repository.check_present(manifest)
@@ -289,21 +259,17 @@ def unpin_checkpoint(
     name: JobName,
     step: Annotated[str, typer.Option("--step", "--checkpoint", help="A step, or a checkpoint such as 1000.a2.")],
     remove_all: Annotated[bool, typer.Option("--all", help="Remove all of its pins if it has several.")] = False,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Remove a pin. A running job then deletes the checkpoint, unless checkpoint.keep retains it."""
     requested = parse_checkpoint(step)
-    cluster = kube.connect(kubeconfig, context, namespace)
-    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    cluster = cluster_options.connect()
+    location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         for pin in checkpoints.remove_pins(repository, requested, remove_all=remove_all):
-            out.print(f"Removed the pin of {pin.checkpoint}, {pin.describe()}.", soft_wrap=True)
+            print_result(f"Removed the pin of {pin.checkpoint}, {pin.describe()}.")
 
 
 @app.command("prune")
@@ -323,17 +289,13 @@ def prune_run(
         bool, typer.Option("--earlier-runs", help="Include completed runs before the current one.")
     ] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Delete the checkpoints instead of showing them.")] = False,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Show or delete the checkpoints that are no longer needed. The newest two and the pinned ones always stay."""
-    cluster = kube.connect(kubeconfig, context, namespace)
-    location = locate_run(cluster, name, build_store_settings(store_path, store_secret, store_endpoint, run))
+    cluster = cluster_options.connect()
+    location = run_options.locate(cluster, name)
     job, policy, status = checkpoints.find_last_job(cluster, location), spec.RetentionPolicy(), None
     if job is not None:
         policy = spec.RetentionPolicy.model_validate(job["spec"].get("checkpoint", {}).get("keep") or {})

@@ -16,7 +16,13 @@ from deepseekjob.cluster import kube
 from deepseekjob.cluster.store import build_store_settings
 from deepseekjob.errors import NotFoundError
 
-from .options import AllNamespaces, Context, Kubeconfig, Namespace, StoreEndpoint, StorePath, StoreSecret
+from .options import (
+    AllNamespaces,
+    ClusterOptions,
+    StoreEndpoint,
+    StorePath,
+    StoreSecret,
+)
 
 
 def serve_dashboard(
@@ -29,9 +35,8 @@ def serve_dashboard(
     store: StorePath = None,
     store_secret: StoreSecret = None,
     store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Open a read-only web dashboard with curves, ranks, failures and logs.
 
@@ -39,7 +44,7 @@ def serve_dashboard(
     """
     from ciuic_cli.dashboard.server import Dashboard, start_server  # Importing aiohttp would slow down other commands.
 
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     settings = build_store_settings(store, store_secret, store_endpoint)
     route = "/" if name is None else _find_route(cluster, name, settings)
     dashboard = Dashboard(cluster, all_namespaces, route, settings)

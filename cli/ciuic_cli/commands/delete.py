@@ -18,29 +18,24 @@ from ciuic_api import names
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, State
-from ciuic_cli.common.console import err, out, print_hint, print_warning
+from ciuic_cli.common.console import err, out, print_hint, print_result, print_warning
 from ciuic_cli.views.preflight import render_section
 from ciuic_store.backends.base import ObjectInfo, Store, call_with_retries
-from deepseekjob import Client, Job
+from deepseekjob import Job
 from deepseekjob.cluster.job_summary import may_have_outputs, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.purge import PurgePlan, PurgeRefusedError, list_owned_runs, plan_purge, purge_run
-from deepseekjob.cluster.store import build_store_settings, locate_deleted_run, locate_run, open_run_store
+from deepseekjob.cluster.store import locate_deleted_run, locate_run, open_run_store
 from deepseekjob.cluster.store_pod import read_published
 from deepseekjob.errors import ClientError, NotFoundError
 
 from .lifecycle import describe_saved
 from .options import (
-    Context,
+    ClusterOptions,
     JobNames,
-    Kubeconfig,
-    Namespace,
-    RunName,
+    RunOptions,
     Selector,
-    StoreEndpoint,
-    StorePath,
-    StoreSecret,
     apply_to_jobs,
     format_options,
     select_jobs,
@@ -60,33 +55,29 @@ def delete_jobs(
         typer.Option(help="Instead of a name: purge the runs of deleted jobs that have not changed for 30d, 12h, etc."),
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Purge without asking for confirmation.")] = False,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Delete jobs and their pods. Their runs stay in the store, unless you add --purge.
 
     This does not wait for a final checkpoint. To save one, stop the job first. --purge shows what it will delete and asks for
     confirmation. It also works for a job that was deleted or has expired.
     """
-    settings = build_store_settings(store_path, store_secret, store_endpoint, run)
+    settings = run_options.build_settings()
     if not purge and (settings or older_than is not None):
         raise ClientError("--older-than, --run and --store select what to purge; add --purge, or remove them")
     if bool(job_names or selector) == (older_than is not None):
         raise ClientError("pass either the names of jobs, --selector LABEL=VALUE, or --purge --older-than AGE")
-    if older_than is not None and run is not None:
+    if older_than is not None and run_options.run is not None:
         raise ClientError("--older-than and --run cannot be combined; remove one of them")
     age = _parse_age(older_than or "0s")
-    client = Client(namespace, context=context, kubeconfig=kubeconfig)
+    client = cluster_options.create_client()
     if older_than is not None:
         _purge_old_runs(client.cluster, settings, age, is_confirmed=yes)
         return
     jobs = select_jobs(client, job_names, selector)
-    if run is not None and len(jobs) > 1:
+    if run_options.run is not None and len(jobs) > 1:
         raise ClientError("--run names the run of one job; pass one name")
 
     def delete(job: Job) -> None:
@@ -115,9 +106,7 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
         return
     if job.ranks_started and job.state not in (*TERMINAL, State.SUSPENDED):
         print_warning("the job was still running, so its steps since the newest checkpoint may be lost")
-    out.print(
-        f"The log, metrics, code, outputs and checkpoints that it has stored stay in {location.uri}", soft_wrap=True
-    )
+    print_result(f"The log, metrics, code, outputs and checkpoints that it has stored stay in {location.uri}")
     if job.last_committed is not None:  # Otherwise the run may still have checkpoints that this job has never seen.
         out.print(describe_saved(job))
     print_hint(f"To read the log:     kubectl deepseek logs {name}{options}")
@@ -162,7 +151,7 @@ def _purge_job(cluster: Cluster, name: str, settings: Json, *, is_confirmed: boo
     with open_run_store(cluster, location) as store:
         if job is not None and not store.list_directories(f"{location.prefix}/"):
             cluster.delete_job(name, uid)
-            out.print(f"Deleted job {name}. It has stored nothing in {location.uri}", soft_wrap=True)
+            print_result(f"Deleted job {name}. It has stored nothing in {location.uri}")
             return
         plan = plan_purge(store, location, name, uid, cluster_uid, cluster.list_jobs())
         _print_plan(plan)
@@ -198,7 +187,7 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
             if plan.modified < cutoff:
                 plans.append(plan)
         if not plans:
-            out.print(f"{base.path} has no run of a deleted job that is old enough to be purged.", soft_wrap=True)
+            print_result(f"{base.path} has no run of a deleted job that is old enough to be purged.")
             return
         rows = [
             (plan.location.run, f"{plan.modified:%Y-%m-%d %H:%M}", len(plan.parts["manifests"]), _sum(plan.objects))
@@ -247,11 +236,9 @@ def _purge(cluster: Cluster, store: Store, confirmed: PurgePlan) -> None:
     plan = call_with_retries(partial(plan_purge, store, location, owner.name, owner.uid, owner.cluster, jobs))
     with Progress(console=err, transient=True, disable=not err.is_terminal) as bar:
         purge_run(store, plan, partial(bar.advance, bar.add_task("Deleting", total=len(plan.objects))))
-    out.print(
-        f"Purged {location.uri}: {format_count(len(plan.objects), 'object')}, {_sum(plan.objects)}.", soft_wrap=True
-    )
+    print_result(f"Purged {location.uri}: {format_count(len(plan.objects), 'object')}, {_sum(plan.objects)}.")
     if kept := sorted({entry.key.removeprefix(f"{location.prefix}/").partition("/")[0] for entry in plan.kept}):
-        out.print(f"Kept {_sum(plan.kept)} that others may use: {', '.join(kept[:10])}", soft_wrap=True)
+        print_result(f"Kept {_sum(plan.kept)} that others may use: {', '.join(kept[:10])}")
 
 
 def _wait_for_pods(cluster: Cluster, job_uid: str) -> None:

@@ -17,7 +17,6 @@ from ciuic_api.records import Incident, StackGroup
 from ciuic_api.stacks import group_stacks
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.output import OutputFormat, print_data
-from deepseekjob.cluster import kube
 from deepseekjob.cluster.diagnostics import (
     Diagnostics,
     find_suspect,
@@ -30,7 +29,7 @@ from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.errors import ClientError
 
-from .options import Context, JobName, Kubeconfig, Namespace, Output, format_options
+from .options import ClusterOptions, JobName, Output, format_options
 
 MAX_PORTS = 32
 MAX_PODS = 16
@@ -50,16 +49,15 @@ def show_diagnostics(
     name: JobName,
     save: Annotated[Path | None, typer.Option(help="Also save the complete files to this directory.")] = None,
     output: Output = OutputFormat.TABLE,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Show stack traces, output and resource usage from the last failure or stall.
 
     The diagnostics are read from the job's store. Without it, the command shows the stack traces and the last lines that the
     operator has kept.
     """
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     job = cluster.get_job(name)
     diagnostics = _find_diagnostics(cluster, job)
     if output is OutputFormat.TABLE:

@@ -14,18 +14,17 @@ from deepseekjob.cluster.installation import Health, check_installation, list_op
 from deepseekjob.cluster.job_summary import read_preflight
 from deepseekjob.errors import ClientError
 
-from .options import Context, Kubeconfig, Namespace, Output
+from .options import ClusterOptions, Context, Kubeconfig, Output
 
 
 def run_doctor(
     name: Annotated[str | None, typer.Argument(help="Name of the job (default: only check the installation).")] = None,
     output: Output = OutputFormat.TABLE,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Check the installation, and show a job's preflight results and variables. Exits with 1 if there is an error."""
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     checks = list(check_installation(cluster))
     job = cluster.get_job(name) if name is not None else {}
     status, preflight = job.get("status") or {}, read_preflight(job)

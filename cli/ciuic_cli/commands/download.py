@@ -8,10 +8,14 @@ from rich import progress
 
 from ciuic.protocol.units import format_bytes
 from ciuic_api.plurals import format_count
-from ciuic_cli.common.console import err, out
-from deepseekjob import Client
+from ciuic_cli.common.console import err, print_result
+from deepseekjob import Job
 
-from .options import Context, JobName, Kubeconfig, Namespace, RunName, StoreEndpoint, StorePath, StoreSecret
+from .options import (
+    ClusterOptions,
+    JobName,
+    RunOptions,
+)
 
 
 def download_results(
@@ -30,13 +34,9 @@ def download_results(
         typer.Option(metavar="PATTERN", help="Only this file, directory or pattern, such as '*.csv'. Repeatable."),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Replace files that already exist.")] = False,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Download the outputs or a checkpoint of a job, also after the job was deleted.
 
@@ -44,8 +44,7 @@ def download_results(
     job gives those that it has written so far, and a fine-tuning job its exported model.
     Nothing is written outside the destination.
     """
-    client = Client(namespace, context=context, kubeconfig=kubeconfig)
-    job = client.get_job(name, store=store_path, store_secret=store_secret, store_endpoint=store_endpoint, run=run)
+    job = Job(cluster_options.connect(), name, run_options.build_settings())
     columns = (progress.BarColumn(), progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn())
     with progress.Progress(
         *columns, progress.TimeRemainingColumn(), console=err, transient=True, disable=not err.is_terminal
@@ -64,4 +63,4 @@ def download_results(
             on_progress=show_progress,
         )
     size = f"{format_count(len(result.files), 'file')}, {format_bytes(result.size_bytes)}"
-    out.print(f"Downloaded {result.subject} to {result.directory}: {size}.", soft_wrap=True)
+    print_result(f"Downloaded {result.subject} to {result.directory}: {size}.")

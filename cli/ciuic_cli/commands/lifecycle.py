@@ -17,7 +17,7 @@ from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.agent_config import get_code_key
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_cli.common.console import out, print_hint
+from ciuic_cli.common.console import out, print_hint, print_result
 from ciuic_cli.views.status import RESUME_COLORS
 from deepseekjob import Client, Job
 from deepseekjob.cluster import kube
@@ -37,11 +37,9 @@ from deepseekjob.errors import ApiRejectedError, ClientError
 from deepseekjob.manifests.rejections import explain_rejection
 
 from .options import (
-    Context,
+    ClusterOptions,
     JobName,
     JobNames,
-    Kubeconfig,
-    Namespace,
     Selector,
     apply_to_jobs,
     format_options,
@@ -59,12 +57,11 @@ def wait_for_jobs(
     timeout_seconds: Annotated[
         int | None, typer.Option("--timeout", min=0, help="Seconds to wait for all jobs (default: no limit).")
     ] = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Wait until jobs have ended. The exit code is 0 only if all have completed."""
-    jobs = select_jobs(Client(namespace, context=context, kubeconfig=kubeconfig), names, selector)
+    jobs = select_jobs(cluster_options.create_client(), names, selector)
     started_at = time.monotonic()
 
     def wait(job: Job) -> None:
@@ -82,16 +79,15 @@ def stop_jobs(
     names: JobNames = None,
     selector: Selector = "",
     timeout_seconds: Annotated[int, typer.Option("--timeout", min=0, help="Seconds to wait; 0 does not wait.")] = 1800,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Save a final checkpoint, stop jobs and release their nodes.
 
     A job stays in the state Suspended until you resume or delete it. A script that cannot save on request keeps its
     newest checkpoint. --selector skips the jobs that have already finished.
     """
-    jobs = _select_unfinished(Client(namespace, context=context, kubeconfig=kubeconfig), names, selector)
+    jobs = _select_unfinished(cluster_options.create_client(), names, selector)
     stopping, started_at = apply_to_jobs(jobs, Job.stop), time.monotonic()  # All jobs save at the same time.
 
     def report(job: Job) -> None:
@@ -127,10 +123,10 @@ def _wait_until_stopped(job: Job, timeout_seconds: float) -> JobSummary:
 
 def _report_stop(job: Job, status: JobSummary) -> None:
     if status.state != State.SUSPENDED:
-        out.print(f"Job {job.name} finished before it was stopped ({status.state}: {status.message})", soft_wrap=True)
+        print_result(f"Job {job.name} finished before it was stopped ({status.state}: {status.message})")
         return
     position = f" at step {status.step:,}" if status.step else ""
-    out.print(f"Stopped {job.name}{position}. {describe_saved(status)}", soft_wrap=True)
+    print_result(f"Stopped {job.name}{position}. {describe_saved(status)}")
     print_hint(f"To continue:  {job.format_command('resume')}")
     print_hint(f"To remove it:  {job.format_command('delete')}")
 
@@ -141,15 +137,9 @@ def describe_saved(job: JobSummary) -> str:
     return f"Its newest checkpoint in the store is from step {job.last_committed.step:,}."
 
 
-def resume_jobs(
-    names: JobNames = None,
-    selector: Selector = "",
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
-) -> None:
+def resume_jobs(names: JobNames = None, selector: Selector = "", *, cluster_options: ClusterOptions) -> None:
     """Resume stopped jobs from their newest checkpoints."""
-    jobs = _select_unfinished(Client(namespace, context=context, kubeconfig=kubeconfig), names, selector)
+    jobs = _select_unfinished(cluster_options.create_client(), names, selector)
 
     def resume(job: Job) -> None:
         if not job.resume():
@@ -174,15 +164,14 @@ def restart_job(
     timeout_seconds: Annotated[int, typer.Option("--timeout", min=1, help="Seconds that --rehearse waits.")] = 3600,
     new_run: Annotated[bool, typer.Option("--new-run", help="After RunHasOtherSettings: start from step 0.")] = False,
     same_run: Annotated[bool, typer.Option("--same-run", help="After RunHasOtherSettings: resume the run.")] = False,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Save a checkpoint and restart all ranks in their pods, or retry a failed job.
 
     Ranks that hang are not asked to save. This does not count toward the restart limit and also works without the watchdog.
     """
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     body = cluster.get_job(name)
     job = summarize_job(body)
     if (new_run or same_run) and (force or rehearse or from_step is not None):
@@ -200,7 +189,7 @@ def restart_job(
     if is_retry:
         out.print(f"Retrying job {name} in new pods. Its history and checkpoints are kept.")
     else:
-        out.print(f"Restarting the ranks of {name}. {_describe_save(job, options)}".rstrip(), soft_wrap=True)
+        print_result(f"Restarting the ranks of {name}. {_describe_save(job, options)}".rstrip())
     if options.attempt is not None:
         out.print(f"It continues from checkpoint {from_step}.")
         print_hint("Newer checkpoints are deleted after 24 hours, unless you pin them with `checkpoints pin`.")
@@ -295,9 +284,9 @@ def _wait_for_resume(cluster: Cluster, before: JobSummary, timeout_seconds: int)
 
 
 def _report_resume(cluster: Cluster, name: str, resume: ResumeStatus) -> None:
-    out.print(Text.assemble((resume.outcome, RESUME_COLORS[resume.outcome]), f": {resume.cause}"), soft_wrap=True)
+    print_result(Text.assemble((resume.outcome, RESUME_COLORS[resume.outcome]), f": {resume.cause}"))
     if resume.remedy is not None:
-        out.print(Text(resume.remedy), soft_wrap=True)
+        print_result(resume.remedy)
     if resume.outcome in (ResumeOutcome.VERIFIED, ResumeOutcome.LOADED) and resume.remedy is None:
         return
     if resume.checkpoint is not None:
@@ -348,16 +337,15 @@ def avoid_node(
     name: JobName,
     node: Annotated[str, typer.Argument(help="Name of the node.")],
     undo: Annotated[bool, typer.Option("--undo", help="Allow pods on the node again.")] = False,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Move a job's pods off a node, and keep new ones away from it.
 
     Training continues until the replacement pods are ready. Without free capacity, the watchdog or checkpoint.path,
     pods move at the next restart.
     """
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     job = cluster.get_job(name)
     summary = summarize_job(job, cluster.list_pods(job))
     if summary.state == State.COMPLETE:
@@ -393,4 +381,4 @@ def _allow_node(cluster: Cluster, job: kube.Json, node: str) -> None:
     elif not automatic:
         out.print(f"Node {node} is not excluded for {name}.")
     if automatic:
-        out.print(Text(f"--undo does not remove the operator's automatic exclusion: {automatic}"), soft_wrap=True)
+        print_result(f"--undo does not remove the operator's automatic exclusion: {automatic}")

@@ -11,11 +11,15 @@ from rich.text import Text
 
 from ciuic_api.pod_log import LogLine
 from ciuic_cli.common.console import err, out, print_line
-from deepseekjob import Client
+from deepseekjob import Job
 from deepseekjob.cluster.job_summary import JobSummary
 from deepseekjob.errors import NotFoundError
 
-from .options import Context, JobName, Kubeconfig, Namespace, RunName, StoreEndpoint, StorePath, StoreSecret
+from .options import (
+    ClusterOptions,
+    JobName,
+    RunOptions,
+)
 
 RANK_COLORS = ("cyan", "green", "magenta", "yellow", "blue", "red")
 ERASE_LINE = "\r\x1b[2K"
@@ -29,20 +33,15 @@ def show_logs(
     attempt: Annotated[int | None, typer.Option(min=0, help="Show only the lines of this attempt.")] = None,
     timestamps: Annotated[bool, typer.Option("--timestamps", help="Begin each line with its local time.")] = False,
     json: Annotated[bool, typer.Option("--json", help="Print only the records of the tracker JsonStdout.")] = False,
-    run: RunName = None,
-    store_path: StorePath = None,
-    store_secret: StoreSecret = None,
-    store_endpoint: StoreEndpoint = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    run_options: RunOptions,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Print the log of one rank, all ranks or the rank that failed last, also after the job was deleted.
 
     `--rank failed` shows only the attempt that failed, unless you add `--attempt` or `--follow`.
     """
-    client = Client(namespace, context=context, kubeconfig=kubeconfig)
-    job = client.get_job(name, store=store_path, store_secret=store_secret, store_endpoint=store_endpoint, run=run)
+    job = Job(cluster_options.connect(), name, run_options.build_settings())
     printer, polls = LinePrinter(timestamps=timestamps, records=json), deque[JobSummary](maxlen=1)
     printer.print_lines(job.logs(rank, follow=follow, tail=tail, attempt=attempt, records=json, on_poll=polls.append))
     if not polls:  # No existing job was followed.

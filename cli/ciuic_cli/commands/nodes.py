@@ -25,7 +25,7 @@ from deepseekjob.cluster.job_summary import describe_excluded_nodes, read_status
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.errors import ApiRejectedError, ClientError, NotFoundError
 
-from .options import Context, Kubeconfig, Namespace, Output
+from .options import ClusterOptions, Output
 
 RECORD_PATH = NODE_RECORDS.path(name=NODE_RECORD_NAME)
 
@@ -40,9 +40,8 @@ def manage_nodes(
     action: Annotated[Action, typer.Argument(help="What to do with the verdicts.")] = Action.LIST,
     node: Annotated[str | None, typer.Argument(help="Name of the node. Required for confirm and clear.")] = None,
     output: Output = OutputFormat.TABLE,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """List the nodes that jobs have found faulty. New pods prefer other nodes.
 
@@ -54,7 +53,8 @@ def manage_nodes(
         raise ClientError(f"the node is missing; run `kubectl deepseek nodes {action} NODE`")
     if action is not Action.LIST and output is not OutputFormat.TABLE:
         raise ClientError(f"--output cannot be combined with {action}; remove it")
-    cluster, now = kube.connect(kubeconfig, context, namespace), datetime.now(UTC).replace(microsecond=0)
+    cluster, now = cluster_options.connect(), datetime.now(UTC).replace(microsecond=0)
+    namespace = cluster_options.namespace
     try:
         body = _read_record(cluster)
         record = parse_node_record(body)
@@ -65,13 +65,15 @@ def manage_nodes(
         ]
         if action is Action.LIST:
             _print_verdicts(selected, record.policy, output, now)
-        elif selected:
-            cluster.replace_object(RECORD_PATH, build_node_record(_apply_action(record, selected, action, now), body))
-            scope = "New pods in all namespaces will prefer other nodes."
-            out.print(f"Confirmed node {node}. {scope}" if action is Action.CONFIRM else f"Cleared node {node}.")
-        else:
+            return
+        if not selected:
             source = f" from namespace {namespace}" if namespace is not None else ""
             raise ClientError(f"there is no verdict about node {node}{source}; `kubectl deepseek nodes` lists them")
+        cluster.replace_object(RECORD_PATH, build_node_record(_apply_action(record, selected, action, now), body))
+        if action is Action.CONFIRM:
+            out.print(f"Confirmed node {node}. New pods in all namespaces will prefer other nodes.")
+        else:
+            out.print(f"Cleared node {node}.")
     except ApiRejectedError as error:
         if error.code == 409:
             raise ClientError("the verdicts changed while this command was running; run it again") from error

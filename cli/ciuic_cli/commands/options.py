@@ -1,6 +1,12 @@
-"""The arguments and options that several subcommands share."""
+"""The arguments and options that several subcommands share.
 
+Options that always appear together form a group, such as `ClusterOptions`. A command takes a group as one keyword-only parameter.
+"""
+
+import functools
+import inspect
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Annotated
 
@@ -9,7 +15,10 @@ import typer
 from ciuic_cli.common.console import print_error, print_hint
 from ciuic_cli.common.output import OutputFormat
 from deepseekjob import Client, Job
-from deepseekjob.cluster.kube import Cluster
+from deepseekjob.cluster import kube
+from deepseekjob.cluster.kube import Cluster, Json
+from deepseekjob.cluster.location import RunLocation
+from deepseekjob.cluster.store import build_store_settings, locate_run
 from deepseekjob.errors import ClientError
 
 JobName = Annotated[str, typer.Argument(help="Name of the job.")]
@@ -33,6 +42,58 @@ RunName = Annotated[
     str | None, typer.Option("--run", help="Another run in the store, or the checkpoint.run of a deleted job.")
 ]
 StoreEndpoint = Annotated[str | None, typer.Option("--store-endpoint", help="S3 endpoint of the bucket in --store.")]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterOptions:
+    """The options that select a cluster and a namespace."""
+
+    namespace: Namespace = None
+    context: Context = None
+    kubeconfig: Kubeconfig = None
+
+    def connect(self) -> Cluster:
+        return kube.connect(self.kubeconfig, self.context, self.namespace)
+
+    def create_client(self) -> Client:
+        return Client(self.namespace, context=self.context, kubeconfig=self.kubeconfig)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunOptions:
+    """The options that find a run in a store without the help of its job."""
+
+    run: RunName = None
+    store_path: StorePath = None
+    store_secret: StoreSecret = None
+    store_endpoint: StoreEndpoint = None
+
+    def build_settings(self) -> Json:
+        return build_store_settings(self.store_path, self.store_secret, self.store_endpoint, self.run)
+
+    def locate(self, cluster: Cluster, name: str) -> RunLocation:
+        return locate_run(cluster, name, self.build_settings())
+
+
+def expand_option_groups(command: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a command, so that Typer sees the fields of its ClusterOptions and RunOptions parameters as separate options."""
+    groups, parameters = {}, list[inspect.Parameter]()
+    for name, parameter in inspect.signature(command).parameters.items():
+        if parameter.annotation in (ClusterOptions, RunOptions):
+            groups[name] = parameter.annotation
+            parameters += inspect.signature(parameter.annotation).parameters.values()
+        else:
+            parameters.append(parameter)
+
+    @functools.wraps(command)
+    def call(**arguments: object) -> None:
+        for name, group in groups.items():
+            arguments[name] = group(**{field.name: arguments.pop(field.name) for field in fields(group)})
+        command(**arguments)
+
+    call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    call.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    return call
 
 
 def select_jobs(client: Client, names: Sequence[str] | None, selector: str) -> list[Job]:

@@ -18,12 +18,11 @@ from ciuic_api.wire.stack_samples import Activity, Place, RankSamples, SampledSt
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.flame_graph import Stacks, render_flame_graphs
-from deepseekjob.cluster import kube
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.errors import ClientError
 
 from .diagnostics import format_ranges
-from .options import Context, JobName, Kubeconfig, Namespace, Output
+from .options import ClusterOptions, JobName, Output
 
 SAMPLE_COMMAND = (AGENT_PYTHON, "-m", "ciuic_agent.diagnostics.sampling")
 MIN_DIFFERENCE_PERCENT = 30
@@ -39,15 +38,14 @@ def profile_job(
         Path | None, typer.Option(dir_okay=False, help="The HTML file to write (default: NAME-profile-TIME.html).")
     ] = None,
     output: Output = OutputFormat.TABLE,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Find out why a job is slow: sample all ranks, name the outlier and write a flame graph.
 
     DataLoader workers are sampled too. Training is not paused. This needs the permission to run commands in the job's pods.
     """
-    ranks = collect_samples(kube.connect(kubeconfig, context, namespace), name, seconds)
+    ranks = collect_samples(cluster_options.connect(), name, seconds)
     if output is OutputFormat.TABLE:
         out.print(render_samples(ranks))
     else:

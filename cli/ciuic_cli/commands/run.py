@@ -23,7 +23,7 @@ from ciuic_api.status.problems import Problem
 from ciuic_cli.common.console import err, print_hint
 from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.status import render_job
-from deepseekjob import Client, Job, Task
+from deepseekjob import Job, Task
 from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs
 from deepseekjob.cluster.liveness import OperatorMonitor, warn_unless_operator_runs
 from deepseekjob.errors import ClientError, NotFoundError
@@ -31,7 +31,7 @@ from deepseekjob.project.launch import JobPlan
 from deepseekjob.project.values import describe_variable, parse_gpus
 
 from .logs import LinePrinter
-from .options import Context, Kubeconfig, Namespace, StoreEndpoint, StorePath, StoreSecret
+from .options import ClusterOptions, StoreEndpoint, StorePath, StoreSecret
 
 DETACHED_EXIT_CODE = 130
 
@@ -145,9 +145,7 @@ def run_project(
     output: Annotated[
         OutputFormat, typer.Option("--output", "-o", help="With --dry-run, print the job as yaml or json.")
     ] = OutputFormat.TABLE,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Run a command with the files of the current directory, or apply a job file.
 
@@ -188,7 +186,7 @@ def run_project(
         store_endpoint=store_endpoint,
         force_conflicts=force_conflicts,
     )
-    client = Client(namespace, context=context, kubeconfig=kubeconfig)
+    client = cluster_options.create_client()
     with client.plan(task) as plans:
         if dry_run:
             for plan in plans:

@@ -2,6 +2,7 @@
 
 import secrets
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -23,7 +24,7 @@ from deepseekjob.errors import ApiRejectedError, ClientError
 from deepseekjob.manifests.rejections import explain_rejection
 from deepseekjob.manifests.validation import parse_submission, read_file
 
-from .options import Context, Kubeconfig, Namespace, format_options
+from .options import ClusterOptions, format_options
 
 STYLES = {CheckResult.PASS: "green", CheckResult.WARN: "yellow", CheckResult.FAIL: "bold red", CheckResult.SKIP: "dim"}
 DEADLINE_TIMEOUTS = 4
@@ -51,16 +52,15 @@ def run_selftest(
     image: Annotated[str | None, typer.Option(help="Trainer image (default: from the file or the chart).")] = None,
     timeout: Annotated[int, typer.Option(min=1, help="Seconds to wait for each stage.")] = 900,
     keep: Annotated[bool, typer.Option("--keep", help="Do not delete the job afterward.")] = False,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Test the network, training and recovery with a small job.
 
     Exits with code 1 if a check fails.
     """
     template = _read_template(file) if file is not None else {}
-    cluster = kube.connect(kubeconfig, context, namespace or template.get("metadata", {}).get("namespace"))
+    namespace = cluster_options.namespace or template.get("metadata", {}).get("namespace")
+    cluster = replace(cluster_options, namespace=namespace).connect()
     name = f"selftest-{secrets.token_hex(3)}"
     overrides = {"nodes": nodes, "ranksPerNode": ranks_per_node, "accelerator": accelerator, "image": image}
     store = {"path": checkpoint_path, "secretName": secret, "s3": {"endpoint": endpoint}}

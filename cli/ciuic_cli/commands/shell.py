@@ -8,11 +8,10 @@ import typer
 
 from ciuic_api.names import AGENT_PYTHON, CONTAINER
 from ciuic_cli.common.console import print_hint
-from deepseekjob.cluster import kube
 from deepseekjob.cluster.job_summary import find_rank_pod, summarize_job
 from deepseekjob.errors import ClientError
 
-from .options import Context, JobName, Kubeconfig, Namespace, format_options
+from .options import ClusterOptions, JobName, format_options
 
 SHELL_COMMAND = (AGENT_PYTHON, "-m", "ciuic_agent.ranks.shell")
 
@@ -23,16 +22,15 @@ def execute_command(
         list[str] | None, typer.Argument(help="The command and its arguments, after -- (default: a shell).")
     ] = None,
     rank: Annotated[int, typer.Option("--rank", "-r", min=0, help="The rank whose pod and variables are used.")] = 0,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Open a shell, or run a command, with the variables and the working directory of a rank.
 
     What you start never counts as a worker. MASTER_ADDR and MASTER_PORT are not set, so it cannot join the job by accident.
     It shares the pod's memory and GPUs with the ranks. The exit code is that of the command.
     """
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     job = cluster.get_job(name)
     pod = find_rank_pod(cluster.list_pods(job), summarize_job(job), rank)
     pod_name = pod["metadata"]["name"]
@@ -44,7 +42,10 @@ def execute_command(
     has_terminal = sys.stdin.isatty() and sys.stdout.isatty()
     # kubectl already handles raw mode, window sizes and the streaming protocols on every platform.
     arguments = ["kubectl", "exec", pod_name, f"--namespace={cluster.namespace}", f"--container={CONTAINER}", "--stdin"]
-    arguments += [f"--{flag}={value}" for flag, value in (("context", context), ("kubeconfig", kubeconfig)) if value]
+    if cluster_options.context:
+        arguments.append(f"--context={cluster_options.context}")
+    if cluster_options.kubeconfig:
+        arguments.append(f"--kubeconfig={cluster_options.kubeconfig}")
     if has_terminal:
         arguments.append("--tty")
     if has_terminal and not command:

@@ -16,7 +16,6 @@ from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
 from ciuic_cli.views.history import render_history
 from ciuic_cli.views.status import format_job_line, render_job, render_job_list
-from deepseekjob.cluster import kube
 from deepseekjob.cluster.job_summary import (
     JobSummary,
     summarize_job,
@@ -27,7 +26,14 @@ from deepseekjob.cluster.records import read_ranks
 from deepseekjob.cluster.usage import find_unusual_idle_seconds
 from deepseekjob.errors import ApiUnreachableError, ClientError
 
-from .options import AllNamespaces, Context, JobNames, Kubeconfig, Namespace, Output, Selector, describe_scope
+from .options import (
+    AllNamespaces,
+    ClusterOptions,
+    JobNames,
+    Output,
+    Selector,
+    describe_scope,
+)
 from .usage import SortKey, show_usage
 
 POLL_SECONDS = 1.0
@@ -38,13 +44,12 @@ def list_jobs(
     selector: Selector = "",
     output: Output = OutputFormat.TABLE,
     all_namespaces: AllNamespaces = False,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
     mine: Annotated[bool, typer.Option("--mine", help="List only the jobs that you have started with run.")] = False,
 ) -> None:
     """List jobs with their state and progress."""
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     jobs = cluster.list_jobs(all_namespaces, selector)
     if mine:
         if (user := cluster.find_user_name()) is None:
@@ -83,9 +88,8 @@ def show_status(
     sort_by: Annotated[SortKey | None, typer.Option(help="Show the usage, with the worst rank first.")] = None,
     output: Output = OutputFormat.TABLE,
     all_namespaces: AllNamespaces = False,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
+    *,
+    cluster_options: ClusterOptions,
 ) -> None:
     """Show a job's state, progress, pods, checkpoints and last failure.
 
@@ -102,9 +106,9 @@ def show_status(
     if name is None and not usage:
         if watch:
             raise ClientError("--watch needs a job name; to watch all jobs, run `kubectl get dsj --watch`")
-        list_jobs(None, "", output, all_namespaces, namespace, context, kubeconfig)
+        list_jobs(output=output, all_namespaces=all_namespaces, cluster_options=cluster_options)
         return
-    cluster = kube.connect(kubeconfig, context, namespace)
+    cluster = cluster_options.connect()
     if usage or name is None:
         show_usage(cluster, name, sort_by, output, watch=watch, all_namespaces=all_namespaces)
     elif history:

@@ -23,8 +23,11 @@ PIPE_WIDTH = 1000
 class _SafeConsole(Console):
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         for text, style, control in super().render(renderable, options):
-            plain_style = style.update_link(None) if style and style.link else style
-            yield Segment(text if control else remove_controls(text), plain_style, control)
+            if style and style.link:
+                style = style.update_link(None)
+            if not control:
+                text = remove_controls(text)
+            yield Segment(text, style, control)
 
 
 def create_console(**options: Any) -> Console:
@@ -42,6 +45,11 @@ def print_line(text: str) -> None:
     print(remove_controls(text), flush=True)
 
 
+def print_result(text: str | Text) -> None:
+    """Print a sentence to standard output without wrapping it, so that a name or a URI in it can be copied."""
+    out.print(text, soft_wrap=True)
+
+
 def print_hint(text: str) -> None:
     """Print a hint to standard error without wrapping it, so that a command in it can be copied."""
     err.print(Text(text, style="dim"), soft_wrap=True)
@@ -57,8 +65,10 @@ def print_error(text: str) -> None:
 
 class _NoticePrinter(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        print_notice = print_warning if record.levelno >= logging.WARNING else print_hint
-        print_notice(record.getMessage())
+        if record.levelno >= logging.WARNING:
+            print_warning(record.getMessage())
+        else:
+            print_hint(record.getMessage())
 
 
 def show_notices() -> None:
