@@ -39,7 +39,7 @@ from ciuic_api.codegen.docs import api_markdown, reasons_markdown, signatures_ma
 from ciuic_api.reasons import Reason, Text
 from ciuic_api.training.learning_rate import Schedule
 from ciuic_api.training.spec import Training
-from ciuic_cli.views.lr_series import Chart, build_chart
+from ciuic_cli.views.lr_chart import Chart, build_chart
 from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard
 from tools.pod_schema import render_pod_fields

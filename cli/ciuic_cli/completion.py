@@ -25,18 +25,17 @@ def complete(root: Any, words: Sequence[str]) -> list[str]:
     if pending is None and incomplete.startswith("--") and "=" in incomplete:
         flag, _, incomplete = incomplete.partition("=")
         pending = _get_options(command).get(flag)
-    arguments = [parameter for parameter in command.params if parameter.param_type_name == "argument"]
     if pending is None and incomplete.startswith("-"):
         candidates = [f"{flag}\t{option.help or ''}" for flag, option in _get_options(command).items()]
     elif pending is None and hasattr(command, "commands"):
         candidates = [f"{name}\t{child.get_short_help_str(80)}" for name, child in command.commands.items()]
     else:
-        parameter = pending or next(iter(arguments[position:]), None)
-        if parameter is None and arguments and arguments[-1].nargs == -1:
-            parameter = arguments[-1]
-        if parameter is not None and Path in _get_types(command, parameter):
+        parameter = pending or _find_argument(command, position)
+        if parameter is None:
+            return [NO_FILES]
+        if Path in _get_types(command, parameter):
             return [COMPLETE_FILES]
-        candidates = [] if parameter is None else list_choices(command, parameter) or _list_names(parameter, values)
+        candidates = list_choices(command, parameter) or _list_names(parameter, values)
     return [*(candidate for candidate in candidates if candidate.startswith(incomplete)), NO_FILES]
 
 
@@ -51,6 +50,15 @@ def _get_types(command: Any, parameter: Any) -> list[type]:
         0
     ]  # It is Annotated.
     return [kind for kind in get_args(annotation) or (annotation,) if isinstance(kind, type)]
+
+
+def _find_argument(command: Any, position: int) -> Any:
+    """Return the argument at a position, or None. A last argument that takes many values has all later positions."""
+    arguments = [parameter for parameter in command.params if parameter.param_type_name == "argument"]
+    for index, argument in enumerate(arguments):
+        if index == position or argument.nargs == -1:
+            return argument
+    return None
 
 
 def _get_options(command: Any) -> dict[str, Any]:
@@ -89,8 +97,8 @@ def _list_names(parameter: Any, values: dict[str, str]) -> list[str]:
         cluster = kube.connect(kubeconfig, values.get("context"), values.get("namespace"))
         if parameter.name in JOB_PARAMETERS:
             objects = cluster.list_jobs()
-        else:
-            objects = cluster.list_objects("/api/v1/namespaces" if parameter.name == "namespace" else "/api/v1/nodes")
+        else:  # These are namespaces or nodes.
+            objects = cluster.list_objects(f"/api/v1/{parameter.name}s")
     except ClientError:
         return []  # An error message would be printed into the middle of the user's command line.
     return [entry["metadata"]["name"] for entry in objects]

@@ -8,12 +8,7 @@ import typer
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.names import AGENT_PYTHON, ANNOTATION_CHAOS
 from ciuic_cli.common.console import print_result
-from deepseekjob.cluster.job_summary import (
-    JobSummary,
-    Json,
-    find_rank_pod,
-    summarize_job,
-)
+from deepseekjob.cluster.job_summary import JobSummary, Json, find_rank_pod, get_annotations, summarize_job
 from deepseekjob.cluster.kube import EXEC_TIMEOUT_SECONDS
 from deepseekjob.errors import ClientError
 
@@ -55,7 +50,7 @@ def inject_fault(
 def find_target_pod(pods: Sequence[Json], job: JobSummary, rank: int) -> Json:
     """Return the active pod of a rank. Raises ClientError if there is none or it does not allow fault injection."""
     pod = find_rank_pod(pods, job, rank)
-    if (pod["metadata"].get("annotations") or {}).get(ANNOTATION_CHAOS) != "allowed":
+    if get_annotations(pod).get(ANNOTATION_CHAOS) != "allowed":
         raise ClientError(
             f"pod {pod['metadata']['name']} was created with fault injection disabled; set the chart value"
             " chaos.allowed to true, then delete the pod or recreate the job"

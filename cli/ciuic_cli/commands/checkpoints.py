@@ -18,13 +18,13 @@ from ciuic_api.training.spec import ExportDtype
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_cli.common.console import out, print_hint, print_line, print_result
 from ciuic_cli.common.output import OutputFormat, print_data
-from ciuic_cli.views.preflight import render_section
+from ciuic_cli.views.tables import render_section
 from ciuic_store.local_files import is_plain_path
 from ciuic_store.retention import MIN_RECENT_CHECKPOINTS
 from ciuic_store.selection import select_checkpoint
 from deepseekjob.cluster import checkpoints
 from deepseekjob.cluster.checkpoints import open_repository, parse_checkpoint
-from deepseekjob.cluster.job_summary import read_status
+from deepseekjob.cluster.job_summary import get_annotations, read_status
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.liveness import OperatorMonitor
 from deepseekjob.cluster.store import check_run_name
@@ -79,7 +79,7 @@ def _wait_for_save(cluster: Cluster, name: str, request_id: str, timeout_seconds
     while time.monotonic() < deadline:
         operator.report_change()
         job = cluster.get_job(name)
-        latest_id = (job["metadata"].get("annotations") or {}).get(names.ANNOTATION_SAVE, request_id)
+        latest_id = get_annotations(job).get(names.ANNOTATION_SAVE, request_id)
         request = read_status(job).save_request
         if request is not None and request.id == latest_id and request.outcome is not SaveOutcome.PENDING:
             return request
@@ -137,7 +137,9 @@ def verify_checkpoints(
     """Read a whole checkpoint and compare its checksums. The exit code is 1 if it is damaged."""
     if verify_all and step is not None:
         raise ClientError("--all and --step cannot be combined; remove one of them")
-    arguments = ["--all"] if verify_all else [f"--checkpoint={parse_checkpoint(step)}"]
+    arguments = [f"--checkpoint={parse_checkpoint(step)}"]
+    if verify_all:
+        arguments = ["--all"]
     cluster = cluster_options.connect()
     location = run_options.locate(cluster, name)
     raise typer.Exit(run_in_pod(cluster, location, (*STORE_COMMAND, "verify"), arguments, print_line))
@@ -190,11 +192,9 @@ def export_checkpoint(
     cluster = cluster_options.connect()
     location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
-        is_model = bool(
-            select_checkpoint(repository, requested).compatibility_key
-        )  # Only the built-in trainer has one.
+        manifest = select_checkpoint(repository, requested)
     program: tuple[str, ...] = (*STORE_COMMAND, "export")
-    if is_model:
+    if manifest.compatibility_key:  # Only the built-in trainer has one.
         program, image = MODEL_EXPORT_COMMAND, image or read_published(cluster, names.ANNOTATION_TRAINER_IMAGE)
     elif model_options or image:
         raise ClientError(
@@ -243,14 +243,16 @@ def pin_checkpoint(
     requested, user = parse_checkpoint(step), None
     with suppress(KeyError, OSError):  # A user in a container may have no name.
         user = getpass.getuser()
-    expires = datetime.now(UTC) + timedelta(days=days) if days else None
+    expires, expiry = None, "it is unpinned"
+    if days:
+        expires = datetime.now(UTC) + timedelta(days=days)
+        expiry = f"{expires:%Y-%m-%dT%H:%M:%SZ}"
     cluster = cluster_options.connect()
     location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         manifest = select_checkpoint(repository, requested)
         repository.check_present(manifest)
         repository.pin(manifest, user=user, reason=reason, expires=expires)
-    expiry = f"{expires:%Y-%m-%dT%H:%M:%SZ}" if expires else "it is unpinned"
     out.print(f"Checkpoint {manifest.checkpoint} is pinned until {expiry}.")
 
 
@@ -307,14 +309,17 @@ def prune_run(
     if keep_every_steps is None:
         keep_every_steps = policy.every_steps
     keep = RetentionPolicy(last=keep_last or policy.last, every_steps=keep_every_steps)
-    verb, count = "Deleted" if delete else "Would delete", 0
+    verb = "Deleted" if delete else "Would delete"
+    count = 0
     with open_repository(cluster, location) as repository:
         deletions = checkpoints.prune_checkpoints(
             repository, keep, status, abandoned=abandoned, delete=delete, earlier_runs=earlier_runs
         )
         for deletion in deletions:
-            size = "" if deletion.size_bytes is None else f", {format_bytes(deletion.size_bytes)}"
-            out.print(f"{verb} {deletion.checkpoint} ({deletion.cause.lower()}{size})")
+            details = deletion.cause.lower()
+            if deletion.size_bytes is not None:
+                details += f", {format_bytes(deletion.size_bytes)}"
+            out.print(f"{verb} {deletion.checkpoint} ({details})")
             count += 1
     if not count:
         out.print("No checkpoint can be deleted with this policy.")

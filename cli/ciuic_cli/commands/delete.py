@@ -19,7 +19,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_cli.common.console import err, out, print_hint, print_result, print_warning
-from ciuic_cli.views.preflight import render_section
+from ciuic_cli.views.tables import render_section
 from ciuic_store.backends.base import ObjectInfo, Store, call_with_retries
 from deepseekjob import Job
 from deepseekjob.cluster.job_summary import may_have_outputs, summarize_job
@@ -28,7 +28,7 @@ from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.purge import PurgePlan, PurgeRefusedError, list_owned_runs, plan_purge, purge_run
 from deepseekjob.cluster.store import locate_deleted_run, locate_run, open_run_store
 from deepseekjob.cluster.store_pod import read_published
-from deepseekjob.errors import ClientError, NotFoundError
+from deepseekjob.errors import ClientError
 
 from .lifecycle import describe_saved
 from .options import (
@@ -71,12 +71,11 @@ def delete_jobs(
         raise ClientError("pass either the names of jobs, --selector LABEL=VALUE, or --purge --older-than AGE")
     if older_than is not None and run_options.run is not None:
         raise ClientError("--older-than and --run cannot be combined; remove one of them")
-    age = _parse_age(older_than or "0s")
-    client = cluster_options.create_client()
     if older_than is not None:
-        _purge_old_runs(client.cluster, settings, age, is_confirmed=yes)
+        age = _parse_age(older_than or "0s")
+        _purge_old_runs(cluster_options.connect(), settings, age, is_confirmed=yes)
         return
-    jobs = select_jobs(client, job_names, selector)
+    jobs = select_jobs(cluster_options.create_client(), job_names, selector)
     if run_options.run is not None and len(jobs) > 1:
         raise ClientError("--run names the run of one job; pass one name")
 
@@ -98,7 +97,6 @@ def _parse_age(text: str) -> timedelta:
 
 def _delete_job(cluster: Cluster, body: Json) -> None:
     name, job, location = body["metadata"]["name"], summarize_job(body), RunLocation.from_job(body)
-    options = _format_run_options(cluster, name, location) if location else ""
     Job(cluster, name).delete()
     out.print(f"Deleted job {name}.")
     if location is None:
@@ -109,6 +107,7 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
     print_result(f"The log, metrics, code, outputs and checkpoints that it has stored stay in {location.uri}")
     if job.last_committed is not None:  # Otherwise the run may still have checkpoints that this job has never seen.
         out.print(describe_saved(job))
+    options = _format_run_options(cluster, name, location)
     print_hint(f"To read the log:     kubectl deepseek logs {name}{options}")
     if may_have_outputs(job):
         print_hint(f"To get the outputs:  kubectl deepseek download {name}{options}")
@@ -121,7 +120,9 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
 
 def _format_run_options(cluster: Cluster, name: str, location: RunLocation) -> str:
     """Return the options that other commands need to find a run after its job has been deleted."""
-    options = {"run": location.run if location.run != names.default_run(location.namespace, name) else None}
+    options: dict[str, str | None] = {}
+    if location.run != names.default_run(location.namespace, name):
+        options["run"] = location.run
     default_path = ""
     with suppress(ClientError):
         default_path = cluster.find_class().store.get("path", "")
@@ -133,10 +134,9 @@ def _format_run_options(cluster: Cluster, name: str, location: RunLocation) -> s
 
 
 def _purge_job(cluster: Cluster, name: str, settings: Json, *, is_confirmed: bool) -> None:
-    job = own = None
-    with suppress(NotFoundError):
-        job = cluster.get_job(name)
-        own = RunLocation.from_job(job)
+    """Delete a run after a confirmation, together with the job `name` if that exists and uses the run."""
+    job = cluster.find_job(name)
+    own = RunLocation.from_job(job) if job else None
     if job is not None and own is None and not settings:
         _delete_job(cluster, job)
         return
@@ -155,9 +155,10 @@ def _purge_job(cluster: Cluster, name: str, settings: Json, *, is_confirmed: boo
             return
         plan = plan_purge(store, location, name, uid, cluster_uid, cluster.list_jobs())
         _print_plan(plan)
-        subject = "this run" if job is None else f"job {name} ({summarize_job(job).state}) and its run"
-        _confirm(subject, is_confirmed)
-        if job is not None:
+        if job is None:
+            _confirm("this run", is_confirmed)
+        else:
+            _confirm(f"job {name} ({summarize_job(job).state}) and its run", is_confirmed)
             cluster.delete_job(name, uid)
             out.print(f"Deleted job {name}.")
         try:
@@ -190,7 +191,12 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
             print_result(f"{base.path} has no run of a deleted job that is old enough to be purged.")
             return
         rows = [
-            (plan.location.run, f"{plan.modified:%Y-%m-%d %H:%M}", len(plan.parts["manifests"]), _sum(plan.objects))
+            (
+                plan.location.run,
+                f"{plan.modified:%Y-%m-%d %H:%M}",
+                len(plan.parts["manifests"]),
+                _format_size(plan.objects),
+            )
             for plan in plans
         ]
         out.print(render_section(base.path, ("RUN", "LAST CHANGE (UTC)", "CHECKPOINTS", "SIZE"), rows))
@@ -202,7 +208,7 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
                 print_warning(str(error))
 
 
-def _sum(objects: Sequence[ObjectInfo]) -> str:
+def _format_size(objects: Sequence[ObjectInfo]) -> str:
     return format_bytes(sum(entry.size_bytes for entry in objects))
 
 
@@ -214,7 +220,7 @@ def _print_plan(plan: PurgePlan) -> None:
         ("uploaded code", parts["code"]),
         ("logs, metrics and records", [entry for part in parts if part not in shown for entry in parts[part]]),
     ]
-    table = ((content, len(objects), _sum(objects)) for content, objects in rows if objects)
+    table = ((content, len(objects), _format_size(objects)) for content, objects in rows if objects)
     out.print(render_section(plan.location.uri, ("TO DELETE", "OBJECTS", "SIZE"), table))
 
 
@@ -236,9 +242,9 @@ def _purge(cluster: Cluster, store: Store, confirmed: PurgePlan) -> None:
     plan = call_with_retries(partial(plan_purge, store, location, owner.name, owner.uid, owner.cluster, jobs))
     with Progress(console=err, transient=True, disable=not err.is_terminal) as bar:
         purge_run(store, plan, partial(bar.advance, bar.add_task("Deleting", total=len(plan.objects))))
-    print_result(f"Purged {location.uri}: {format_count(len(plan.objects), 'object')}, {_sum(plan.objects)}.")
+    print_result(f"Purged {location.uri}: {format_count(len(plan.objects), 'object')}, {_format_size(plan.objects)}.")
     if kept := sorted({entry.key.removeprefix(f"{location.prefix}/").partition("/")[0] for entry in plan.kept}):
-        print_result(f"Kept {_sum(plan.kept)} that others may use: {', '.join(kept[:10])}")
+        print_result(f"Kept {_format_size(plan.kept)} that others may use: {', '.join(kept[:10])}")
 
 
 def _wait_for_pods(cluster: Cluster, job_uid: str) -> None:

@@ -89,9 +89,9 @@ def _find_diagnostics(cluster: Cluster, job: Json) -> Diagnostics:
     if diagnostics := read_diagnostics(cluster, job, newest):
         return diagnostics
     problem = _explain_missing(newest, records_error)
-    earlier = next((incident for incident in older if incident.evidence or "diagnosticsURI" in incident.problem), None)
-    if newest.is_failure and earlier and (diagnostics := read_diagnostics(cluster, job, earlier)):
-        print_warning(f"{problem}. Showing attempt {earlier.attempt} instead.")
+    earlier = [incident for incident in older if incident.evidence or "diagnosticsURI" in incident.problem]
+    if newest.is_failure and earlier and (diagnostics := read_diagnostics(cluster, job, earlier[0])):
+        print_warning(f"{problem}. Showing attempt {earlier[0].attempt} instead.")
         return diagnostics
     command = f"kubectl deepseek logs {name}{format_options(cluster)} --rank all"
     raise ClientError(f"{problem}; `{command}` shows the ranks' output")
@@ -122,15 +122,22 @@ def _list_children(ranks: Iterable[Json]) -> list[Json]:
     ]
 
 
-def format_ranges(ranks: Sequence[int]) -> str:
+def format_ranges(numbers: Sequence[int]) -> str:
     """Format sorted integers as ranges, for example `0-2, 5` for 0, 1, 2 and 5."""
-    runs: list[list[int]] = []
-    for rank in ranks:
-        if runs and rank == runs[-1][-1] + 1:
-            runs[-1].append(rank)
+    ranges: list[list[int]] = []  # Each has its first number and, if that differs, its last one.
+    for number in numbers:
+        if ranges and number == ranges[-1][-1] + 1:
+            ranges[-1][1:] = [number]
         else:
-            runs.append([rank])
-    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+            ranges.append([number])
+    return ", ".join("-".join(map(str, ends)) for ends in ranges)
+
+
+def format_members(noun: str, numbers: Sequence[int]) -> str:
+    """Name ranks or pods by their sorted numbers, such as `rank 3` or `ranks 0-2, 5`."""
+    if len(numbers) != 1:
+        noun += "s"
+    return f"{noun} {format_ranges(numbers)}"
 
 
 def render_diagnostics(diagnostics: Diagnostics, nodes: int) -> Group:
@@ -143,10 +150,8 @@ def render_diagnostics(diagnostics: Diagnostics, nodes: int) -> Group:
     ]
     missing_slots = sorted({*range(nodes)} - {slot["slot"] for slot in slots})
     if slots and missing_slots and evidence.stalled:  # A rank's failure is recorded only by its own pod.
-        noun = "pod" if len(missing_slots) == 1 else "pods"
-        parts.append(
-            Text(f"No diagnostics from {noun} {format_ranges(missing_slots)}: collection or upload failed.", "yellow")
-        )
+        missing = format_members("pod", missing_slots)
+        parts.append(Text(f"No diagnostics from {missing}: collection or upload failed.", "yellow"))
     for group in evidence.stacks:
         parts += _render_stack_group(group, suspect=find_suspect(incident))
     if evidence.omitted_ranks:
@@ -161,7 +166,7 @@ def render_diagnostics(diagnostics: Diagnostics, nodes: int) -> Group:
     for entry in evidence.output:
         head = Text.assemble("\n", (f"rank {entry.rank}", "bold"), f"  {exits.get(entry.rank, '')}its last lines:")
         parts += [head, _render_indented(entry.lines or ["(none)"])]
-    facts = [line for slot in slots if (line := _render_pod(slot))]
+    facts = list(filter(None, map(_render_pod, slots)))
     if facts:
         parts += ["", *facts[:MAX_PODS]]
     if len(facts) > MAX_PODS:
@@ -173,14 +178,17 @@ def render_diagnostics(diagnostics: Diagnostics, nodes: int) -> Group:
 
 def _render_stack_group(group: StackGroup, *, suspect: int | None = None, of_children: bool = False) -> list[Any]:
     ranks, state = sorted({*group.ranks}), STATES.get(group.process_state, group.process_state or "exited")
-    subject = f"rank {format_ranges(ranks)}" if len(ranks) == 1 else f"ranks {format_ranges(ranks)}"
+    subject = format_members("rank", ranks)
     if of_children:
-        subject = f"{len(group.ranks)} {'process' if len(group.ranks) == 1 else 'processes'} of {subject}"
+        noun = "process" if len(group.ranks) == 1 else "processes"
+        subject = f"{len(group.ranks)} {noun} of {subject}"
     else:
         state += f", {group.cpu_share:.0%} CPU"
     head = Text.assemble("\n", (subject, "bold"), f"  {state}")
-    if suspect in ranks:
-        head.append("; suspect" if len(ranks) == 1 else f"; rank {suspect} is the suspect", "bold red")
+    if ranks == [suspect]:
+        head.append("; suspect", "bold red")
+    elif suspect in ranks:
+        head.append(f"; rank {suspect} is the suspect", "bold red")
     if group.collective:
         head.append(f"; last collective: {group.collective}", "dim")
     return [head, _render_indented(group.frames)]
@@ -190,8 +198,9 @@ def _describe_exit(rank: Json) -> str:
     code = int(rank["exit_code"])
     outcome = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
     progress = rank.get("progress") or {}
-    position = f" after step {progress['step']}, in phase {progress.get('phase', '?')}" if "step" in progress else ""
-    return f"{outcome}{position}; "
+    if "step" in progress:
+        outcome += f" after step {progress['step']}, in phase {progress.get('phase', '?')}"
+    return f"{outcome}; "
 
 
 def _render_indented(lines: Iterable[str]) -> Padding:
@@ -200,21 +209,25 @@ def _render_indented(lines: Iterable[str]) -> Padding:
 
 def _render_pod(slot: Json) -> Text | None:
     """Summarize a pod's GPU faults, GPU usage, memory usage and node load at the time of collection."""
-    files = slot.get("pod") or {}
-    memory = slot.get("memory") or {}
-    load = next((str(text).split()[0] for path, text in files.items() if path.endswith("loadavg")), None)
     facts = [_format_gpu_fault(fault) for fault in slot.get("gpus", ())]
     if gpus := [gpu for gpu in slot.get("gpu_use", ()) if gpu["total_bytes"]]:
-        least, most = (f"{pick(gpu['used_bytes'] for gpu in gpus) / GIB:.1f}" for pick in (min, max))
-        busy = sorted(gpu["busy_percent"] or 0 for gpu in gpus)
+        used = [gpu["used_bytes"] / GIB for gpu in gpus]
+        busy = [gpu["busy_percent"] or 0 for gpu in gpus]
         total = gpus[0]["total_bytes"] / GIB
-        facts.append(f"its GPUs used {least}-{most} of {total:.1f} GiB and were {busy[0]}-{busy[-1]}% busy")
-    if used := memory.get("used_bytes"):
+        facts.append(
+            f"its GPUs used {min(used):.1f}-{max(used):.1f} of {total:.1f} GiB and were {min(busy)}-{max(busy)}% busy"
+        )
+    memory = slot.get("memory") or {}
+    if used_bytes := memory.get("used_bytes"):
         limit = f" of {format_bytes(memory['limit_bytes'])}" if memory["limit_bytes"] else ", without a limit"
-        facts.append(f"memory {format_bytes(used)}{limit}")
-    if load is not None:
-        facts.append(f"node load average {load}")
-    return Text(f"pod {slot.get('slot')}: {', '.join(facts)}", "dim") if facts else None
+        facts.append(f"memory {format_bytes(used_bytes)}{limit}")
+    for path, text in (slot.get("pod") or {}).items():
+        if path.endswith("loadavg"):
+            facts.append(f"node load average {str(text).split()[0]}")
+            break
+    if not facts:
+        return None
+    return Text(f"pod {slot.get('slot')}: {', '.join(facts)}", "dim")
 
 
 def render_rdma_ports(slots: Sequence[Json]) -> list[Text]:
@@ -237,6 +250,7 @@ def render_rdma_ports(slots: Sequence[Json]) -> list[Text]:
 def _format_gpu_fault(fault: Json) -> str:
     if fault.get("unresponsive"):
         return "the GPU driver did not respond"
+    if fault["xid"]:
+        return f"GPU {fault['gpu']}: XID {fault['xid']}"
     action = REQUIRED_REMEDIES.get(fault["recovery"], Remedy.RESET)
-    detail = f"XID {fault['xid']}" if fault["xid"] else f"the driver's recommended action is to {action}"
-    return f"GPU {fault['gpu']}: {detail}"
+    return f"GPU {fault['gpu']}: the driver's recommended action is to {action}"

@@ -8,7 +8,7 @@ import typer
 from ciuic_api.wire.preflight import Severity
 from ciuic_cli.common.console import out, print_line, print_warning
 from ciuic_cli.common.output import OutputFormat, print_data
-from ciuic_cli.views.preflight import render_preflight, render_section
+from ciuic_cli.views.tables import render_preflight, render_section
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.installation import Health, check_installation, list_operators
 from deepseekjob.cluster.job_summary import read_preflight
@@ -36,7 +36,10 @@ def run_doctor(
                 out.print(section)
     else:
         rows = [{"check": check, "result": str(health), "details": details} for check, health, details in checks]
-        print_data({"installation": rows} | ({"preflight": preflight} if name is not None else {}), output)
+        data: dict[str, object] = {"installation": rows}
+        if name is not None:
+            data["preflight"] = preflight
+        print_data(data, output)
     failed = any(health is Health.ERROR for _, health, _ in checks)
     failed |= any(finding["severity"] == Severity.ERROR for finding in preflight.get("findings", ()))
     raise typer.Exit(int(failed))

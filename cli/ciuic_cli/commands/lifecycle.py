@@ -20,7 +20,6 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_cli.common.console import out, print_hint, print_result
 from ciuic_cli.views.status import RESUME_COLORS
 from deepseekjob import Client, Job
-from deepseekjob.cluster import kube
 from deepseekjob.cluster.checkpoints import CheckpointState, list_checkpoints, open_repository
 from deepseekjob.cluster.job_summary import (
     JobSummary,
@@ -65,7 +64,10 @@ def wait_for_jobs(
     started_at = time.monotonic()
 
     def wait(job: Job) -> None:
-        job.wait(None if timeout_seconds is None else _get_remaining_seconds(timeout_seconds, started_at))
+        if timeout_seconds is None:
+            job.wait()
+        else:
+            job.wait(_get_remaining_seconds(timeout_seconds, started_at))
         out.print(f"Job {job.name} completed.")
 
     raise typer.Exit(int(apply_to_jobs(jobs, wait) != jobs))
@@ -111,13 +113,16 @@ def _select_unfinished(client: Client, names: list[str] | None, selector: str) -
 
 def _wait_until_stopped(job: Job, timeout_seconds: float) -> JobSummary:
     print_hint(f"Stopping {job.name}. Ctrl+C ends the wait, and the job still stops.")
-    bodies, printed = job.poll(timeout_seconds, "stopped"), None
-    while is_suspended(body := next(bodies)):
+    printed = None
+    for body in job.poll(timeout_seconds, "stopped"):
+        if not is_suspended(body):
+            break
         status = summarize_job(body)
         if status.state == State.SUSPENDED or status.state in TERMINAL:
             return status
         if status.state == State.SUSPENDING and status.message != printed:
-            print_hint(printed := status.message)
+            printed = status.message
+            print_hint(printed)
     raise ClientError(f"{job.name} was resumed before it had stopped")
 
 
@@ -184,7 +189,9 @@ def restart_job(
         _check_restartable(cluster, job, needs_ranks=from_step is None)
     if rehearse:
         _check_rehearsable(job, may_save=not force)
-    options = RestartOptions(force) if from_step is None else _choose_checkpoint(cluster, body, job, from_step)
+    options = RestartOptions(force)
+    if from_step is not None:
+        options = _choose_checkpoint(cluster, body, job, from_step)
     cluster.restart(body, options.format())
     if is_retry:
         out.print(f"Retrying job {name} in new pods. Its history and checkpoints are kept.")
@@ -236,7 +243,9 @@ def _describe_save(job: JobSummary, options: RestartOptions) -> str:
         return "They save their last step first."
     else:
         plan = "They cannot be asked to save, so they only get SIGTERM."
-    return f"{plan} The job may repeat {format_count(job.unsaved_steps, 'step')}." if job.unsaved_steps else plan
+    if job.unsaved_steps:
+        plan += f" The job may repeat {format_count(job.unsaved_steps, 'step')}."
+    return plan
 
 
 def _choose_checkpoint(cluster: Cluster, body: Json, job: JobSummary, step: int) -> RestartOptions:
@@ -245,19 +254,21 @@ def _choose_checkpoint(cluster: Cluster, body: Json, job: JobSummary, step: int)
     if newest is not None and newest.step == step:
         return RestartOptions(step=step, attempt=newest.attempt)
     if location is None:
-        if newest is None or newest.step < step:
-            known = f"its newest is {newest.step}" if newest else "it has none"
-            raise ClientError(f"{job.name} has no checkpoint of step {step}; {known}")
+        if newest is None:
+            raise ClientError(f"{job.name} has no checkpoint of step {step}; it has none")
+        if newest.step < step:
+            raise ClientError(f"{job.name} has no checkpoint of step {step}; its newest is {newest.step}")
         return RestartOptions(step=step)
     with open_repository(cluster, location) as repository:
         entries = list_checkpoints(repository)
-    for state in (CheckpointState.AVAILABLE, CheckpointState.ABANDONED):
-        for entry in entries:
-            if (entry.step, entry.state) == (step, state):
-                checkpoint = CheckpointId.parse(entry.checkpoint)
-                return RestartOptions(step=step, attempt=checkpoint.attempt if checkpoint else None)
-    steps = {entry.step for entry in entries if entry.state in (CheckpointState.AVAILABLE, CheckpointState.ABANDONED)}
-    known = f"choose one of {', '.join(map(str, sorted(steps)[-20:]))}" if steps else "its store has none"
+    usable = [entry for entry in entries if entry.state is CheckpointState.AVAILABLE]
+    usable += [entry for entry in entries if entry.state is CheckpointState.ABANDONED]
+    for entry in usable:
+        if entry.step == step and (checkpoint := CheckpointId.parse(entry.checkpoint)):
+            return RestartOptions(step=step, attempt=checkpoint.attempt)
+    known = "its store has none"
+    if steps := sorted({entry.step for entry in usable}):
+        known = f"choose one of {', '.join(map(str, steps[-20:]))}"
     raise ClientError(f"{job.name} has no usable checkpoint of step {step}; {known}")
 
 
@@ -268,8 +279,9 @@ def _wait_for_resume(cluster: Cluster, before: JobSummary, timeout_seconds: int)
     printed, resume, since = before.message, before.resume, 0.0
     while True:
         job = summarize_job(next(jobs))
-        if failure := next((entry for entry in job.failure_history if entry.attempt > before.attempt), None):
-            raise ClientError(f"{job.name} failed after the restart ({failure.reason}). {failure.cause}")
+        for failure in job.failure_history:
+            if failure.attempt > before.attempt:
+                raise ClientError(f"{job.name} failed after the restart ({failure.reason}). {failure.cause}")
         if job.resume != resume:
             resume, since = job.resume, time.monotonic()
         has_ended = job.is_finished or job.state == State.SUSPENDED
@@ -280,7 +292,8 @@ def _wait_for_resume(cluster: Cluster, before: JobSummary, timeout_seconds: int)
         if has_ended:
             raise ClientError(f"{job.name} has not resumed ({job.state}: {job.message})")
         if job.message != printed and job.reason != Reason.TRAINING:
-            print_hint(printed := job.message)
+            printed = job.message
+            print_hint(printed)
 
 
 def _report_resume(cluster: Cluster, name: str, resume: ResumeStatus) -> None:
@@ -300,7 +313,8 @@ def _copy_code(cluster: Cluster, job: Json, run: str) -> None:
     location, code = RunLocation.from_job(job), job["spec"].get("code")
     if location is None or code is None:
         return
-    source, target = (get_code_key(item.prefix, code["digest"]) for item in (location, replace(location, run=run)))
+    source = get_code_key(location.prefix, code["digest"])
+    target = get_code_key(replace(location, run=run).prefix, code["digest"])
     with open_run_store(cluster, location) as store:
         store.upload(target, io.BytesIO(store.get(source)[0]))
 
@@ -327,9 +341,11 @@ def _choose_run(cluster: Cluster, job: Json, *, new_run: bool, same_run: bool) -
         cluster.set_run(job, run)
     except ApiRejectedError as error:
         raise ClientError(explain_rejection(error, job)) from error
-    out.print(f"Starting {name} from step 0. The old checkpoints are kept." if new_run else f"Resuming {name}.")
     if new_run:
+        out.print(f"Starting {name} from step 0. The old checkpoints are kept.")
         print_hint(f"To resume it with a later job, set spec.checkpoint.run to {run} in the manifest.")
+    else:
+        out.print(f"Resuming {name}.")
     print_watch_hint(cluster, name)
 
 
@@ -371,7 +387,7 @@ def avoid_node(
         )
 
 
-def _allow_node(cluster: Cluster, job: kube.Json, node: str) -> None:
+def _allow_node(cluster: Cluster, job: Json, node: str) -> None:
     """Remove the user's exclusion of a node, and report if the operator still excludes it."""
     name, nodes = job["metadata"]["name"], get_manual_exclusions(job)
     automatic = describe_excluded_nodes(read_status(job)).get(node)

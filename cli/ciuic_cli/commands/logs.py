@@ -61,8 +61,8 @@ class LinePrinter:
         self._timestamps = timestamps
         self._records = records
         self._attempt = 1
-        self._bar: LogLine | None = None
-        """The unfinished line on which the terminal's cursor is."""
+        self._shows_bar = False
+        """True if the terminal's cursor is on an unfinished line, such as a progress bar."""
 
     def print_lines(self, lines: Iterable[LogLine]) -> None:
         """Print lines as they arrive."""
@@ -88,24 +88,28 @@ class LinePrinter:
             self._attempt = line.attempt
             self._keep_bar()
             out.print(Text(f"--- Attempt {line.attempt}, {_format_time(line.time)} ---", style="bold"), soft_wrap=True)
-        prefix = f"[pod {line.slot}] " if line.rank is None else f"[rank {line.rank}] "
+        if line.rank is None:
+            prefix, color = f"[pod {line.slot}] ", "dim"
+        else:
+            prefix, color = f"[rank {line.rank}] ", RANK_COLORS[line.rank % len(RANK_COLORS)]
         stamp = f"{_format_time(line.time)} " if self._timestamps else ""
         if not out.is_terminal:
             print_line(f"{stamp}{prefix}{line.text}")
             return
-        if self._bar is not None:
+        if self._shows_bar:
             sys.stdout.write(ERASE_LINE)
-        color = "dim" if line.rank is None else RANK_COLORS[line.rank % len(RANK_COLORS)]
         content = Text.from_ansi(line.text, style="dim" if line.text.startswith("{") else "")
         text = Text.assemble((stamp, "dim"), (prefix, color), content)
-        self._bar = line if line.is_unfinished else None
-        if self._bar is not None:
+        self._shows_bar = line.is_unfinished
+        if self._shows_bar:
             text.truncate(out.width - 1, overflow="ellipsis")  # A wrapped line could not be erased.
-        out.print(text, soft_wrap=True, end="\n" if self._bar is None else "")
+            out.print(text, soft_wrap=True, end="")
+        else:
+            out.print(text, soft_wrap=True)
 
     def _keep_bar(self) -> None:
-        if self._bar is not None:
-            self._bar = None
+        if self._shows_bar:
+            self._shows_bar = False
             print(flush=True)
 
 

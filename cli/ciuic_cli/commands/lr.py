@@ -8,7 +8,7 @@ from rich.text import Text
 
 from ciuic_api.training.spec import Training
 from ciuic_cli.common.console import out
-from ciuic_cli.views import lr_plot, lr_series
+from ciuic_cli.views import lr_chart
 from deepseekjob.errors import ClientError
 from deepseekjob.manifests import validation
 from deepseekjob.manifests.validation import read_file
@@ -27,7 +27,7 @@ def plot_learning_rate(
         raise ClientError(submission.warnings[0])
     trainings = {job["metadata"]["name"]: validation.resolve_training(job) for job in submission.jobs}
     charts = {
-        name: lr_series.build_chart(_with_steps(training, steps), PLOT_POINTS)
+        name: lr_chart.build_chart(_with_steps(training, steps), PLOT_POINTS)
         for name, training in trainings.items()
         if training
     }
@@ -35,7 +35,7 @@ def plot_learning_rate(
         raise ClientError(f"{file} contains no job with spec.training; a custom script sets its own learning rate")
     for name, chart in charts.items():
         out.print(Text(f"{name}: {chart.title}", style="bold"))
-        out.print(lr_plot.render_terminal(chart, PLOT_COLUMNS, PLOT_ROWS), crop=False, no_wrap=True)
+        out.print(lr_chart.render_terminal(chart, PLOT_COLUMNS, PLOT_ROWS), crop=False, no_wrap=True)
         for landmark, step in chart.landmarks:
             out.print(f"{landmark:>20}  step {step:<10,} {', '.join(f'{rate:.3e}' for rate in chart.rates_at(step))}")
 

@@ -19,7 +19,7 @@ from ciuic_api.verdicts import (
 )
 from ciuic_cli.common.console import out, print_hint, print_warning
 from ciuic_cli.common.output import OutputFormat, print_data
-from ciuic_cli.views.preflight import render_section
+from ciuic_cli.views.tables import render_section
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.job_summary import describe_excluded_nodes, read_status
 from deepseekjob.cluster.kube import Cluster, Json

@@ -21,7 +21,7 @@ from ciuic_cli.views.flame_graph import Stacks, render_flame_graphs
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.errors import ClientError
 
-from .diagnostics import format_ranges
+from .diagnostics import format_members
 from .options import ClusterOptions, JobName, Output
 
 SAMPLE_COMMAND = (AGENT_PYTHON, "-m", "ciuic_agent.diagnostics.sampling")
@@ -79,17 +79,24 @@ def collect_samples(cluster: Cluster, name: str, seconds: int) -> list[RankSampl
 def list_findings(ranks: Sequence[RankSamples]) -> list[str]:
     """Describe stopped ranks, and ranks that spend much more time in a function than the others, without waiting there."""
     findings = [f"Rank {entry.rank} is stopped by a signal." for entry in ranks if entry.is_stopped]
+    findings += _describe_outliers(ranks)
+    loader_findings = _describe_slow_loaders(ranks)
+    return [*findings[: MAX_FINDINGS - len(loader_findings)], *loader_findings]
+
+
+def _describe_outliers(ranks: Sequence[RankSamples]) -> list[str]:
+    """Compare the slowest rank in each function with the median of the others. The largest difference comes first."""
     shares = {entry.rank: _sum_own_work(entry.places) for entry in ranks if entry.samples >= MIN_SAMPLES}
+    if len(shares) < 2:
+        return []
     differences = []
-    for function in {function for share in shares.values() for function in share} if len(shares) > 1 else ():
+    for function in set[str]().union(*shares.values()):
         *others, (percent, rank) = sorted((share[function], rank) for rank, share in shares.items())
         usual = statistics.median_high(percent for percent, _ in others)
         if percent - usual >= MIN_DIFFERENCE_PERCENT:
             text = f"Rank {rank} spends {percent}% of its time in {function}, and the other ranks {usual}%."
             differences.append((usual - percent, text))
-    findings += [text for _, text in sorted(differences)]
-    loader_findings = _describe_slow_loaders(ranks)
-    return [*findings[: MAX_FINDINGS - len(loader_findings)], *loader_findings]
+    return [text for _, text in sorted(differences)]
 
 
 def _describe_slow_loaders(ranks: Sequence[RankSamples]) -> list[str]:
@@ -111,7 +118,7 @@ def _describe_slow_loaders(ranks: Sequence[RankSamples]) -> list[str]:
 
 
 def _name_ranks(members: Sequence[RankSamples]) -> str:
-    return f"{'rank' if len(members) == 1 else 'ranks'} {format_ranges([entry.rank for entry in members])}"
+    return format_members("rank", [entry.rank for entry in members])
 
 
 def _sum_own_work(places: Sequence[Place]) -> Counter[str]:
@@ -133,9 +140,11 @@ def _name_function(place: Place) -> str:
 def render_samples(ranks: Sequence[RankSamples]) -> Group:
     """Render the findings, and the ranks grouped by their most frequent place, smallest group first."""
     lines = [Text(finding, "bold yellow") for finding in list_findings(ranks)]
-    if not lines:
-        is_comparable = sum(entry.samples >= MIN_SAMPLES for entry in ranks) > 1
-        lines.append(Text("No rank stands out." if is_comparable else "There are too few samples to compare ranks."))
+    is_comparable = sum(entry.samples >= MIN_SAMPLES for entry in ranks) > 1
+    if not lines and is_comparable:
+        lines.append(Text("No rank stands out."))
+    elif not lines:
+        lines.append(Text("There are too few samples to compare ranks."))
     groups = _group_ranks(ranks)
     for members in groups[:MAX_GROUPS]:
         lines += _render_group(members)
@@ -163,8 +172,10 @@ def _render_group(members: Sequence[RankSamples]) -> list[Text]:
 
 def _render_places(ranks: Sequence[Sequence[Place]]) -> list[Text]:
     totals: Counter[str] = Counter()
-    for place in (place for places in ranks for place in places):
-        totals[f"{place.frame} ({place.activity})" if place.activity else place.frame] += place.percent
+    for places in ranks:
+        for place in places:
+            label = f"{place.frame} ({place.activity})" if place.activity else place.frame
+            totals[label] += place.percent
     return [Text(f"{total / len(ranks):7.0f}%  {place}") for place, total in totals.most_common(MAX_PLACES)]
 
 

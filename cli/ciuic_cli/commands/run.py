@@ -6,7 +6,7 @@ Standard output has only the job's log, or with --detach only its name.
 import os
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -34,6 +34,7 @@ from .logs import LinePrinter
 from .options import ClusterOptions, StoreEndpoint, StorePath, StoreSecret
 
 DETACHED_EXIT_CODE = 130
+DETACHED_COMMANDS = {"follow": "logs --follow", "stop": "stop"}
 
 
 def run_project(
@@ -85,16 +86,12 @@ def run_project(
         typer.Option(
             metavar="SOURCE[:PATH]",
             help="Dataset for every pod: a local path, which is uploaded once, or s3://BUCKET/PREFIX. Repeatable.",
-            rich_help_panel="Code and data",
         ),
     ] = None,
     mounts: Annotated[
         list[str] | None,
         typer.Option(
-            "--mount",
-            metavar="CLAIM:PATH",
-            help="PersistentVolumeClaim to mount; add :ro for read-only. Repeatable.",
-            rich_help_panel="Code and data",
+            "--mount", metavar="CLAIM:PATH", help="PersistentVolumeClaim to mount; add :ro for read-only. Repeatable."
         ),
     ] = None,
     checkpoint_directory: Annotated[
@@ -105,12 +102,7 @@ def run_project(
     ] = None,
     extras: Annotated[
         list[str] | None,
-        typer.Option(
-            "--extra",
-            metavar="NAME",
-            help="Extra or dependency group to install. Repeatable.",
-            rich_help_panel="Code and data",
-        ),
+        typer.Option("--extra", metavar="NAME", help="Extra or dependency group to install. Repeatable."),
     ] = None,
     no_requirements: Annotated[bool, typer.Option("--no-requirements", help="Install nothing.")] = False,
     time_limit: Annotated[
@@ -165,8 +157,8 @@ def run_project(
         accelerator=accelerator,
         class_name=class_name,
         image=image,
-        env=parse_variables("--env", variables or (), os.environ),
-        secrets=parse_variables("--secret", secrets or (), os.environ),
+        env=_parse_variables("--env", variables or ()),
+        secrets=_parse_variables("--secret", secrets or ()),
         labels=_parse_labels(labels or ()),
         cpu=cpu,
         memory=memory,
@@ -199,20 +191,23 @@ def run_project(
     warn_unless_operator_runs(client.cluster)
     for job in jobs:
         print(job.name)
-        _print_commands(job, {"follow": "logs --follow", "stop": "stop"})
+        _print_commands(job, DETACHED_COMMANDS)
 
 
-def parse_variables(option: str, arguments: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
-    """Parse `NAME=VALUE` arguments. A bare `NAME` takes its value from `environ`. Raises ClientError."""
+def _parse_variables(option: str, arguments: Sequence[str]) -> dict[str, str]:
+    """Parse `NAME=VALUE` arguments. A bare `NAME` takes its value from this shell. Raises ClientError."""
     variables = {}
     for argument in arguments:
         name, has_value, value = argument.partition("=")
-        if not has_value and name not in environ:
+        if has_value:
+            variables[name] = value
+        elif name in os.environ:
+            variables[name] = os.environ[name]
+        else:
             raise ClientError(
                 f"{describe_variable(option, name)} copies a variable that is not set in this shell; export it, or write"
                 f" {option} NAME=VALUE"
             )
-        variables[name] = value if has_value else environ[name]
     return variables
 
 
@@ -238,7 +233,7 @@ def _print_plan(plan: JobPlan, output: OutputFormat) -> None:
         print_hint(f"Would apply job {plan.name}: {plan.describe()}.")
         return
     files = plan.upload.files
-    for name in sorted([*files.sizes, *files.links]):
+    for name in sorted(files.names):
         print(f"{format_bytes(files.sizes.get(name, 0)):>10}  {name}")
     print_hint(f"Would run `{shlex.join(plan.job['spec']['command'])}`: {plan.describe()}.")
 
@@ -259,7 +254,9 @@ class ProgressReporter:
         if job.state == State.RUNNING:
             texts[job.state] = f"Running on {format_count(job.nodes, 'pod')}."
         elif job.reason and not job.is_finished and not is_explained:
-            text = f"{job.state}: {_describe_problem(job.problem) if job.problem else job.message}"
+            text = f"{job.state}: {job.message}"
+            if job.problem:
+                text = f"{job.state}: {_describe_problem(job.problem)}"
             texts[re.sub(r"\d+", "", text)] = text  # Another count or pod is not worth a line.
         for warning in job.other_warnings:
             if Reason.parse(warning.reason).entry.severity is not Severity.INFO and job.state != State.FAILED:
@@ -274,7 +271,7 @@ def _describe_problem(problem: Problem) -> str:
 
 
 def _follow(job: Job) -> int:
-    """Print the job's log and result, and return the exit code."""
+    """Print the job's log and the changes of its state until it ends or the user detaches. Returns the exit code."""
     operator, reporter, printer = OperatorMonitor(job.cluster), ProgressReporter(), LinePrinter()
 
     def report(status: JobSummary) -> None:
@@ -287,7 +284,7 @@ def _follow(job: Job) -> int:
         status = job.status()
     except KeyboardInterrupt:
         print_hint(f"\nDetached. Job {job.name} continues.")
-        _print_commands(job, {"follow": "logs --follow", "stop": "stop"})
+        _print_commands(job, DETACHED_COMMANDS)
         return DETACHED_EXIT_CODE
     except NotFoundError as error:
         raise ClientError(f"job {job.name} was deleted before it finished") from error
@@ -302,13 +299,20 @@ def _follow(job: Job) -> int:
         return 1
     if warnings := reporter.describe_changes(status):
         print_hint(warnings)
-    restarts = f" after {format_count(status.restarts.total, 'restart')}" if status.restarts.total else ""
-    err.print(Text(f"Job {job.name} completed{restarts}.", style="green"))
-    has_outputs = may_have_outputs(status)
-    _print_commands(
-        job, ({"download its outputs": "download"} if has_outputs else {}) | {"see its curves": "dashboard"}
-    )
+    _report_completion(job, status)
     return 0
+
+
+def _report_completion(job: Job, status: JobSummary) -> None:
+    result = f"Job {job.name} completed"
+    if status.restarts.total:
+        result += f" after {format_count(status.restarts.total, 'restart')}"
+    err.print(Text(f"{result}.", style="green"))
+    commands = {}
+    if may_have_outputs(status):
+        commands["download its outputs"] = "download"
+    commands["see its curves"] = "dashboard"
+    _print_commands(job, commands)
 
 
 def _print_commands(job: Job, commands: dict[str, str]) -> None:

@@ -93,9 +93,9 @@ def run_selftest(
     if results["preflight"].outcome is CheckResult.FAIL:
         print_hint("To change the test job, use --image, --nodes, --accelerator or --from.")
     if any(result.outcome is CheckResult.FAIL for result in results.values()):
-        raise ClientError(
-            "the self-test failed" + ("" if keep else "; to inspect its job and logs, run it with --keep")
-        )
+        if keep:
+            raise ClientError("the self-test failed")
+        raise ClientError("the self-test failed; to inspect its job and logs, run it with --keep")
 
 
 def _choose_pod_count(cluster: kube.Cluster, spec: kube.Json) -> int:

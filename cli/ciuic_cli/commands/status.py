@@ -16,10 +16,8 @@ from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
 from ciuic_cli.views.history import render_history
 from ciuic_cli.views.status import format_job_line, render_job, render_job_list
-from deepseekjob.cluster.job_summary import (
-    JobSummary,
-    summarize_job,
-)
+from deepseekjob import Job
+from deepseekjob.cluster.job_summary import JobSummary, get_annotations, summarize_job
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.liveness import OperatorMonitor, warn_unless_operator_runs
 from deepseekjob.cluster.records import read_ranks
@@ -54,7 +52,7 @@ def list_jobs(
     if mine:
         if (user := cluster.find_user_name()) is None:
             raise ClientError("the API server does not tell your user name, which --mine needs; use --selector instead")
-        jobs = [job for job in jobs if job["metadata"].get("annotations", {}).get(ANNOTATION_OWNER) == user]
+        jobs = [job for job in jobs if get_annotations(job).get(ANNOTATION_OWNER) == user]
     if names:
         jobs = [job for job in jobs if job["metadata"]["name"] in names]
     if not jobs and not all_namespaces and cluster.lacks_namespace():
@@ -123,8 +121,8 @@ def show_status(
 def _show_summary(cluster: Cluster, name: str, *, watch: bool) -> None:
     job = _read_job(cluster, name)
     if watch:
-        job = _watch_live(cluster, name, job) if out.is_terminal else _watch_lines(cluster, name, job)
-        raise typer.Exit(int(job.state == State.FAILED))
+        watch_job = _watch_live if out.is_terminal else _watch_lines
+        raise typer.Exit(int(watch_job(cluster, name, job).state == State.FAILED))
     warn_unless_operator_runs(cluster)
     out.print(render_job(job, datetime.now(UTC), cluster.options), crop=False)
 
@@ -154,7 +152,9 @@ def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
 
     def render(job: JobSummary, cropped: bool) -> RenderableType:
         view, warning = render_job(job, datetime.now(UTC), cluster.options, cropped=cropped), operator.check().warning
-        return view if warning is None else Group(Text(f"warning: {warning}", style="yellow"), view)
+        if warning is None:
+            return view
+        return Group(Text(f"warning: {warning}", style="yellow"), view)
 
     first = render(job, cropped=True)
     try:
@@ -185,6 +185,6 @@ def _watch_lines(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
             return job
         time.sleep(POLL_SECONDS)
         try:
-            job = cluster.get_summary(name)
+            job = Job(cluster, name).status()
         except ApiUnreachableError as error:
             print_hint(f"{error}; retrying")

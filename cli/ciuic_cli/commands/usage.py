@@ -46,7 +46,9 @@ def _measure_severity(key: SortKey, rank: RankUsage) -> float:
     value: int | None = getattr(rank.row.gpu, reading.field)
     if value is None:
         return -math.inf
-    return -value if Statistic.MIN in reading.statistics else value
+    if Statistic.MIN in reading.statistics:  # The lowest value is the worst.
+        return -value
+    return value
 
 
 def _convert_keys(value: Any) -> Any:
@@ -70,7 +72,12 @@ def show_usage(
     """Show the activity and GPU usage of each rank of one job, or without a name of all active jobs."""
     if name is None and sort_by is not None:
         raise ClientError("--sort-by sorts the ranks of one job; add the job's name")
-    read = partial(_read_jobs, cluster, all_namespaces) if name is None else partial(_read_job, cluster, name, sort_by)
+
+    def read() -> tuple[Any, RenderableType]:
+        if name is None:
+            return _read_jobs(cluster, all_namespaces)
+        return _read_job(cluster, name, sort_by)
+
     data, view = read()
     warn_unless_operator_runs(cluster)
     if output is not OutputFormat.TABLE:
@@ -97,21 +104,22 @@ def _read_job(cluster: Cluster, name: str, sort_by: SortKey | None) -> tuple[Any
     body = cluster.get_job(name)
     job = summarize_job(body)
     table = None if job.state in WITHOUT_RANKS else read_ranks(cluster, body)
-    ranks = list_rank_usage(table) if table else []
+    ranks = list_rank_usage(table)
     if sort_by is not None:
         ranks.sort(key=partial(_measure_severity, sort_by), reverse=True)
     data = {"time": table.time if table else None, "ranks": [rank.serialize() for rank in ranks]}
     if table is None or not ranks:
         return data, f"Job {name} has no running ranks. It is {job.state}: {job.message}"
     details = f"  {job.state}  attempt {table.attempt}  measured {format_duration(time.time() - table.time)} ago"
-    silent = [pod.name for pod in table.pods if not pod.ranks]
-    notes = [Text(f"No ranks are reported by: {', '.join(silent)}", "yellow")] if silent else []
-    return data, Group(Text.assemble((name, "bold"), (details, "dim")), *notes, render_rank_usage(ranks))
+    header = [Text.assemble((name, "bold"), (details, "dim"))]
+    if silent := [pod.name for pod in table.pods if not pod.ranks]:
+        header.append(Text(f"No ranks are reported by: {', '.join(silent)}", "yellow"))
+    return data, Group(*header, render_rank_usage(ranks))
 
 
 def _watch(first: RenderableType, render: Callable[[], RenderableType]) -> None:
     """Redraw the view until the user interrupts it. Piped output gets one table after another."""
-    with Live(first if out.is_terminal else None, console=out, auto_refresh=False) as live:
+    with Live(console=out, auto_refresh=False) as live:
         show = partial(live.update, refresh=True) if out.is_terminal else _print_frame
         show(first)
         while True:

@@ -45,4 +45,6 @@ def _build_step(
     kind: str, job: JobSummary, reason: str, options: str, node: str | None, rank: int | None
 ) -> Json | None:
     command = suggest_command(reason, job.namespace, job.name, node, rank, options)
-    return None if command is None else {"kind": kind, "reason": Reason.parse(reason), "command": command}
+    if command is None:
+        return None
+    return {"kind": kind, "reason": Reason.parse(reason), "command": command}

@@ -26,11 +26,9 @@ class IncidentState(enum.StrEnum):
 
 def find_outcome(incident: Incident, job: JobSummary) -> IncidentState:
     if not incident.is_failure:
-        return (
-            IncidentState.STALLED
-            if (job.reason, job.attempt) == (Reason.NO_PROGRESS, incident.attempt)
-            else IncidentState.RESUMED
-        )
+        if job.reason == Reason.NO_PROGRESS and job.attempt == incident.attempt:
+            return IncidentState.STALLED
+        return IncidentState.RESUMED
     if "recoveredSeconds" in incident.problem:
         return IncidentState.RECOVERED
     if job.state == State.FAILED and job.attempt == incident.attempt:
@@ -67,6 +65,7 @@ def _find_resumed_step(failure: Json, job: JobSummary) -> int | None:
     """Return the step from which training continued. A restored checkpoint alone does not show that for a script."""
     resume = failure.get("resume") or {}
     is_certain = job.capabilities.has_managed_loop or (resume.get("outcome") in CONTINUED and not job.counts_saves)
-    restored = (failure.get("restored") or {}) if is_certain else {}
-    step: int | None = resume.get("step", restored.get("step"))
+    step: int | None = resume.get("step")
+    if "step" not in resume and is_certain:
+        step = (failure.get("restored") or {}).get("step")
     return step

@@ -30,7 +30,8 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
     is_training = job.state in (State.RUNNING, State.COMPLETE) and job.reason != Reason.NO_PROGRESS
     end = goodput.suspended_since or job.completion_time
     if not is_training:
-        duration = (datetime.fromisoformat(end) if end else now) - datetime.fromisoformat(goodput.since)
+        ended_at = datetime.fromisoformat(end) if end else now
+        duration = ended_at - datetime.fromisoformat(goodput.since)
         elapsed = max(elapsed, duration.total_seconds() - goodput.suspended_milliseconds / 1000)
     stages = [get_stage_seconds(incident) for incident in incidents]
     causes = {"startup": (first_step.elapsed_milliseconds - first_step.productive_milliseconds) / 1000}
@@ -43,4 +44,8 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
     for cause, seconds in causes.items():
         causes[cause] = min(seconds, remaining)
         remaining -= causes[cause]
-    return {"productive": productive, **causes, "other" if is_training or end else "ongoing": remaining}
+    if is_training or end:
+        causes["other"] = remaining
+    else:
+        causes["ongoing"] = remaining
+    return {"productive": productive, **causes}

@@ -3,11 +3,9 @@
 The results contain no part of the job's pod template, because its environment variables can hold secrets.
 """
 
-from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from itertools import islice
 
 import msgspec
 
@@ -36,7 +34,6 @@ POD_LOG_LINES = 4000
 """This many lines are read from a pod, whose ranks share one log."""
 MAX_LOG_LINES, MAX_LOG_LINE_CHARACTERS = 500, 2000
 LINES_PER_PAGE = 2000
-LAST_PAGE = "last"
 
 
 def list_jobs(cluster: Cluster) -> Json:
@@ -74,7 +71,7 @@ def describe_failure(cluster: Cluster, name: str, attempt: str) -> Json:
     job = cluster.get_job(name)
     summary = summarize_job(job)
     incidents, records_error = read_incidents(cluster, job)
-    incident = next((incident for incident in incidents if incident.attempt == int(attempt)), None)
+    incident = {incident.attempt: incident for incident in incidents}.get(int(attempt))
     if incident is None:
         raise NotFoundError(f"job {name} has no recorded failure in attempt {attempt}")
     table, _ = records.read_if_allowed(records.read_ranks, cluster, job)
@@ -95,9 +92,10 @@ def read_log(cluster: Cluster, name: str, rank: str) -> Json:
     slot = int(rank) // summary.ranks_per_node
     selector = f"{LABEL_JOB}={name},{LABEL_JOB_UID}={job['metadata']['uid']},{LABEL_SLOT}={slot}"
     pods = summarize_job(job, cluster.list_objects(f"/api/v1/namespaces/{cluster.namespace}/pods", selector)).pods
-    pod = next((pod for pod in reversed(pods) if pod.ready_to_log), None)
-    if pod is None:
+    started = [pod for pod in pods if pod.ready_to_log]
+    if not started:
         return {"pod": None, "lines": []}
+    pod = started[-1]
     lines: list[LogLine] = []
     for text in cluster.log_lines(pod.name, tail=POD_LOG_LINES):
         line = parse_line(text, 0.0, None, slot, None)
@@ -171,15 +169,17 @@ def _find_run(stores: Stores, cluster: Cluster, run: str) -> tuple[RunLocation, 
 
 
 def _select_page(lines: Iterable[LogLine], page: str) -> Json:
-    """Return a page, or the last one if the log is shorter. Reading stops there, and only one page is held in memory."""
-    wanted = None if page == LAST_PAGE else int(page) * LINES_PER_PAGE
-    recent = deque(enumerate(islice(lines, None if wanted is None else wanted + 1)), LINES_PER_PAGE + 1)
-    has_more = bool(recent) and recent[-1][0] == wanted
-    if has_more:
-        recent.pop()
-    page_index = recent[-1][0] // LINES_PER_PAGE if recent else 0
-    shown = [_serialize_line(line) for index, line in recent if index // LINES_PER_PAGE == page_index]
-    return {"page": page_index + 1, "has_more": has_more, "lines": shown}
+    """Return a page by its number, or else the last one. Reading stops there, and only one page is held in memory."""
+    number, has_more = 1, False
+    shown: list[LogLine] = []
+    for line in lines:
+        if len(shown) == LINES_PER_PAGE:
+            if str(number) == page:
+                has_more = True
+                break
+            number, shown = number + 1, []
+        shown.append(line)
+    return {"page": number, "has_more": has_more, "lines": [*map(_serialize_line, shown)]}
 
 
 def _serialize_line(line: LogLine) -> Json:

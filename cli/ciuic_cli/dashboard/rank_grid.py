@@ -21,6 +21,7 @@ SILENT_SECONDS = 10
 IDLE_GPU_PERCENT = 5
 OUTLIER_SHARE = 0.25
 """During a stall, ranks stand out if at most this share of all ranks is in the same condition."""
+UNRESOLVED = (IncidentState.STALLED, IncidentState.RECOVERING, IncidentState.FATAL)
 
 
 class Health(enum.StrEnum):
@@ -43,25 +44,32 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
     is_stalled = job.reason == Reason.NO_PROGRESS
     conditions = Counter(map(_get_condition, rows))
     suspect = None
-    if incidents and find_outcome(incidents[-1], job) in (
-        IncidentState.STALLED,
-        IncidentState.RECOVERING,
-        IncidentState.FATAL,
-    ):
+    if incidents and find_outcome(incidents[-1], job) in UNRESOLVED:
         suspect = incidents[-1].rank
 
-    def build_cell(pod: PodRow, rank: int, row: RankRow | None) -> Json:
-        slowdown = row.compute_seconds / median if row and row.compute_seconds and median else None
-        health = Health.SUSPECT if rank == suspect else _classify_process(pod, row)
-        if health in (None, Health.STARTING) and job.state in (*TERMINAL, State.SUSPENDED):
-            health = Health.EXITED  # The table was recorded while the ranks were being stopped.
-        if health is None and row is not None and is_stalled:
+    def classify(pod: PodRow, row: RankRow | None, slowdown: float | None) -> Health:
+        if row is not None and row.exit_code is not None:
+            return Health.EXITED if row.exit_code in (0, STOPPED_EXIT_CODE) else Health.FAILED
+        if (pod.heartbeat_age_seconds or 0) >= SILENT_SECONDS:
+            return Health.SILENT
+        if job.state in (*TERMINAL, State.SUSPENDED):
+            return Health.EXITED  # The table was recorded while the ranks were being stopped.
+        if row is None:
+            return Health.STARTING
+        if is_stalled:
             is_rare = conditions[_get_condition(row)] <= OUTLIER_SHARE * len(rows)
-            health = Health.OUTLIER if is_rare else Health.WAITING
-        if health is None and row is not None and row.phase in LOADING_PHASES and not row.step:
-            health = Health.STARTING
-        if health is None:
-            health = Health.SLOW if row is not None and _is_slow(row, slowdown) else Health.HEALTHY
+            return Health.OUTLIER if is_rare else Health.WAITING
+        if row.phase in LOADING_PHASES and not row.step:
+            return Health.STARTING
+        if _is_slow(row, slowdown):
+            return Health.SLOW
+        return Health.HEALTHY
+
+    def build_cell(pod: PodRow, rank: int, row: RankRow | None) -> Json:
+        slowdown = None
+        if row and row.compute_seconds and median:
+            slowdown = row.compute_seconds / median
+        health = Health.SUSPECT if rank == suspect else classify(pod, row, slowdown)
         cell: Json = {"rank": rank, "health": health, "slowdown": slowdown}
         if row is not None:
             cell |= msgspec.structs.asdict(row)
@@ -84,12 +92,3 @@ def _is_slow(row: RankRow, slowdown: float | None) -> bool:
 def _get_condition(row: RankRow) -> tuple[str, bool]:
     """Return what can set a stalled rank apart. Steps cannot, because the ranks of a stall may be one step apart."""
     return row.phase, row.gpu.busy_percent is not None and row.gpu.busy_percent <= IDLE_GPU_PERCENT
-
-
-def _classify_process(pod: PodRow, row: RankRow | None) -> Health | None:
-    """Return the health of a rank that is not known to be running, otherwise None."""
-    if row is not None and row.exit_code is not None:
-        return Health.EXITED if row.exit_code in (0, STOPPED_EXIT_CODE) else Health.FAILED
-    if (pod.heartbeat_age_seconds or 0) >= SILENT_SECONDS:
-        return Health.SILENT
-    return Health.STARTING if row is None else None

@@ -17,7 +17,7 @@ from ciuic_api.spec.job import Accelerator
 from ciuic_store.backends.base import Store, StoreError
 from ciuic_store.redaction import redact
 from ciuic_store.run_archive import RunSummary
-from deepseekjob.cluster.job_summary import JobSummary
+from deepseekjob.cluster.job_summary import JobSummary, get_annotations, get_command
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.store import locate_deleted_run, open_run_store
@@ -103,15 +103,14 @@ class Stores:
 
 def describe_job_run(job: Json, summary: JobSummary) -> Json:
     spec = job.get("spec") or {}
-    command = (*(spec.get("command") or ()), *(spec.get("args") or ()))
     return {
         "namespace": summary.namespace,
         "name": summary.name,
         "state": summary.state,
         "reason": summary.reason,
-        "command": _prepare_command(command),
+        "command": _prepare_command(tuple(get_command(spec))),
         "image": summary.image or spec.get("image"),
-        "owner": (job["metadata"].get("annotations") or {}).get(ANNOTATION_OWNER),
+        "owner": get_annotations(job).get(ANNOTATION_OWNER),
         "created": summary.created,
         "ranks": summary.nodes * summary.ranks_per_node,
         "accelerator": spec.get("accelerator", Accelerator.NVIDIA),

@@ -76,7 +76,9 @@ def _convert_job_metadata(source: Metadata, notes: list[str]) -> Json:
         for path in source.list_other_fields("metadata")
         if path in ("metadata.ownerReferences", "metadata.finalizers")
     ]
-    metadata: Json = {"name": name, "namespace": source.namespace} if source.namespace else {"name": name}
+    metadata: Json = {"name": name}
+    if source.namespace:
+        metadata["namespace"] = source.namespace
     metadata |= convert_metadata(source, JOB_QUEUE_KEYS, notes)
     metadata.setdefault("labels", {}).setdefault(LABEL_WATCHDOG, "true")
     return metadata
@@ -134,20 +136,27 @@ def _count_ranks(source: Spec, container: Json, devices: int | None) -> int:
         env.get("NPROC_PER_NODE"),
         devices,
     )
-    return next((int(text) for text in map(str, candidates) if text.isdecimal() and int(text)), 1)
+    for text in map(str, candidates):
+        if text.isdecimal() and int(text):
+            return int(text)
+    return 1
 
 
 def _find_world_size(source: Spec) -> int | None:
     """Return Kubeflow's WORLD_SIZE if a numeric nprocPerNode makes it differ from ours, which is the number of pods."""
     processes = str(source.nproc_per_node)
-    return _count_pods(source) * int(processes) if processes.isdecimal() and int(processes) > 1 else None
+    if processes.isdecimal() and int(processes) > 1:
+        return _count_pods(source) * int(processes)
+    return None
 
 
 def _extract_command(source: Spec, container: Json, ranks: int, notes: list[str]) -> Json:
     """Move the command from the container to fields of the job spec that run it once per pod, as Kubeflow does."""
     command, args = container.pop("command"), container.pop("args")
     has_launcher = find_launcher([*command, *args]) is not None
-    fields: Json = {"launchMode": "PerNode"} if ranks > 1 else {}
+    fields: Json = {}
+    if ranks > 1:
+        fields["launchMode"] = "PerNode"
     if ranks > 1 and not has_launcher:
         notes.append(
             f"The command runs once per pod and must start {ranks} ranks. If it trains in a single process, set ranksPerNode: 1."
@@ -200,7 +209,9 @@ def _convert_scheduling(source: Spec, pod: Json) -> Json:
     scheduler = GANG_SCHEDULERS_BY_POD_NAME.get(pod.get("schedulerName", ""))
     if policy.queue:
         return {"scheduling": {"gangScheduler": scheduler or "Volcano", "queue": policy.queue}}
-    return {"scheduling": {"gangScheduler": scheduler}} if scheduler else {}
+    if scheduler:
+        return {"scheduling": {"gangScheduler": scheduler}}
+    return {}
 
 
 def _report_omissions(source: Spec, notes: list[str]) -> None:

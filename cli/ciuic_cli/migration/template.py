@@ -50,7 +50,9 @@ def convert_metadata(metadata: Metadata, queue_keys: tuple[str, ...], notes: lis
 def parse_template(source: Template, path: str, notes: list[str]) -> Json:
     """Validate a pod template and rename its training container. Raises ClientError."""
     metadata = convert_metadata(source.metadata, tuple(TOPOLOGY_ANNOTATIONS.values()), notes)
-    template = {"metadata": metadata, "spec": source.spec} if metadata else {"spec": source.spec}
+    template = {"metadata": metadata, "spec": source.spec}
+    if not metadata:
+        del template["metadata"]
     if error := next(find_template_errors(template, path), None):
         raise ClientError(error)
     containers = {container["name"]: container for container in source.spec.get("containers", ())}
@@ -144,11 +146,14 @@ def flatten_fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict):
         for key, item in value.items():
             yield from flatten_fields(item, f"{path}.{key}")
-    elif isinstance(value, list) and len(
-        {item["name"] for item in value if isinstance(item, dict) and "name" in item}
-    ) == len(value):
+    elif isinstance(value, list) and _has_distinct_names(value):
         for item in value:
             fields = {key: field for key, field in item.items() if key != "name"}
             yield from flatten_fields(fields or item, f"{path}[{item['name']}]")
     else:
         yield path, value
+
+
+def _has_distinct_names(items: list[Any]) -> bool:
+    names = {item["name"] for item in items if isinstance(item, dict) and "name" in item}
+    return len(names) == len(items)

@@ -66,8 +66,11 @@ class SelfTest:
         }
         failed = ""
         for name, check in checks.items():
+            if failed:
+                yield name, Result(CheckResult.SKIP, f"The {failed} check failed.")
+                continue
             try:
-                result = Result(CheckResult.SKIP, f"The {failed} check failed.") if failed else check()
+                result = check()
             except ClientError as error:
                 failed, result = name, Result(CheckResult.FAIL, str(error))
             yield name, result
@@ -81,7 +84,8 @@ class SelfTest:
         facts = read_preflight(self._job).get("facts", ())
         gpu_tests = [fact for fact in facts if fact["name"] == GpuFact.TEST]
         lines += [f"GPU test in {format_count(fact['pods'], 'pod')}: {fact['value']}." for fact in gpu_tests]
-        return Result(CheckResult.WARN if findings else CheckResult.PASS, "\n".join(lines))
+        outcome = CheckResult.WARN if findings else CheckResult.PASS
+        return Result(outcome, "\n".join(lines))
 
     def _check_bandwidth(self) -> Result:
         job = self._refresh()

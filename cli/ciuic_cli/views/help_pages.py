@@ -31,11 +31,20 @@ EQUIVALENTS = {
 """The command for each name that people know from other tools."""
 RUN_PANELS = {
     "Resources": ("--nodes", "--gpus", "--accelerator", "--cpu", "--memory", "--class", "--queue"),
-    "Code and data": ("--image", "--requirements", "--no-requirements", "--env", "--secret"),
+    "Code and data": (
+        "--image",
+        "--requirements",
+        "--no-requirements",
+        "--env",
+        "--secret",
+        "--data",
+        "--mount",
+        "--extra",
+    ),
     "Limits and recovery": ("--time", "--max-restarts", "--resume", "--resume-args", "--checkpoint-directory"),
     "Store": ("--store", "--store-secret", "--store-endpoint"),
 }
-"""An option that is not listed here appears in the panel that it names itself, or else in the first one."""
+"""An option that is not listed here appears in the first panel."""
 RUN_EQUIVALENTS = {
     **dict.fromkeys(
         ("-v", "--volume"), "--mount CLAIM:PATH for a volume, or --data SOURCE[:PATH] for local files or a bucket"
@@ -134,7 +143,7 @@ def complete_help_pages(app: typer.Typer) -> None:
     """Add the examples to the help pages of all registered commands, and the other commands to the main page."""
     width = max(map(len, OTHER_COMMANDS)) + 1
     groups = [f"{task + ':':<{width}}  {', '.join(names)}" for task, names in OTHER_COMMANDS.items()]
-    app.info.epilog = "\n\n".join([*groups, _format_examples("") or ""])
+    app.info.epilog = "\n\n".join([*groups, _format_examples("")])
     for command in app.registered_commands:
         _complete_page(command, command.name or "")
     for group in app.registered_groups:
@@ -150,6 +159,5 @@ def _complete_page(command: CommandInfo, page: str) -> None:
     command.epilog = _format_examples(page)
 
 
-def _format_examples(page: str) -> str | None:
-    examples = list_examples(page)
-    return "\n\n".join(["Examples:", *examples]) if examples else None  # Typer joins the lines of a paragraph.
+def _format_examples(page: str) -> str:
+    return "\n\n".join(["Examples:", *list_examples(page)])  # Typer joins the lines of a paragraph.

@@ -14,27 +14,36 @@ from ciuic_api.status.job import RECENT_FAILURES, TERMINAL, Failure, RestartCoun
 from ciuic_api.status.resume import CONTINUED, ResumeOutcome
 from deepseekjob.cluster.job_summary import JobSummary
 
+from .tables import create_table
+
 UNKNOWN = "-"
 
 
 def render_history(job: JobSummary) -> RenderableType:
     history = job.failure_history
-    name = Text.assemble((job.name, "bold"), "  ")
+    title = Text.assemble((job.name, "bold"), "  ", _describe_count(job))
     if not history:
-        return Group(name.append("no failures"), Text(format_totals(job), style="dim"))
-    count_text = f"{len(history)} failures" if len(history) > 1 else "failure"
-    if len(history) > RECENT_FAILURES:
-        count_text = (
-            f"{RECENT_FAILURES} failures, and {len(history) - RECENT_FAILURES} older that restart limits depend on"
-        )
-    if job.restarts.total > len(history) or len(history) >= RECENT_FAILURES:
-        name.append(f"the newest {count_text}")
-    else:
-        name.append(format_count(len(history), "failure"))
-    parts: list[RenderableType] = [name, Text(), _render_causes(history), Text(), _render_failures(job)]
+        return Group(title, Text(format_totals(job), style="dim"))
+    parts: list[RenderableType] = [title, Text(), _render_causes(history), Text(), _render_failures(job)]
     if any(entry.stages for entry in history):
         parts += [Text(), Text("Recovery time by stage (seconds)", style="dim"), _render_stages(history)]
     return Group(*parts, Text(), Text(format_totals(job)))
+
+
+def _describe_count(job: JobSummary) -> str:
+    """Say how many failures the status lists, and whether the job may have had more."""
+    count = len(job.failure_history)
+    if count == 0:
+        return "no failures"
+    if count > RECENT_FAILURES:
+        return (
+            f"the newest {RECENT_FAILURES} failures, and {count - RECENT_FAILURES} older that restart limits depend on"
+        )
+    if count < RECENT_FAILURES and job.restarts.total <= count:
+        return format_count(count, "failure")
+    if count == 1:
+        return "the newest failure"
+    return f"the newest {count} failures"
 
 
 def format_totals(job: JobSummary) -> str:
@@ -57,11 +66,9 @@ def format_ettr(overall: str | None, last_hour: str | None) -> str:
     """Format the effective training time ratio as `97.3 % (last hour 95.0 %)`, or return an empty string if unknown."""
     if overall is None:
         return ""
-    return (
-        f"{_format_percent(overall)} (last hour {_format_percent(last_hour)})"
-        if last_hour is not None
-        else _format_percent(overall)
-    )
+    if last_hour is None:
+        return _format_percent(overall)
+    return f"{_format_percent(overall)} (last hour {_format_percent(last_hour)})"
 
 
 def _format_percent(ratio: str) -> str:
@@ -70,8 +77,18 @@ def _format_percent(ratio: str) -> str:
 
 def _classify_failure(entry: Failure) -> str:
     if not entry.counts_toward_limit:
-        return "disruption"
-    return "hardware" if entry.reason in HARDWARE_REASONS else "software"
+        kind = "disruption"
+    elif entry.reason in HARDWARE_REASONS:
+        kind = "hardware"
+    else:
+        kind = "software"
+    if entry.false_positive:
+        return f"{kind}, false positive"
+    return kind
+
+
+def add_cause(text: str, cause: str | None) -> str:
+    return f"{text}: {cause}" if cause else text
 
 
 def has_nothing_to_resume(entry: Failure) -> bool:
@@ -80,31 +97,27 @@ def has_nothing_to_resume(entry: Failure) -> bool:
 
 
 def _render_causes(history: Sequence[Failure]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    table.add_column("#", justify="right")
-    table.add_column("CAUSE", overflow="fold")
+    table = create_table(("#", "CAUSE"), right_aligned=("#",))
     for number, entry in enumerate(history, 1):
         table.add_row(str(number), Text(entry.cause))
         if has_nothing_to_resume(entry):
             continue
         if entry.start is not None:
-            cause = f": {entry.start.cause}" if entry.start.cause else ""
-            table.add_row("", Text(f"{entry.start.kind} restart{cause}", "dim"))
+            table.add_row("", Text(add_cause(f"{entry.start.kind} restart", entry.start.cause), "dim"))
         if entry.resume is not None and entry.resume.outcome not in (ResumeOutcome.PENDING, *CONTINUED):
             table.add_row("", Text(f"Resume {entry.resume.outcome.lower()}: {entry.resume.cause}", "dim"))
     return table
 
 
 def _render_failures(job: JobSummary) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    for heading in ("#", "WHEN (UTC)", "REASON", "CLASS", "SOURCE", "RECOVERY", "LOST"):
-        table.add_column(heading, overflow="fold", justify="right" if heading in ("#", "LOST") else "left")
+    headings = ("#", "WHEN (UTC)", "REASON", "CLASS", "SOURCE", "RECOVERY", "LOST")
+    table = create_table(headings, right_aligned=("#", "LOST"))
     for number, entry in enumerate(job.failure_history, 1):
         table.add_row(
             str(number),
             datetime.fromisoformat(entry.failed_at or entry.at).astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S"),
             Text(entry.reason, "yellow" if entry.recovered else "red"),
-            _classify_failure(entry) + (", false positive" if entry.false_positive else ""),
+            _classify_failure(entry),
             _format_source(entry),
             _format_recovery(entry, job),
             UNKNOWN if entry.lost_steps is None else f"{entry.lost_steps:,}",
@@ -125,30 +138,30 @@ def _format_recovery(entry: Failure, job: JobSummary) -> str:
     """Describe the step from which the job restarted after a failure, and the outcome if it has not recovered."""
     if entry.stages is None:
         return UNKNOWN
-    start = ""
+    parts = []
     if entry.restored is not None and job.capabilities.has_managed_loop:
-        start = f"from step {entry.restored.step} ({entry.tier})"
+        parts.append(f"from step {entry.restored.step} ({entry.tier})")
     elif entry.restored is not None:
-        start = f"restored {entry.restored.step} ({entry.tier})"
-        start += f", {entry.resume.outcome.lower()}" if entry.resume is not None else ""
+        parts.append(f"restored {entry.restored.step} ({entry.tier})")
+        if entry.resume is not None:
+            parts.append(entry.resume.outcome.lower())
     elif not job.capabilities.has_managed_loop and entry.stages.restore is not None:
-        start = "script restarted"
+        parts.append("script restarted")
     elif entry.tier:
-        start = "from step 0"
-    if entry.recovered:
-        return start
-    is_newest, is_finished = entry is job.last_failure, job.state in TERMINAL
-    if is_newest and not is_finished and job.attempt == entry.attempt + 1:
-        outcome = "in progress"
-    elif is_newest and is_finished and not start:
-        outcome = "not restarted"
-    else:
-        outcome = "interrupted"
-    return f"{start}, {outcome}" if start else outcome
+        parts.append("from step 0")
+    if not entry.recovered:
+        is_newest, is_finished = entry is job.last_failure, job.state in TERMINAL
+        if is_newest and not is_finished and job.attempt == entry.attempt + 1:
+            parts.append("in progress")
+        elif is_newest and is_finished and not parts:
+            parts.append("not restarted")
+        else:
+            parts.append("interrupted")
+    return ", ".join(parts)
 
 
 def _render_stages(history: Sequence[Failure]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="dim")
+    table = create_table(())
     for heading in ("#", *(stage.replace("_", " ").upper() for stage in STAGES), "ALL"):
         table.add_column(heading, justify="right")
     for number, entry in enumerate(history, 1):
@@ -156,7 +169,7 @@ def _render_stages(history: Sequence[Failure]) -> Table:
             continue
         times = [getattr(entry.stages, stage) for stage in STAGES]
         total = sum(time for time in times if time is not None) if entry.recovered else None
-        table.add_row(str(number), *(_format_seconds(time) for time in times), Text(_format_seconds(total), "bold"))
+        table.add_row(str(number), *map(_format_seconds, times), Text(_format_seconds(total), "bold"))
     return table
 
 

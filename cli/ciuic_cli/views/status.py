@@ -1,12 +1,12 @@
 """Pure functions that render a job's status for the terminal."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 
 from rich.console import Group, RenderableType
 from rich.progress_bar import ProgressBar
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from ciuic.protocol.records import AdapterState
@@ -22,7 +22,8 @@ from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStat
 from ciuic_api.wire.messages import Tier
 from deepseekjob.cluster.job_summary import JobSummary, describe_excluded_nodes
 
-from .history import format_ettr, format_restarts, has_nothing_to_resume
+from .history import add_cause, format_ettr, format_restarts, has_nothing_to_resume
+from .tables import create_table
 
 STATE_COLORS = {
     "Pending": "yellow",
@@ -60,81 +61,93 @@ MAX_PODS = 16
 LABEL_WIDTH = 11
 BAR_WIDTH = 32
 
+_Rows = Iterator[tuple[str, RenderableType]]
+"""The label and the value of each row of the details."""
+
 
 def render_job(job: JobSummary, now: datetime, options: str = "", *, cropped: bool = False) -> RenderableType:
-    """Render a job's status. `options` is appended to the suggested command.
+    """Render a job's status: a headline, its problem or message, the details, its pods, and advice.
 
-    If the view may be `cropped` to the terminal's height, warnings are shown above the pod list.
+    `options` is appended to the suggested command. If the view may be `cropped` to the terminal's height, the advice comes
+    before the pods.
     """
     parts: list[RenderableType] = [_render_headline(job, now)]
     if job.problem is not None:
         parts.append(_render_problem(job.problem))
     else:
-        parts.append(Text(_ensure_period(job.message), style="dim" if job.state in HEALTHY_STATES else ""))
+        parts.append(_render_message(job))
     details = _render_details(job, now)
     if details.row_count:
         parts += [Text(), details]
-    pods: list[RenderableType] = [Text(), _render_pods(job, now)] if job.pods else []
+    pods: list[RenderableType] = []
+    if job.pods:
+        pods = [Text(), _render_pods(job, now)]
     advice = _render_advice(job, now, options)
-    return Group(*parts, *(advice + pods if cropped else pods + advice))
+    if cropped:
+        return Group(*parts, *advice, *pods)
+    return Group(*parts, *pods, *advice)
 
 
 def render_job_list(jobs: Sequence[JobSummary], now: datetime, all_namespaces: bool = False) -> RenderableType:
     """Render one row per job. The causes of problems follow below the table, where they have the full width."""
-    table = Table(box=None, pad_edge=False, header_style="dim")
+    headings = ["JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS", "AGE"]
     if all_namespaces:
-        table.add_column("NAMESPACE", overflow="fold")
-    for heading in ("JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS", "AGE"):
-        table.add_column(heading, justify="right" if heading in ("RESTARTS", "LOSS") else "left", overflow="fold")
+        headings.insert(0, "NAMESPACE")
+    table = create_table(headings, right_aligned=("RESTARTS", "LOSS"))
+    causes = Table.grid(Column(no_wrap=True), Column(overflow="fold"), padding=(0, 2))
     for job in jobs:
-        table.add_row(
-            *((job.namespace, job.name) if all_namespaces else (job.name,)),
-            _render_state(job.state),
-            job.reason,
-            job.ready,
-            str(job.restarts.total),
-            _format_step(job),
-            job.loss or "",
-            " ".join(_format_age(job.created, now).split()[:2]) if job.created else "",  # Only the larger unit.
-        )
-    causes = Table.grid(padding=(0, 2))
-    causes.add_column(no_wrap=True)
-    causes.add_column(overflow="fold")
-    for job in jobs:
-        name = f"{job.namespace}/{job.name}" if all_namespaces else job.name
+        names = [job.name]
+        if all_namespaces:
+            names.insert(0, job.namespace)
+        age = " ".join(_format_age(job.created, now).split()[:2])  # Only the larger unit.
+        state, restarts = _render_state(job.state), str(job.restarts.total)
+        table.add_row(*names, state, job.reason, job.ready, restarts, _format_step(job), job.loss or "", age)
         for problem in filter(None, (job.problem, *job.other_warnings)):
-            causes.add_row(Text(name, _get_style(problem)), Text(_shorten(problem.cause)))
-    return Group(table, Text(), causes) if causes.row_count else table
+            causes.add_row(Text("/".join(names), _get_style(problem)), Text(_shorten(problem.cause)))
+    if causes.row_count:
+        return Group(table, Text(), causes)
+    return table
 
 
 def _shorten(cause: str) -> str:
-    return cause if len(cause) <= LIST_CAUSE_CHARACTERS else f"{cause[:LIST_CAUSE_CHARACTERS]}…"
+    if len(cause) <= LIST_CAUSE_CHARACTERS:
+        return cause
+    return f"{cause[:LIST_CAUSE_CHARACTERS]}…"
 
 
 def _get_style(problem: Problem) -> str:
     return SEVERITY_STYLES[Reason.parse(problem.reason).entry.severity]
 
 
-def _format_age(time: str, now: datetime) -> str:
+def _format_age(time: str | None, now: datetime) -> str:
+    if not time:
+        return ""
     return format_duration((now - datetime.fromisoformat(time)).total_seconds())
 
 
 def format_job_line(job: JobSummary) -> str:
     """Format a job's status as a single line for piped output."""
-    details = [f"step {_format_step(job)}"] if job.step or job.total_steps else []
-    details += [f"loss {job.loss}"] if job.loss else []
-    details += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
-    details += [f"attempt {job.attempt}"] if job.attempt else []
-    details += [f"restarts {job.restarts.total}"] if job.restarts.total else []
-    return "  ".join((f"{job.state:<10}", job.reason, *details, f"({job.message})"))
+    parts = [f"{job.state:<10}", job.reason]
+    if job.step or job.total_steps:
+        parts.append(f"step {_format_step(job)}")
+    if job.loss:
+        parts.append(f"loss {job.loss}")
+    if job.tokens_per_second:
+        parts.append(f"{job.tokens_per_second:,} tokens/s")
+    if job.attempt:
+        parts.append(f"attempt {job.attempt}")
+    if job.restarts.total:
+        parts.append(f"restarts {job.restarts.total}")
+    return "  ".join([*parts, f"({job.message})"])
 
 
 def _render_headline(job: JobSummary, now: datetime) -> Text:
     text = Text.assemble((job.name, "bold"), "  ", _render_state(job.state), "  ", (job.reason, "cyan"))
     start = job.started if job.is_finished else job.state_since
-    if start:
-        end = datetime.fromisoformat(job.completion_time) if job.completion_time else now
-        text.append(f"  {'took' if job.completion_time else 'for'} {_format_age(start, end)}", style="dim")
+    if start and job.completion_time:
+        text.append(f"  took {_format_age(start, datetime.fromisoformat(job.completion_time))}", style="dim")
+    elif start:
+        text.append(f"  for {_format_age(start, now)}", style="dim")
     return text
 
 
@@ -142,99 +155,132 @@ def _render_state(state: str) -> Text:
     return Text(state, style=STATE_COLORS.get(state, "red"))
 
 
-def _ensure_period(message: str) -> str:
-    return message if message.endswith((".", "?", "!")) else f"{message}."
+def _render_message(job: JobSummary) -> Text:
+    text = Text(job.message)
+    if not job.message.endswith((".", "?", "!")):
+        text.append(".")
+    if job.state in HEALTHY_STATES:
+        text.style = "dim"
+    return text
 
 
-def _make_grid() -> Table:
-    table = Table.grid(padding=(0, 2))
-    table.add_column(style="dim", width=LABEL_WIDTH)
-    table.add_column(overflow="fold")
-    return table
+def _create_grid() -> Table:
+    return Table.grid(Column(style="dim", width=LABEL_WIDTH), Column(overflow="fold"), padding=(0, 2))
 
 
-def _render_problem(problem: Problem) -> Table:
-    table = _make_grid()
-    for label, text in (("cause", problem.cause), ("location", problem.location), ("remedy", problem.remedy)):
-        if text is not None:
-            table.add_row(label, Text(text))
+def _render_problem(problem: Problem, *, with_remedy: bool = True) -> Table:
+    table = _create_grid()
+    table.add_row("cause", Text(problem.cause))
+    if problem.location is not None:
+        table.add_row("location", Text(problem.location))
+    if problem.remedy is not None and with_remedy:
+        table.add_row("remedy", Text(problem.remedy))
     return table
 
 
 def _render_details(job: JobSummary, now: datetime) -> Table:
-    table = _make_grid()
+    table = _create_grid()
+    for rows in (_list_progress(job, now), _list_attempt(job), _list_recovery(job), _list_checkpoints(job, now)):
+        for label, value in rows:
+            table.add_row(label, value)
+    return table
+
+
+def _list_progress(job: JobSummary, now: datetime) -> _Rows:
+    """Yield what the job waits for, its step and its metrics."""
     if job.wait is not None:
-        table.add_row("waiting", f"{_format_age(job.wait.since, now)} for {job.wait.kind.subject}")
+        yield "waiting", f"{_format_age(job.wait.since, now)} for {job.wait.kind.subject}"
     if job.total_steps:
-        table.add_row("step", _render_progress(job, job.total_steps))
+        yield "step", _render_progress(job, job.total_steps)
     elif job.step:
-        table.add_row("step", _format_step(job))
+        yield "step", _format_step(job)
     if job.idle_seconds is not None:
-        table.add_row("idle", Text(f"no rank has made progress for {format_duration(job.idle_seconds)}", "yellow"))
-    numbers = [f"loss {job.loss}"] if job.loss else []
-    numbers += [f"eval loss {job.eval_loss}"] if job.eval_loss else []
-    numbers += [f"{job.tokens_per_second:,} tokens/s"] if job.tokens_per_second else []
+        yield "idle", Text(f"no rank has made progress for {format_duration(job.idle_seconds)}", "yellow")
+    numbers = []
+    if job.loss:
+        numbers.append(f"loss {job.loss}")
+    if job.eval_loss:
+        numbers.append(f"eval loss {job.eval_loss}")
+    if job.tokens_per_second:
+        numbers.append(f"{job.tokens_per_second:,} tokens/s")
     if numbers:
-        table.add_row("training", _join_with_dots(numbers))
+        yield "training", _join_with_dots(numbers)
     if job.metrics:
-        table.add_row("metrics", _join_with_dots([f"{metric.name} {metric.value}" for metric in job.metrics]))
-    if job.attempt and (job.state != "Pending" or job.step):
-        start = ""
+        yield "metrics", _join_with_dots(f"{metric.name} {metric.value}" for metric in job.metrics)
+
+
+def _list_attempt(job: JobSummary) -> _Rows:
+    """Yield how the current attempt was started, and from which checkpoint."""
+    if job.attempt and (job.state != State.PENDING or job.step):
+        text = str(job.attempt)
         if job.restored:
-            start = f", checkpoint {job.restored.step} restored"
+            text += f", checkpoint {job.restored.step} restored"
         elif job.ranks_started and job.capabilities.has_managed_loop:
-            start = ", from step 0"
-        table.add_row("attempt", f"{job.attempt}{start}")
+            text += ", from step 0"
+        yield "attempt", text
     if job.run_start:
-        table.add_row("run", f"new since attempt {job.run_start}; the completed run of an earlier job is kept")
+        yield "run", f"new since attempt {job.run_start}; the completed run of an earlier job is kept"
     failure = job.last_failure
     is_fresh = failure is not None and failure.attempt >= job.attempt - 1 and has_nothing_to_resume(failure)
     if job.start is not None and job.start.attempt == job.attempt and not is_fresh:
-        table.add_row("restart", Text(f"{job.start.kind}: {job.start.cause}" if job.start.cause else job.start.kind))
+        yield "restart", Text(add_cause(job.start.kind, job.start.cause))
     if job.resume is not None and job.resume.attempt == job.attempt and not is_fresh:
-        table.add_row("resume", _render_resume(job.resume))
+        yield "resume", _render_resume(job.resume)
     if job.launch_mode:
-        table.add_row("command", LAUNCH_MODES.get(job.launch_mode, job.launch_mode))
+        yield "command", LAUNCH_MODES.get(job.launch_mode, job.launch_mode)
     if job.adapters:
-        table.add_row("adapters", _join_with_dots([_format_adapter(adapter) for adapter in job.adapters]))
+        yield "adapters", _join_with_dots(map(_format_adapter, job.adapters))
+
+
+def _list_recovery(job: JobSummary) -> _Rows:
+    """Yield the job's restarts, what they have cost, and the nodes that it avoids."""
     if not job.watchdog and not job.is_finished:
-        table.add_row(
-            "watchdog", Text(f"off: the first failure fails the job; add the label {LABEL_WATCHDOG}=true", "yellow")
-        )
+        yield "watchdog", Text(f"off: the first failure fails the job; add the label {LABEL_WATCHDOG}=true", "yellow")
     if job.restarts.total:
-        table.add_row("restarts", format_restarts(job.restarts))
+        yield "restarts", format_restarts(job.restarts)
     if ratio := format_ettr(job.ettr, job.ettr_last_hour):
-        lost = f", {format_count(job.lost_steps, 'step')} lost" if job.lost_steps else ""
-        table.add_row("ETTR", f"{ratio} of the time was useful training{lost}")
-    for node in (
-        *(f"{name}, requested with avoid-node" for name in job.avoided_nodes),
-        *describe_excluded_nodes(job).values(),
-    ):
-        table.add_row("excluded", Text(f"node {node}"))
-    checkpoints = []
+        text = f"{ratio} of the time was useful training"
+        if job.lost_steps:
+            text += f", {format_count(job.lost_steps, 'step')} lost"
+        yield "ETTR", text
+    for name in job.avoided_nodes:
+        yield "excluded", Text(f"node {name}, requested with avoid-node")
+    for description in describe_excluded_nodes(job).values():
+        yield "excluded", Text(f"node {description}")
+
+
+def _list_checkpoints(job: JobSummary, now: datetime) -> _Rows:
+    """Yield what the job has saved, and what a crash, a restart or a stop would do."""
+    newest, checkpoints = job.last_checkpoint, []
+    if newest and newest.tier is not Tier.STORE:
+        checkpoints.append(_format_checkpoint(newest, newest.tier, now))
     if job.last_committed:
         checkpoints.append(_format_checkpoint(job.last_committed, "store", now))
-    if job.last_checkpoint and job.last_checkpoint.tier is not Tier.STORE:
-        checkpoints.insert(0, _format_checkpoint(job.last_checkpoint, job.last_checkpoint.tier, now))
     if checkpoints:
-        table.add_row("checkpoints", _join_with_dots(checkpoints))
+        yield "checkpoints", _join_with_dots(checkpoints)
     if job.stored is not None:
-        table.add_row(
-            "stored", f"{format_count(job.stored.count, 'checkpoint')}, {format_bytes(job.stored.size_bytes)}"
-        )
+        yield "stored", f"{format_count(job.stored.count, 'checkpoint')}, {format_bytes(job.stored.size_bytes)}"
     if job.unsaved_steps is not None:
-        since = job.last_checkpoint.at if job.last_checkpoint else job.started
-        # The time since an earlier attempt includes the restart and the work that is already lost.
-        is_same_attempt = job.attempt == (job.last_checkpoint.attempt if job.last_checkpoint else 1)
-        age = f" ({_format_age(since, now)})" if since and job.unsaved_steps and is_same_attempt else ""
-        table.add_row("at risk", f"a crash now would lose {format_count(job.unsaved_steps, 'step')}{age}")
-    if job.last_checkpoint is not None and not job.is_finished and job.ranks_started:
-        table.add_row("on restart", Text(_describe_restart(job.last_checkpoint, job.on_restart)))
-    if job.saves is not None and not job.is_finished and job.state != "Suspended":
-        table.add_row("if stopped", _render_requested_saves(job.saves))
+        yield "at risk", _describe_risk(job, job.unsaved_steps, now)
+    if job.is_finished:
+        return
+    if newest is not None and job.ranks_started:
+        yield "on restart", Text(_describe_restart(newest, job.on_restart))
+    if job.saves is not None and job.state != State.SUSPENDED:
+        yield "if stopped", _render_requested_saves(job.saves)
         if job.saves.automatic is not None:
-            table.add_row("automatic", _render_automatic_saves(job.saves.automatic))
-    return table
+            yield "automatic", _render_automatic_saves(job.saves.automatic)
+
+
+def _describe_risk(job: JobSummary, unsaved_steps: int, now: datetime) -> str:
+    text = f"a crash now would lose {format_count(unsaved_steps, 'step')}"
+    since, attempt = job.started, 1
+    if job.last_checkpoint:
+        since, attempt = job.last_checkpoint.at, job.last_checkpoint.attempt
+    # The time since an earlier attempt includes the restart and the work that is already lost.
+    if since and unsaved_steps and attempt == job.attempt:
+        text += f" ({_format_age(since, now)})"
+    return text
 
 
 def _describe_restart(checkpoint: ObservedCheckpoint, preview: RestartPreview | None) -> str:
@@ -252,14 +298,17 @@ def _describe_restart(checkpoint: ObservedCheckpoint, preview: RestartPreview | 
 def _format_adapter(adapter: AdapterStatus) -> str:
     if adapter.state is AdapterState.UNTESTED:
         return f"{adapter.name} (untested version)"
-    return adapter.name if adapter.state is AdapterState.ACTIVE else f"{adapter.name} ({adapter.state.value.lower()})"
+    if adapter.state is AdapterState.ACTIVE:
+        return adapter.name
+    return f"{adapter.name} ({adapter.state.value.lower()})"
 
 
 def _render_requested_saves(saves: SaveStatus) -> Text:
     if saves.limitation is None:
         return Text("saves its last step before a drain, a suspension or an update")
-    summary = "saves only at some steps" if saves.on_request else "cannot be asked to save"
-    return _render_limitation(summary, saves.limitation)
+    if saves.on_request:
+        return _render_limitation("saves only at some steps", saves.limitation)
+    return _render_limitation("cannot be asked to save", saves.limitation)
 
 
 def _render_automatic_saves(automatic: AutomaticSaveStatus) -> Text:
@@ -280,7 +329,9 @@ def _render_limitation(summary: str, limitation: SaveLimitation) -> Text:
 def _render_resume(resume: ResumeStatus) -> Text:
     outcome = Text(resume.outcome, RESUME_COLORS[resume.outcome])
     # With a remedy, the cause is already shown as the job's problem or as a warning.
-    return Text.assemble(outcome, f": {resume.cause}") if resume.cause and resume.remedy is None else outcome
+    if resume.cause and resume.remedy is None:
+        return Text.assemble(outcome, f": {resume.cause}")
+    return outcome
 
 
 def _render_progress(job: JobSummary, total: int) -> Table:
@@ -302,10 +353,14 @@ def _render_progress(job: JobSummary, total: int) -> Table:
 def _format_step(job: JobSummary) -> str:
     if not job.capabilities.has_managed_loop and not job.step:
         return ""
-    text = f"~{job.step:,}" if job.approximate_step else f"{job.step:,}"
+    text = f"{job.step:,}"
+    if job.approximate_step:
+        text = f"~{text}"
     if job.total_steps:
         text += f" of {job.total_steps:,}"
-    return f"{text} (stage {job.stage}, step {job.stage_step or 0:,})" if job.stage else text
+    if job.stage:
+        text += f" (stage {job.stage}, step {job.stage_step or 0:,})"
+    return text
 
 
 def _join_with_dots(parts: Iterable[str]) -> Text:
@@ -317,17 +372,14 @@ def _format_checkpoint(checkpoint: ObservedCheckpoint, tier: str, now: datetime)
 
 
 def _render_pods(job: JobSummary, now: datetime) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    for heading, justify in (("INDEX", "right"), ("POD", "left"), ("NODE", "left"), ("PHASE", "left")):
-        table.add_column(heading, justify=justify, overflow="fold")  # type: ignore[arg-type]
+    table = create_table(("INDEX", "POD", "NODE", "PHASE"), right_aligned=("INDEX",))
     table.add_column("RESTARTS", justify="right")
     table.add_column("AGE", justify="right")
     # If the list is truncated, show the pods that are not running first.
     shown = sorted(job.pods, key=lambda pod: (pod.phase == "Running", pod.slot))[:MAX_PODS]
     for pod in sorted(shown, key=lambda pod: (pod.slot, pod.incarnation)):
-        age = _format_age(pod.created, now) if pod.created else ""
-        style = "green" if pod.phase == "Running" else STATE_COLORS.get(pod.phase, "yellow")
-        table.add_row(slot_label(pod.slot), pod.name, pod.node or "-", Text(pod.phase, style), str(pod.restarts), age)
+        phase, age = Text(pod.phase, STATE_COLORS.get(pod.phase, "yellow")), _format_age(pod.created, now)
+        table.add_row(slot_label(pod.slot), pod.name, pod.node or "-", phase, str(pod.restarts), age)
     if len(job.pods) > len(shown):
         hidden = Counter(pod.phase for pod in job.pods if pod not in shown)
         table.add_row("", "and " + ", ".join(f"{count} more {phase}" for phase, count in sorted(hidden.items())))
@@ -350,15 +402,15 @@ def _render_advice(job: JobSummary, now: datetime, options: str) -> list[Rendera
             title.append(f", recovered in {format_duration(failure.recovered_seconds)}", style="green")
         parts += [Text(), _render_title("failure", title)]
         if job.problem is None or not job.problem.cause.startswith(failure.cause):  # Do not repeat the same text.
-            parts.append(_render_problem(failure.model_copy(update={"remedy": None}) if failure.recovered else failure))
+            parts.append(_render_problem(failure, with_remedy=not failure.recovered))
         if job.state != State.COMPLETE:
             problems.append(failure)
-    commands = (job.suggest_command(problem, options) for problem in (None, *problems))
+    commands = list(filter(None, (job.suggest_command(problem, options) for problem in (None, *problems))))
     if job.reason == Reason.RUN_HAS_OTHER_SETTINGS:
         new_run, same_run = suggest_run_choices(job.namespace, job.name, options)
         parts += [Text(), _render_command("start again", new_run), _render_command("resume", same_run)]
-    elif command := next(filter(None, commands), None):
-        parts += [Text(), _render_command("next", command)]
+    elif commands:
+        parts += [Text(), _render_command("next", commands[0])]
     return parts
 
 

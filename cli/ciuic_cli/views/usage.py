@@ -1,6 +1,6 @@
 """Renders the tables of `status --usage`. Columns that are empty for every row are omitted, such as those for GPUs in a CPU job."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from rich.table import Table
 from rich.text import Text
@@ -11,8 +11,11 @@ from ciuic_api.records import PodRow, RankRow
 from ciuic_api.wire.messages import GpuUsage
 from deepseekjob.cluster.usage import JobUsage, RankUsage
 
+from .tables import create_table
+
 GIB = 2**30
 LATE_HEARTBEAT_SECONDS = 5
+COLUMN_STYLES = {"NOTE": "yellow"}
 COLUMNS = {reading.column: reading for reading in READINGS if reading.column}
 
 
@@ -23,8 +26,8 @@ def render_job_usage(jobs: Sequence[JobUsage], all_namespaces: bool) -> Table:
             "JOB": job.name,
             "STATE": job.state,
             "RANKS": str(job.ranks),
-            "TOKENS/S": _format_optional(job.tokens_per_second, "{:,}"),
-            "MAX IDLE": "" if job.max_stalled_seconds is None else format_duration(job.max_stalled_seconds),
+            "TOKENS/S": _format_optional(job.tokens_per_second, "{:,}".format),
+            "MAX IDLE": _format_optional(job.max_stalled_seconds, format_duration),
             **_format_gpu_summaries(job.gpu),
         }
         for job in jobs
@@ -52,8 +55,8 @@ def render_rank_usage(ranks: Sequence[RankUsage]) -> Table:
             "PHASE": rank.phase,
             "STEP": f"{rank.step:,}",
             "IDLE": format_duration(rank.stalled_seconds),
-            "COMPUTE": _format_optional(rank.compute_seconds, "{:.3f}s"),
-            "DATA": _format_optional(rank.data_seconds, "{:.3f}s"),
+            "COMPUTE": _format_optional(rank.compute_seconds, "{:.3f}s".format),
+            "DATA": _format_optional(rank.data_seconds, "{:.3f}s".format),
             **_format_gpu(rank.gpu),
             "NOTE": _describe_problem(pod, rank),
         }
@@ -79,15 +82,13 @@ def _describe_problem(pod: PodRow, rank: RankRow) -> str:
     return "straggler" if rank.is_straggler else ""
 
 
-def _format_optional(value: float | None, template: str) -> str:
-    return "" if value is None else template.format(value)
+def _format_optional(value: float | None, format_value: Callable[[float], str]) -> str:
+    return "" if value is None else format_value(value)
 
 
 def _render_rows(rows: Sequence[Mapping[str, str]], left_aligned: Sequence[str]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="dim")
     headings = [heading for heading in rows[0] if any(row[heading] for row in rows)]
-    for heading in headings:
-        table.add_column(heading, justify="left" if heading in left_aligned else "right", overflow="fold")
+    table = create_table(headings, right_aligned={*headings} - {*left_aligned})
     for row in rows:
-        table.add_row(*(Text(row[heading], "yellow" if heading == "NOTE" else "") for heading in headings))
+        table.add_row(*(Text(row[heading], COLUMN_STYLES.get(heading, "")) for heading in headings))
     return table

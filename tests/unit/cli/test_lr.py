@@ -14,8 +14,7 @@ from typer.testing import CliRunner
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_cli import __main__ as main
-from ciuic_cli.views.lr_plot import render_terminal
-from ciuic_cli.views.lr_series import build_chart
+from ciuic_cli.views.lr_chart import build_chart, render_terminal
 from deepseekjob.errors import ClientError
 from tests.support import ROOT
 

@@ -7,7 +7,7 @@ import pytest
 from ciuic_api.training.accumulation import Accumulation, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
-from ciuic_cli.views.lr_series import build_chart
+from ciuic_cli.views.lr_chart import build_chart
 
 
 def accumulation(**fields: Any) -> Accumulation:

@@ -1,13 +1,18 @@
-"""Samples a job's learning rate schedule for plotting."""
+"""Samples a job's learning rate schedule, and plots it. The plotting library is imported late, to keep other commands fast."""
 
+import itertools
 from dataclasses import dataclass
+
+from rich.text import Text
 
 from ciuic_api.training.accumulation import compute_micro_steps, compute_rate_factor
 from ciuic_api.training.learning_rate import LayerGroup, Warmup, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 from deepseekjob.errors import ClientError
 
-MAX_BANDS_SHOWN = 3
+MAX_GROUPS_SHOWN = 3
+TERMINAL_COLORS = (6, 5, 3, 2)
+"""The ANSI color codes of the plotted lines: cyan, magenta, yellow and green."""
 
 
 @dataclass(frozen=True)
@@ -46,12 +51,13 @@ def build_chart(training: Training, points: int) -> Chart:
     landmarks = tuple((name, step) for name, step in named if 1 <= step <= last)
     even = {1 + round(number * (last - 1) / max(1, points - 1)) for number in range(points)}
     steps = sorted(even | {step for _, step in landmarks})
-    series = [
-        _build_series(training, band, steps) for band in _select_bands(group_layers(config, _count_layers(training)))
-    ]
+    groups = group_layers(config, _count_layers(training))
+    if len(groups) > MAX_GROUPS_SHOWN:
+        groups = (groups[0], groups[len(groups) // 2], groups[-1])
+    series = [_build_series(training, group, steps) for group in groups]
     if config.reduce_on_plateau is not None:
-        floor, (lowest, *_) = config.reduce_on_plateau.floor, series
-        values = tuple(value * floor for value in lowest.values)
+        lowest = series[0]
+        values = tuple(value * config.reduce_on_plateau.floor for value in lowest.values)
         series.append(Series(f"{lowest.label}, minimum with reduceOnPlateau", values))
     return Chart(
         title=f"{config.schedule} over {last:,} steps, peak {config.peak:g}",
@@ -74,23 +80,39 @@ def _count_layers(training: Training) -> int:
     return layers or 1
 
 
-def _build_series(training: Training, band: LayerGroup, steps: list[int]) -> Series:
-    warmup = compute_warmup_steps(training.learning_rate, band, _count_layers(training))
+def _build_series(training: Training, group: LayerGroup, steps: list[int]) -> Series:
+    warmup = compute_warmup_steps(training.learning_rate, group, _count_layers(training))
     base, accumulation = training.get_micro_steps(), training.accumulation
     values = tuple(
         training.compute_learning_rate(step, warmup)
         * compute_rate_factor(base, accumulation, compute_micro_steps(base, accumulation, step - 1))
         for step in steps
     )
-    if band == LayerGroup(1, _count_layers(training)):
+    if group == LayerGroup(1, _count_layers(training)):
         return Series("all layers", values)
-    return Series(f"layer {band.last}" if band.first == band.last else f"layers {band.first} to {band.last}", values)
+    if group.first == group.last:
+        return Series(f"layer {group.last}", values)
+    return Series(f"layers {group.first} to {group.last}", values)
 
 
-def _select_bands(all_bands: tuple[LayerGroup, ...]) -> tuple[LayerGroup, ...]:
-    """Select the layer groups to plot: all of them if there are few, otherwise the first, middle and last."""
-    return (
-        all_bands
-        if len(all_bands) <= MAX_BANDS_SHOWN
-        else (all_bands[0], all_bands[len(all_bands) // 2], all_bands[-1])
-    )
+def render_terminal(chart: Chart, columns: int, rows: int) -> Text:
+    """Plot the learning rates in `columns` by `rows` characters, including the axes, with a legend below."""
+    import plotext  # type: ignore[import-untyped]
+
+    plotext.terminal.limit(False, False)
+    figure = plotext.figure
+    figure.clear()
+    figure.theme("colorless")
+    figure.plot_size(columns, rows)
+    last_step = max(2, chart.steps[-1])
+    steps = sorted({max(1, last_step * quarter // 4) for quarter in range(5)})
+    rates = [0, chart.max_rate / 2, chart.max_rate]
+    figure.ruler("x").lim(1, last_step).ticks(steps, [f"{step:,}" for step in steps])
+    figure.ruler("y").lim(0, chart.max_rate).ticks(rates, [f"{rate:.2e}" for rate in rates])
+    figure.label("step", "x")
+    legend = Text()  # plotext's own legend would cover the warmup.
+    for series, color in zip(chart.series, itertools.cycle(TERMINAL_COLORS)):
+        marker = plotext.marker("braille", plotext.pixel(color))
+        figure.draw(figure.signal(list(chart.steps), list(series.values), marker=marker).lines())
+        legend.append("━━ ".rjust(12), f"color({color})").append(f"{series.label}\n")
+    return Text.assemble(Text.from_ansi(figure.build().string().rstrip("\n")), "\n", legend)

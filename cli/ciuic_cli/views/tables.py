@@ -1,12 +1,20 @@
-"""Renders tables with a title, such as the preflight results of a job."""
+"""The table styles that the commands share, and the tables of a job's preflight results."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from rich.console import Group
 from rich.table import Column, Table
 from rich.text import Text
 
 from deepseekjob.cluster.job_summary import Json
+
+
+def create_table(headings: Iterable[str], right_aligned: Container[str] = ()) -> Table:
+    """Return an empty table in the style of `kubectl get`. A cell that does not fit continues on the next line."""
+    table = Table(box=None, pad_edge=False, header_style="dim")
+    for heading in headings:
+        table.add_column(heading, justify="right" if heading in right_aligned else "left", overflow="fold")
+    return table
 
 
 def render_section(title: str, headers: Iterable[str], rows: Iterable[Sequence[object]]) -> Group:
@@ -42,7 +50,9 @@ def render_preflight(preflight: Json) -> Iterator[Group | Text]:
     for title, key, columns in sections:
         if rows := [[entry.get(field, "") for field in columns.values()] for entry in entries.get(key, ())]:
             yield render_section(title, columns, rows)
-    if not preflight.get("findings"):
-        yield Text(
-            "Preflight reported no problems." if preflight.get("passedPodsHash") else "Preflight has not finished."
-        )
+    if preflight.get("findings"):
+        return
+    if preflight.get("passedPodsHash"):
+        yield Text("Preflight reported no problems.")
+    else:
+        yield Text("Preflight has not finished.")
