@@ -97,8 +97,10 @@ def _list_names(parameter: Any, values: dict[str, str]) -> list[str]:
         cluster = kube.connect(kubeconfig, values.get("context"), values.get("namespace"))
         if parameter.name in JOB_PARAMETERS:
             objects = cluster.list_jobs()
-        else:  # These are namespaces or nodes.
-            objects = cluster.list_objects(f"/api/v1/{parameter.name}s")
+        elif parameter.name == "namespace":
+            objects = cluster.list_objects("/api/v1/namespaces")
+        else:
+            objects = cluster.list_objects("/api/v1/nodes")
     except ClientError:
         return []  # An error message would be printed into the middle of the user's command line.
     return [entry["metadata"]["name"] for entry in objects]

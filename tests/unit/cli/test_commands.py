@@ -486,13 +486,14 @@ def test_submitting_an_unchanged_job_restarts_only_a_failed_one(
 def test_each_document_goes_to_its_own_namespace(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "two.yaml"
     file.write_text(
-        "apiVersion: v1\nkind: Secret\nmetadata: {name: s3, namespace: y}\n---\n"
         "apiVersion: ciuic.io/v1alpha1\nkind: DeepSeekJob\nmetadata: {name: tiny}\nspec: {nodes: 1, command: [a]}\n"
+        "---\napiVersion: v1\nkind: Secret\nmetadata: {name: s3, namespace: y}\n"
     )
     api = FakeApi({"PATCH /api/v1/namespaces/y/secrets/s3": (201, {}), f"PATCH {TINY}": (201, {})})
     result = run(monkeypatch, api, "run", "-d", "-f", str(file))
     assert result.exit_code == 0, result.exception
     assert "secret s3 created in namespace y" in result.stderr and "tiny created in namespace x" in result.stderr
+    assert result.stderr.index("secret s3 created") < result.stderr.index("tiny created")
     assert "logs --follow tiny -n x" in result.stderr
 
 

@@ -15,6 +15,7 @@ from ciuic_agent import archiver, log
 from ciuic_api.pod_log import LogLine
 from ciuic_api.wire.agent_config import ArchivedJob, StoreConfig
 from ciuic_cli.commands import logs
+from ciuic_cli.commands.options import ClusterOptions, RunOptions
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.run_archive import RunArchive
 from deepseekjob.cluster import job_log, log_requests
@@ -271,5 +272,7 @@ def test_failed_rank_is_shown_for_the_failed_attempt_if_that_has_lines(
     job["status"] |= {"attempt": 4, "failureHistory": [failure]}
     monkeypatch.setattr(cluster, "get_job", lambda name: job)
     monkeypatch.setattr("deepseekjob.cluster.kube.connect", lambda *options: cluster)
-    logs.show_logs("tiny", rank="failed", tail=20, attempt=attempt)
+    logs.show_logs(
+        "tiny", rank="failed", tail=20, attempt=attempt, run_options=RunOptions(), cluster_options=ClusterOptions()
+    )
     assert [line.split()[-1] for line in capsys.readouterr().out.splitlines() if "[rank 1]" in line] == expected

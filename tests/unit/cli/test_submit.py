@@ -83,9 +83,10 @@ def test_model_that_is_too_large_is_rejected() -> None:
         describe_memory(make_job(training={"steps": 10, "model": {"preset": "DeepSeek-V3"}}))
 
 
-def test_secrets_are_applied_before_jobs() -> None:
+def test_secrets_are_separated_from_jobs() -> None:
     submission = parse_submission(to_yaml(JOB, SECRET), "f")
-    assert [d["kind"] for d in (*submission.companions, *submission.jobs)] == ["Secret", "DeepSeekJob"]
+    assert [d["kind"] for d in submission.companions] == ["Secret"]
+    assert [d["kind"] for d in submission.jobs] == ["DeepSeekJob"]
 
 
 @pytest.mark.parametrize(
