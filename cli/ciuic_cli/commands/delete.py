@@ -72,7 +72,7 @@ def delete_jobs(
     if older_than is not None and run_options.run is not None:
         raise ClientError("--older-than and --run cannot be combined; remove one of them")
     if older_than is not None:
-        age = _parse_age(older_than or "0s")
+        age = _parse_age(older_than)
         _purge_old_runs(cluster_options.connect(), settings, age, is_confirmed=yes)
         return
     jobs = select_jobs(cluster_options.create_client(), job_names, selector)

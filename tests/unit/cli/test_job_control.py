@@ -126,6 +126,12 @@ def test_delete_suggests_download_only_if_there_may_be_outputs(
     assert "deepseek logs" in output and ("deepseek download" in output) == is_suggested
 
 
+def test_empty_age_purges_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    api = FakeApi({})
+    result = run(monkeypatch, api, "delete", "--purge", "--yes", "--older-than", "")  # An unset variable gives this.
+    assert "--older-than is ''" in str(result.exception) and not api.requests
+
+
 def test_new_run_gets_the_code_of_the_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     api = FakeApi(responses("running") | {f"PATCH {TINY}": (200, {})})
     job = api.responses[f"GET {TINY}"][1]
