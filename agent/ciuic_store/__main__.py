@@ -14,7 +14,6 @@ from ciuic_store.archive import list_saved_files
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.transfers import RangeReader
-from ciuic_store.errors import ExportError
 from ciuic_store.isolation import restore_stderr
 from ciuic_store.local_files import write_files
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
@@ -28,6 +27,7 @@ from ciuic_store.run_options import (
     stage_export,
 )
 from ciuic_store.selection import (
+    ExportError,
     hold_checkpoint,
     select_checkpoint,
 )

@@ -22,7 +22,7 @@ from pathlib import Path, PurePath
 
 from ciuic_store.archive import FileTree, FileVersion, StoredFile
 from ciuic_store.backends.base import ObjectNotFoundError
-from ciuic_store.errors import ExportError
+from ciuic_store.selection import ExportError
 
 CONCURRENT_FILES = 4
 _CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufffd]")

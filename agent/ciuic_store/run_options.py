@@ -12,9 +12,8 @@ from pathlib import Path
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.factory import open_store, parse_url
-from ciuic_store.errors import ExportError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.selection import parse_checkpoint
+from ciuic_store.selection import ExportError, parse_checkpoint
 
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:

@@ -7,7 +7,6 @@ from datetime import UTC, datetime, timedelta
 
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreRejectedError
-from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.pins import PinRefusedError
 from ciuic_store.repository import CheckpointRepository
@@ -19,6 +18,10 @@ LATEST = "latest"
 CheckpointSelector = CheckpointId | int | str | None
 READER_PIN_DURATION = timedelta(hours=24)
 """The pin of a fork or an export expires after this time, in case its process is killed."""
+
+
+class ExportError(Exception):
+    """A command that selects, copies or exports a checkpoint has failed. The message tells the user how to fix that."""
 
 
 def list_current_checkpoints(run: CheckpointRepository) -> list[CheckpointId]:

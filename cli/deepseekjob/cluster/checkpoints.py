@@ -17,12 +17,17 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store import selection
 from ciuic_store.backends.base import ObjectNotFoundError
-from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.pins import Pin
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, select_deletions
-from ciuic_store.selection import CheckpointSelector, find_best_checkpoint, find_last_attempt, list_current_checkpoints
+from ciuic_store.selection import (
+    CheckpointSelector,
+    ExportError,
+    find_best_checkpoint,
+    find_last_attempt,
+    list_current_checkpoints,
+)
 from deepseekjob.errors import ClientError, NotFoundError
 
 from .job_summary import read_status

@@ -23,11 +23,10 @@ from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 from ciuic_store.archive import StoredFile, is_archive, list_saved_files
 from ciuic_store.backends.base import PART_BYTES, ObjectInfo, Store, StoreError, StoreUnreachableError
 from ciuic_store.backends.remote import RemoteStore
-from ciuic_store.errors import ExportError
 from ciuic_store.local_files import is_selected, write_files
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunArchive
-from ciuic_store.selection import CheckpointSelector, hold_checkpoint
+from ciuic_store.selection import CheckpointSelector, ExportError, hold_checkpoint
 from ciuic_store.shards import ShardReader
 from deepseekjob.cluster.job_summary import read_status
 from deepseekjob.cluster.kube import Cluster, Json

@@ -23,10 +23,10 @@ from ciuic_api.spec.job_class import read_pinned_class
 from ciuic_api.wire.agent_config import STORE_KEYS
 from ciuic_store.backends.base import Store, StoreError, StoreRejectedError
 from ciuic_store.backends.remote import RemoteStore
-from ciuic_store.errors import ExportError
 from ciuic_store.local_files import is_plain_path
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.pins import PinRefusedError
+from ciuic_store.selection import ExportError
 from deepseekjob.errors import ApiRejectedError, ClientError, NotFoundError
 
 from .kube import Cluster, Json, merge_class

@@ -25,10 +25,10 @@ from ciuic_api.wire.messages import Directive
 from ciuic_store.archive import ArchiveReader, FileVersion, Part, list_saved_files, read_version
 from ciuic_store.backends.base import StoreError, StoreRejectedError
 from ciuic_store.backends.directory import DirectoryStore
-from ciuic_store.errors import ExportError
 from ciuic_store.local_files import write_files
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.selection import ExportError
 from tests.support.checkpoint_files import write_file
 from tests.support.processes.runs import apply_retention
 

@@ -17,9 +17,9 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.__main__ import main as run_store_command
 from ciuic_store.archive import StoredFile
 from ciuic_store.backends.directory import DirectoryStore
-from ciuic_store.errors import ExportError
 from ciuic_store.local_files import write_files
 from ciuic_store.run_archive import RunArchive, RunSummary
+from ciuic_store.selection import ExportError
 from deepseekjob.cluster import results
 from deepseekjob.cluster.location import RunLocation
 from tests.support import ROOT

@@ -13,10 +13,9 @@ from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import RUN_SCHEME
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.selection import BEST, select_checkpoint
+from ciuic_store.selection import BEST, ExportError, select_checkpoint
 from ciuic_store.snapshots.shard_format import Shard, parse_shard
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import open_remote_folder

@@ -24,7 +24,6 @@ from ciuic_api.training.compatibility import parse_key
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Lora
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
-from ciuic_store.errors import ExportError
 from ciuic_store.manifest import DamagedCheckpointError, Manifest, RunMetadata, convert_strictly
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import (
@@ -34,7 +33,7 @@ from ciuic_store.run_options import (
     open_run,
     stage_export,
 )
-from ciuic_store.selection import hold_checkpoint
+from ciuic_store.selection import ExportError, hold_checkpoint
 from ciuic_store.snapshots.resharding import BUFFER_PREFIX, iter_partitions
 from ciuic_store.snapshots.shard_format import Shard, ShardFormatError, parse_shard
 from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_source_weights
