@@ -14,8 +14,8 @@ from pathlib import Path
 
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.directories import restore
-from ciuic_agent.directories.restore import Downloader, RestoredAutomaticSave, RestorePlan
+from ciuic_agent.directories import restore_plan
+from ciuic_agent.directories.restore_plan import Downloader, RestoredAutomaticSave, RestorePlan
 from ciuic_agent.peers.parts import Holders, PartReader
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive, Listener, Restore, Tier
@@ -54,12 +54,14 @@ def plan_restore(
         raise DamagedCheckpointError("its parts belong to different saves")
     is_here = holders.get(slot) is own
 
-    sizes = restore.plan_automatic_save(config, downloader, checkpoint, slot, "/").files.values()
-    size_bytes = sum(file.version.size_bytes for file in sizes if file.is_needed)
-    root = storage.create_restored_dir(size_bytes, own.get_files_dir(checkpoint) if is_here else None)
+    # The size of the files decides on their directory, so a first plan only measures them.
+    draft = restore_plan.plan_automatic_save(config, downloader, checkpoint, slot, "/")
+    size_bytes = sum(file.version.size_bytes for file in draft.files.values() if file.is_needed)
+    own_dir = own.get_files_dir(checkpoint) if is_here else None
+    root = storage.create_restored_dir(size_bytes, own_dir)
     if root is None:
         raise DamagedCheckpointError(f"neither the memory nor the disk has room for its {format_bytes(size_bytes)}")
-    plan = confine(restore.plan_automatic_save(config, downloader, checkpoint, slot, str(root)))
+    plan = confine(restore_plan.plan_automatic_save(config, downloader, checkpoint, slot, str(root)))
 
     def fetch() -> None:
         shutil.rmtree(root, ignore_errors=True)  # An earlier try may have been interrupted.
@@ -69,9 +71,16 @@ def plan_restore(
                 own.verify(checkpoint)
             elif is_in_pods and list_missing({slot: own}, checkpoint):
                 own.receive(downloader.open(checkpoint), slot, persist=parts.summaries[slot].persist)
-            _place_files(plan, own.get_files_dir(checkpoint) if is_here or is_in_pods else None, downloader)
-        origin = "a peer" if is_in_pods else "the store"
-        origin = "this pod" if is_here else origin
+            local_plan = plan
+            if is_here or is_in_pods:
+                local_plan = _use_own_files(plan, own.get_files_dir(checkpoint))
+            restore_plan.place_files(local_plan, downloader)
+        if is_here:
+            origin = "this pod"
+        elif is_in_pods:
+            origin = "a peer"
+        else:
+            origin = "the store"
         logger.info(
             "restored the automatic save %s (%s) from %s to %s", checkpoint, format_bytes(size_bytes), origin, root
         )
@@ -79,15 +88,17 @@ def plan_restore(
     return RestoredAutomaticSave(plan, downloader, fetch)
 
 
-def _place_files(plan: RestorePlan, own_dir: Path | None, downloader: Downloader) -> None:
+def _use_own_files(plan: RestorePlan, own_dir: Path) -> RestorePlan:
+    """Return a plan that takes this pod's own files from its tier instead of downloading them."""
     files = dict(plan.files)
     for path, file in plan.files.items():
-        if file.is_own and own_dir is not None:
+        if file.is_own:
             files[path] = replace(file, copy=own_dir / Path(path).relative_to(plan.root))
-    restore.place_files(replace(plan, files=files), downloader)
+    return replace(plan, files=files)
 
 
 def _locate_parts(wanted: Restore, storage: AutomaticSaveStorage, own_slot: int) -> Holders:
+    """Return the place of each slot's part. A tier of this pod is preferred to the pod that the operator has named."""
     holders: dict[int, PartTier | Listener | None] = {slot: item.listener for slot, item in enumerate(wanted.holders)}
     for tiers in (storage.get_replica_tiers((own_slot - 1) % storage.nodes), storage.get_tiers(own_slot)):
         if wanted.checkpoint in list_snapshots(tiers):

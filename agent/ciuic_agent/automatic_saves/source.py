@@ -32,7 +32,7 @@ import msgspec
 
 from ciuic.ipc.attempt_directory import Fact, read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
-from ciuic.ipc.save_requests import AutomaticSave
+from ciuic.ipc.save_requests import AutomaticSave, SaverState
 from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import (
@@ -45,7 +45,7 @@ from ciuic_agent.checkpoints.source import (
 from ciuic_agent.directories.confinement import PathSigner
 from ciuic_agent.directories.processes import ProcessObserver
 from ciuic_agent.directories.requests import SaveRequester, read_savers
-from ciuic_agent.directories.restore import Downloader, RestoredAutomaticSave
+from ciuic_agent.directories.restore_plan import Downloader, RestoredAutomaticSave
 from ciuic_agent.directories.resume import limit_digests
 from ciuic_agent.directories.source import DirectoryCheckpoints
 from ciuic_agent.ranks.ray_cluster import has_ray_node
@@ -96,8 +96,15 @@ class _Attempt:
     has_exited: bool = False
     is_final: bool = False
 
+    @property
+    def may_save(self) -> bool:
+        """Whether the ranks have been started, and their last save has yet to be taken."""
+        return self.directory is not None and not self.is_final
+
 
 class ScriptSource(CheckpointSource):
+    """Combines the automatic saves, which are in the tiers of the base class, with the script's own `DirectoryCheckpoints`."""
+
     has_bounded_backlog = False
 
     def __init__(
@@ -134,7 +141,9 @@ class ScriptSource(CheckpointSource):
 
     def _find_tiers(self) -> Tiers:
         slot = self._get_slot()
-        return {} if slot == SPARE else self._storage.get_tiers(slot)
+        if slot == SPARE:
+            return {}
+        return self._storage.get_tiers(slot)
 
     def _find_replica_tiers(self) -> Tiers:
         slot = self._get_slot()
@@ -147,21 +156,24 @@ class ScriptSource(CheckpointSource):
     def _poll_forever(self) -> None:
         while True:
             with self._lock:
-                if (attempt := self._attempt) is not None and attempt.directory is not None and not attempt.is_final:
-                    self._poll(attempt, attempt.directory)
+                attempt = self._attempt
+                if attempt is not None and attempt.may_save:
+                    self._poll(attempt)
             self._worker.sleep(POLL_SECONDS)
 
-    def _poll(self, attempt: _Attempt, directory: Path) -> None:
-        has_exited, states = attempt.has_exited, [record.saver for record in read_savers(directory)]
+    def _poll(self, attempt: _Attempt) -> None:
+        """Take the automatic saves that the ranks have reported, and tell them where to write the next one."""
+        directory, has_exited = attempt.directory, attempt.has_exited
+        assert directory is not None
+        states = [record.saver for record in read_savers(directory)]
+        reported = [state.automatic for state in states if state.automatic]
         try:
-            saves = {
-                state.automatic for state in states if state.automatic and state.automatic.step not in attempt.steps
-            }
+            saves = {save for save in reported if save.step not in attempt.steps}
             if attempt.has_restored_files and (saves or has_exited or self._has_loaded()):
                 self._storage.delete_restored()
                 attempt.has_restored_files = False
             for save in sorted(saves, key=lambda save: save.step):
-                if save.step not in attempt.steps:
+                if save.step not in attempt.steps:  # Each rank reports the same save.
                     attempt.steps = [*attempt.steps, save.step][-MAX_REMEMBERED_STEPS:]
                     self._take(attempt, directory, save)
             self._drop_collisions()
@@ -170,18 +182,22 @@ class ScriptSource(CheckpointSource):
             attempt.is_final = has_exited
         if has_exited:
             self._storage.delete_incoming()
-            return
-        if not self._config.save_overhead_fraction or attempt.is_fetching:  # The part must stay where it is.
-            return
-        self._storage.yield_to_job()
+        elif self._config.save_overhead_fraction and not attempt.is_fetching:  # A fetched part must stay where it is.
+            self._storage.yield_to_job()
+            place = self._choose_place(directory, states)
+            self._requester.automatic_directory = place if isinstance(place, Path) else None
+            self._requester.automatic_obstacle = place if isinstance(place, Finding) else attempt.error
+
+    def _choose_place(self, attempt_dir: Path, states: Sequence[SaverState]) -> Path | Finding | None:
+        """Return the directory for the next automatic save, the reason why there is none, or None if it must wait."""
         estimates = [state.estimated_bytes for state in states if state.estimated_bytes is not None]
-        place: Path | Finding | None = None
-        if estimates and self._config.nodes > 1 and has_ray_node(directory):
-            place = RAY_ON_SEVERAL_PODS
-        elif estimates and self._uploading not in list_snapshots(self._get_tiers())[1:]:  # A save would replace it.
-            place = self._storage.choose_incoming_dir(max(0, sum(estimates)), has_own_save=bool(self._own.list_local()))
-        self._requester.automatic_directory = place if isinstance(place, Path) else None
-        self._requester.automatic_obstacle = place if isinstance(place, Finding) else attempt.error
+        if not estimates:
+            return None
+        if self._config.nodes > 1 and has_ray_node(attempt_dir):
+            return RAY_ON_SEVERAL_PODS
+        if self._uploading in list_snapshots(self._get_tiers())[1:]:
+            return None  # A save would replace the part that is being uploaded.
+        return self._storage.choose_incoming_dir(max(0, sum(estimates)), has_own_save=bool(self._own.list_local()))
 
     def _has_loaded(self) -> bool:
         """Return whether the framework has begun its loop and made a step. A step alone may be part of the loading."""
@@ -189,6 +205,7 @@ class ScriptSource(CheckpointSource):
         return evidence is not None and evidence.has_continued and bool(evidence.first_steps)
 
     def _take(self, attempt: _Attempt, attempt_dir: Path, save: AutomaticSave) -> None:
+        """Move a finished save into this pod's tier. An error is reported, and only loses this save."""
         directory = Path(save.directory)
         if not self._storage.is_incoming(directory):
             return
@@ -205,14 +222,14 @@ class ScriptSource(CheckpointSource):
             shutil.rmtree(directory, ignore_errors=True)
 
     def _describe(self, attempt: _Attempt, attempt_dir: Path, save: AutomaticSave) -> Part:
-        """Raises ValueError if the save could not be restored."""
+        """Return the signed record of this pod's part of a save. Raises ValueError if the save could not be restored."""
         root = Path(save.directory).resolve()
         name = Path(save.path).resolve().relative_to(root)
         briefing = read_instruction(attempt_dir, Briefing)
         processes = ProcessObserver(attempt_dir, self._config.ranks_per_node)
         processes.refresh()
-        known = (*(briefing.stages if briefing else ()), *processes.list_stages())
-        saves = (record.saver.automatic for record in read_savers(attempt_dir))
+        restored_stages = briefing.stages if briefing else ()
+        digests = [other.digest for other in _read_reported(attempt_dir) if other.step == save.step and other.digest]
         part = Part(
             checkpoint=CheckpointId(save.step, attempt.number),
             root=str(root),
@@ -221,10 +238,10 @@ class ScriptSource(CheckpointSource):
             files=list_versions(root),
             world_size=self._config.nodes * self._config.ranks_per_node,
             has_moving_workers=processes.uses_ray,
-            stages=_list_stages(known, save, str(root / name)),
+            stages=_list_stages([*restored_stages, *processes.list_stages()], save, str(root / name)),
             is_confirmed=True,
             saved_step=save.step,
-            digests=limit_digests(item.digest for item in saves if item and item.step == save.step and item.digest),
+            digests=limit_digests(digests),
             is_automatic=True,
             base=next(iter(self._own.list_local()), attempt.base),
         )
@@ -235,10 +252,11 @@ class ScriptSource(CheckpointSource):
         attempt = self._attempt
         if attempt is None or attempt.directory is None:
             return False
-        reported = (record.saver.automatic.step for record in read_savers(attempt.directory) if record.saver.automatic)
+        reported = [save.step for save in _read_reported(attempt.directory)]
         return step in (*reported, *attempt.steps, attempt.restored_step)
 
     def _drop_collisions(self) -> None:
+        """Discard the automatic saves whose ID one of the script's own saves has."""
         own = set(self._own.list_local())
         for tiers in (self._get_tiers(), self._get_replica_tiers()):
             discard_parts(tiers, lambda checkpoint: checkpoint not in own)
@@ -247,10 +265,10 @@ class ScriptSource(CheckpointSource):
         """Take the last save of the previous attempt."""
         with self._lock:
             attempt = self._attempt
-            if attempt is not None and attempt.directory is not None and not attempt.is_final:
+            if attempt is not None and attempt.may_save:
                 attempt.has_exited = True
                 try:
-                    self._poll(attempt, attempt.directory)
+                    self._poll(attempt)
                 except Exception:  # It must not hide the script's own checkpoints.
                     logger.exception("cannot take the last automatic save")
             self._requester.automatic_directory = None
@@ -273,6 +291,7 @@ class ScriptSource(CheckpointSource):
         return self.list_local()
 
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
+        """Restore the checkpoint that the operator has selected: one of the script's own, an automatic save or none."""
         self._finish_attempt()
         self._storage.delete_incoming()
         self._storage.sweep()
@@ -288,6 +307,7 @@ class ScriptSource(CheckpointSource):
     def _prepare_automatic_save(
         self, directive: Directive, checkpoint: CheckpointId, base: CheckpointId | None, is_needed: Callable[[], bool]
     ) -> _Attempt:
+        """Plan the restore of an automatic save, and restore its base. Only an earlier stage makes the base indispensable."""
         if self._restored is None or self._restored[0] != directive.attempt:
             self._restored = directive.attempt, self._restore(directive, is_needed)
         automatic = self._restored[1]
@@ -326,6 +346,7 @@ class ScriptSource(CheckpointSource):
             return plan_restore(self._config, self._storage, directive, downloader, confine)
 
     def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
+        """Fetch the files of an automatic save while the ranks initialize. They wait for the fact to be cleared."""
         current = self._attempt
         if current is None or not current.is_fetching or self._restored is None:
             return
@@ -399,7 +420,7 @@ class ScriptSource(CheckpointSource):
 
     def is_settled(self) -> bool:
         attempt = self._attempt
-        return self._own.is_settled() and (attempt is None or attempt.directory is None or attempt.is_final)
+        return self._own.is_settled() and (attempt is None or not attempt.may_save)
 
     @contextmanager
     def open_upload(
@@ -432,13 +453,16 @@ def _writing_files() -> Iterator[None]:
         raise DamagedCheckpointError(f"its files cannot be written: {error}") from error
 
 
+def _read_reported(attempt_dir: Path) -> list[AutomaticSave]:
+    """Return the last automatic save of each process that has made one."""
+    return [record.saver.automatic for record in read_savers(attempt_dir) if record.saver.automatic]
+
+
 def _list_stages(known: Sequence[TrainingStage], save: AutomaticSave, path: str) -> tuple[TrainingStage, ...]:
     """Return the stages up to that of a save. Only that one has a checkpoint, because the base has those of the others."""
     stages = {stage.identity: replace(stage, checkpoint=None, step=stage.offset) for stage in known}
     if save.stage not in stages:
         raise ValueError("it belongs to no training stage")
     current = replace(stages.pop(save.stage), checkpoint=path, step=save.step)
-    earlier = sorted(
-        (stage for stage in stages.values() if stage.offset < current.offset), key=lambda stage: stage.offset
-    )
-    return (*earlier, current)
+    earlier = [stage for stage in stages.values() if stage.offset < current.offset]
+    return (*sorted(earlier, key=lambda stage: stage.offset), current)

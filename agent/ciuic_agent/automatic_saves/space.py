@@ -112,7 +112,8 @@ class Gauge:
             ),
             self._measure_volume(Medium.MEMORY, "the memory volume", 0.0, "remove its sizeLimit from spec.podTemplate"),
         ]
-        if limit_bytes := min(filter(None, (stats.limit_bytes, self._config.memory_limit_bytes)), default=0):
+        limit_bytes = min(filter(None, (stats.limit_bytes, self._config.memory_limit_bytes)), default=0)
+        if limit_bytes:
             is_unsafe = self._has_overflowed or not stats.used_bytes
             limit = Limit(
                 name="the memory limit",
@@ -143,12 +144,11 @@ class Gauge:
         """Add up the files that count as ephemeral storage. Those of the image are older than the agent and do not count."""
         now = time.monotonic()
         if self._disk_scanned_at is None or now - self._disk_scanned_at > DISK_SCAN_SECONDS:
-            sizes = {
-                (status.st_dev, status.st_ino): status.st_blocks * 512
-                for path in self._config.volume_limits
-                for status in _stat_files(Path(path))
-                if path != "/" or status.st_ctime_ns >= self._started_ns
-            }
+            sizes = {}
+            for path in self._config.volume_limits:
+                for status in _stat_files(Path(path)):
+                    if path != "/" or status.st_ctime_ns >= self._started_ns:
+                        sizes[status.st_dev, status.st_ino] = status.st_blocks * 512
             self._peak_disk_bytes, self._disk_scanned_at = max(self._peak_disk_bytes, sum(sizes.values())), now
         return self._peak_disk_bytes
 
@@ -171,7 +171,9 @@ def count_used_bytes(directory: Path) -> int:
 
 def _stat_files(root: Path) -> Iterator[os.stat_result]:
     """Yield the status of each file below a directory. Other mounts are not touched, because a network volume can block."""
-    mounts = {partition.mountpoint for partition in psutil.disk_partitions(all=True)} if root == Path("/") else set()
+    mounts = set()
+    if root == Path("/"):
+        mounts = {partition.mountpoint for partition in psutil.disk_partitions(all=True)}
     directories = [str(root)]
     while directories:
         with suppress(OSError), os.scandir(directories.pop()) as entries:

@@ -35,8 +35,9 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
 
     def verify_root(self, signer: PathSigner) -> str | None:
         """Return the discovered directory if an agent has announced it, and not just anyone who can write to the store."""
-        root = self.discovered_root
-        return root if root and signer.verify(self.root_signature, root) else None
+        if self.discovered_root and signer.verify(self.root_signature, self.discovered_root):
+            return self.discovered_root
+        return None
 
 
 class Announcer:
@@ -61,6 +62,11 @@ class Announcer:
     @property
     def is_published(self) -> bool:
         return self._repository is None or self._published == self._outgoing
+
+    def get_incoming(self, attempt: int) -> Announcement:
+        """Return the last announcement that was received, or an empty one if that belongs to another attempt."""
+        incoming = self.incoming
+        return incoming if incoming.attempt == attempt else Announcement()
 
     def receive(self, attempt: int) -> None:
         """Update `incoming` if the store has an announcement for the attempt and is reachable."""

@@ -10,16 +10,17 @@ and the outputs of earlier stages are therefore restored without any knowledge o
 A *passive* file never makes or delays a save: one that grows by appending, a database, an image, or one that stays open.
 """
 
+import enum
 import math
 import os
 from collections import Counter
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Container, Iterable, Mapping, Set
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from ciuic.ipc.checkpoint_directory import mask_timestamps
 from ciuic_agent.directories.contents import Content, FileReader, Kind
-from ciuic_agent.directories.names import find_match, is_pointer, is_within
+from ciuic_agent.directories.names import find_match, is_pointer, is_within, is_within_any
 from ciuic_agent.directories.series import Name, SeriesCatalog, get_template
 from ciuic_store.archive import FileVersion, SeriesEvidence
 
@@ -37,6 +38,36 @@ STREAM_BYTES_PER_SECOND = 1 << 20
 
 Listing = Mapping[str, FileVersion]
 """The version of each file by absolute path."""
+
+
+def pick_files(files: Listing, paths: Iterable[str]) -> dict[str, FileVersion]:
+    """Return those of the files that have one of these paths."""
+    return {path: files[path] for path in paths if path in files}
+
+
+def omit_files(files: Listing, paths: Container[str]) -> dict[str, FileVersion]:
+    """Return those of the files that have none of these paths."""
+    return {path: version for path, version in files.items() if path not in paths}
+
+
+def select_unchanged(files: Listing, current: Listing) -> dict[str, FileVersion]:
+    """Return those of the files that have the same version in `current`."""
+    return {path: version for path, version in files.items() if current.get(path) == version}
+
+
+def list_written_since(files: Listing, since_ns: float) -> set[str]:
+    """Return the files that were modified at or after a time, and all links, because their time is unknown."""
+    return {path for path, version in files.items() if version.link or version.modified_ns >= since_ns}
+
+
+class Shape(enum.Enum):
+    """The result of comparing the files of a save with those of the previous one."""
+
+    SAME = enum.auto()
+    INCOMPLETE = enum.auto()
+    """The save lacks some files that the previous one had."""
+    NEW = enum.auto()
+    """The save is the first of its kind."""
 
 
 class Writers(NamedTuple):
@@ -75,7 +106,7 @@ class _History:
 
 
 class ChangeTracker:
-    """The changes of one attempt on one volume. Pass each scan to `observe`, and each secured save to `accept`."""
+    """The changes of one attempt on one volume. Pass each scan to `observe`, and each staged save to `accept`."""
 
     def __init__(self, reader: FileReader, pattern: str | None = None) -> None:
         """`pattern` is `checkpoint.pattern`. Only the files that it matches can then be main files."""
@@ -133,6 +164,7 @@ class ChangeTracker:
         )
 
     def _split(self, path: str) -> tuple[str, str]:
+        """Return the innermost watched directory that contains a path, and the path relative to it."""
         root = max((root for root in self._roots if is_within(path, root)), key=len, default="")
         return root, path[len(root) + 1 :]
 
@@ -145,8 +177,10 @@ class ChangeTracker:
 
     def find_named_entry(self, path: str) -> str | None:
         """Return the file or directory around a path that `checkpoint.pattern` matches."""
+        if not self.pattern:
+            return None
         root, relative = self._split(path)
-        match = find_match(relative, [self.pattern]) if self.pattern else None
+        match = find_match(relative, [self.pattern])
         return f"{root}/{match}" if match else None
 
     def get_kind(self, path: str) -> Kind:
@@ -162,47 +196,53 @@ class ChangeTracker:
     def list_patterns(self, paths: Iterable[str]) -> set[str]:
         return {self.parse(path).pattern for path in paths}
 
+    def repeats_main(self, paths: Iterable[str]) -> bool:
+        """Return whether one of the files has the pattern of a main file of the previous save."""
+        return not self.list_patterns(paths).isdisjoint(self.list_patterns(self.main))
+
     # --- Scans ---
 
     def observe(self, listing: Listing, writers: Writers, now: float) -> None:
-        """Record a scan."""
+        """Record a scan: learn from the names of new files, classify the changed ones, and note which have come to rest."""
         touched = {path: version for path, version in listing.items() if self._known.get(path) != version}
         created = {path for path in touched if path not in self._known and path not in self._histories}
         self._histories = {path: history for path, history in self._histories.items() if path in listing}
-        self._learn_series(created, SeriesEvidence.PAUSE if writers.steps is None else SeriesEvidence.TRAINING)
+        self._learn_series(created, writers)
         for path, version in touched.items():
             self._follow_file(path, version, writers, now)
-        self.passive = {path: version for path, version in touched.items() if self._is_passive(path)}
-        changes = {path: version for path, version in touched.items() if path not in self.passive}
+
+        self.passive = pick_files(touched, filter(self._is_passive, touched))
+        changes = omit_files(touched, self.passive)
         candidates = (changes.keys() | self.changes.keys()) - self.passive.keys()
-        moved = {path for path in candidates if changes.get(path) != self.changes.get(path)}
+        changed_since_scan = {path for path in candidates if changes.get(path) != self.changes.get(path)}
         self.listing, self.changes, self._open_files = listing, changes, writers.open_files
-        self.closed = {path: version for path, version in self.closed.items() if path not in self.passive}
-        if self._has_next_save_begun(moved, created & changes.keys()):
+
+        self.closed = omit_files(self.closed, self.passive)
+        if changed_since_scan and self._has_next_save_begun(changed_since_scan, created & changes.keys()):
             self._learn_from_closed_files()
-        self.is_settled = moved <= self._list_noisy()
+        self.is_settled = changed_since_scan <= self._list_noisy()
         if not self.is_settled:
             self.changed_at = now
         if not writers.was_killed:
-            self.closed = {path: version for path, version in self.changes.items() if path not in writers.open_files}
+            self.closed = self.list_finished()
 
-    def _learn_series(self, created: Set[str], evidence: SeriesEvidence) -> None:
-        # One file of each template is enough, however many ranks there are.
-        examples = {
-            get_template(relative): relative for relative in sorted(map(self.relativize, created), reverse=True)
-        }
-        for template, relative in examples.items():
+    def _learn_series(self, created: Set[str], writers: Writers) -> None:
+        """Compare new files with the previous save. One file of each template is enough, however many ranks there are."""
+        evidence = SeriesEvidence.PAUSE if writers.steps is None else SeriesEvidence.TRAINING
+        paths = sorted(map(self.relativize, created), reverse=True)
+        examples = {get_template(path): path for path in paths}
+        for template, path in examples.items():
             if template not in self._rewritten_templates:
-                self.catalog.compare(relative, self._earlier.get(template, ()), evidence)
+                self.catalog.compare(path, self._earlier.get(template, ()), evidence)
 
     def learn_step(self, paths: Iterable[str], steps: range) -> None:
         """Learn which number of a save is its step. In a path that the previous save had too, one matches only by chance."""
         repeated = set(map(mask_timestamps, self.saved))
-        self.catalog.learn_step(
-            [self.relativize(path) for path in paths if mask_timestamps(path) not in repeated], steps
-        )
+        new = [self.relativize(path) for path in paths if mask_timestamps(path) not in repeated]
+        self.catalog.learn_step(new, steps)
 
     def _follow_file(self, path: str, version: FileVersion, writers: Writers, now: float) -> None:
+        """Update the history of a file that differs from the previous checkpoint."""
         history, is_open = self._histories.get(path), path in writers.open_files
         has_grown = False
         if history is not None and history.version == version:
@@ -213,7 +253,8 @@ class ChangeTracker:
         if writers.has_ended:
             history.is_stream |= has_grown and history.content.kind is Kind.LINES
         elif is_open or has_grown:
-            history.busy_since = history.busy_since or _BusyStart(now, version.size_bytes, (writers.steps or (0, 0))[1])
+            _, highest_step = writers.steps or (0, 0)
+            history.busy_since = history.busy_since or _BusyStart(now, version.size_bytes, highest_step)
             history.is_stream = self._is_stream(path, history, writers, now)
         elif writers.is_probed:
             history.busy_since, history.is_stream = None, False
@@ -230,7 +271,8 @@ class ChangeTracker:
         old_bytes = before.version.size_bytes
         has_grown = version.size_bytes > old_bytes and self.reader.read_sample(path, old_bytes) == before.sample
         was_finished = old_bytes > 0 and (before.has_rested or self._known.get(path) == before.version)
-        history.streak = 1 if was_finished else before.streak + 1
+        if not was_finished:
+            history.streak = before.streak + 1
         history.is_rewritten = before.is_rewritten
         history.busy_since, history.is_stream = before.busy_since, before.is_stream
         if has_grown:
@@ -240,23 +282,27 @@ class ChangeTracker:
         return history, has_grown
 
     def _note_rewrite(self, path: str, history: _History) -> None:
+        """Record that a file was replaced, which shows that the numbers in its path do not count saves."""
         history.is_rewritten = True
-        relative = self.relativize(path)
         is_side_file = self.parse(path).entry != path and history.version.size_bytes and path not in self.main
-        if not (is_side_file and history.content.kind in (Kind.JSON, Kind.LINES)):  # Such as a metric in an old save.
-            self._rewritten_templates.add(get_template(relative))
-            self.catalog.forget(relative)
+        if is_side_file and history.content.kind in (Kind.JSON, Kind.LINES):
+            return  # A script may update a metric in an old save.
+        relative = self.relativize(path)
+        self._rewritten_templates.add(get_template(relative))
+        self.catalog.forget(relative)
 
     def _is_stream(self, path: str, history: _History, writers: Writers, now: float) -> bool:
+        """Return whether a file that is open or growing is a log, and no save in progress."""
         start = history.busy_since
-        if start is None or self.find_named_entry(path) or self.parse(path).pattern in self.list_patterns(self.main):
+        if start is None or self.find_named_entry(path) or self.repeats_main([path]):
             return False
         if history.content.kind is Kind.LINES:
             return True
         has_stepped = writers.steps is not None and writers.steps[0] > start.step
+        needed_seconds = STREAM_SECONDS_AFTER_STEP if has_stepped else STREAM_SECONDS
         busy_seconds = now - start.at
         is_slow = history.version.size_bytes - start.size_bytes < STREAM_BYTES_PER_SECOND * busy_seconds
-        return is_slow and busy_seconds >= (STREAM_SECONDS_AFTER_STEP if has_stepped else STREAM_SECONDS)
+        return is_slow and busy_seconds >= needed_seconds
 
     def _is_passive(self, path: str) -> bool:
         history = self._histories[path]
@@ -283,24 +329,24 @@ class ChangeTracker:
             by_template.setdefault(get_template(relative), set()).add(relative)
         self._earlier |= by_template
 
-    def _has_next_save_begun(self, moved: Set[str], created: Set[str]) -> bool:
-        main = self.select_main(self.closed) if moved else {}
+    def _has_next_save_begun(self, changed: Set[str], created: Set[str]) -> bool:
+        """Return whether the latest changes follow the closed main files in their series, or overwrite one of them."""
+        main = self.select_main(self.closed)
         names = [self.parse(path) for path in main if self.is_numbered(path)]
         if names:
-            numbers = {(name.series, name.number) for name in names}
             series = {name.series for name in names}
-            return any(
-                name.series in series and (name.series, name.number) not in numbers for name in map(self.parse, created)
-            )
-        rewritten = (self._histories[path] for path in moved & main.keys() & self.changes.keys())
-        return any(history.is_rewritten and history.streak == 1 for history in rewritten)
+            entries = {(name.series, name.number) for name in names}
+            new_names = map(self.parse, created)
+            return any(name.series in series and (name.series, name.number) not in entries for name in new_names)
+        histories = [self._histories[path] for path in changed & main.keys() & self.changes.keys()]
+        return any(history.is_rewritten and history.streak == 1 for history in histories)
 
     def _learn_from_closed_files(self) -> None:
         """Take the shape from a save that has ended before anything showed that it was complete."""
-        ended = {path: self.closed[path] for path in self.select_save(self.closed)}
-        if not self.main or self.list_patterns(self.main) & self.list_patterns(ended):
+        ended = pick_files(self.closed, self.select_save(self.closed))
+        if not self.main or self.repeats_main(ended):
             self._shape, self.is_repeated = self._measure_shape(ended), True
-        intact = {path: version for path, version in self.closed.items() if self.changes.get(path) == version}
+        intact = select_unchanged(self.closed, self.changes)
         if ended.keys() <= intact.keys() and any(map(self.is_numbered, ended)):
             self.superseded = intact
         self.absorb(intact)
@@ -310,8 +356,8 @@ class ChangeTracker:
         """Stop treating files as changes. The next checkpoint carries them unless they are replaced."""
         self._known |= files
         self.files |= files
-        self.changes = {path: version for path, version in self.changes.items() if path not in files}
-        self.closed = {path: version for path, version in self.closed.items() if path in self.changes}
+        self.changes = omit_files(self.changes, files)
+        self.closed = pick_files(self.closed, self.changes)
         self.mark_boundary(files)
 
     def list_state(self) -> set[str]:
@@ -320,7 +366,7 @@ class ChangeTracker:
 
     def list_finished(self) -> dict[str, FileVersion]:
         """Return the changed files that are not open."""
-        return {path: version for path, version in self.changes.items() if path not in self._open_files}
+        return omit_files(self.changes, self._open_files)
 
     def list_newer(self, number: int | None) -> set[str]:
         """Return the changed files that belong to a later save than the one with this number."""
@@ -330,19 +376,18 @@ class ChangeTracker:
 
     def is_emptied(self, path: str) -> bool:
         """Return whether a file has been truncated for a write that has not happened."""
-        version, before = self.listing[path], self._known.get(path)
-        had_content = is_pointer(path) if before is None else before.size_bytes > 0
-        return had_content and version.size_bytes == 0 and not version.link
+        version = self.listing[path]
+        if version.size_bytes or version.link:
+            return False
+        if path in self._known:
+            return self._known[path].size_bytes > 0
+        return is_pointer(path)
 
     def has_usual_size(self, path: str) -> bool:
         """Return whether a file is at least as large as those of the same pattern in the previous save."""
-        pattern = self.parse(path).pattern
-        earlier = (
-            version
-            for item, version in self.files.items()
-            if item in self.saved and self.parse(item).pattern == pattern
-        )
-        return self.listing[path].size_bytes >= max((version.size_bytes for version in earlier), default=math.inf)
+        pattern, previous = self.parse(path).pattern, pick_files(self.files, self.saved)
+        sizes = [version.size_bytes for other, version in previous.items() if self.parse(other).pattern == pattern]
+        return self.listing[path].size_bytes >= max(sizes, default=math.inf)
 
     # --- Saves and checkpoints ---
 
@@ -351,6 +396,7 @@ class ChangeTracker:
         data = {path for path, version in files.items() if version.size_bytes and not is_pointer(path)}
         if self.pattern is not None:
             data = set(filter(self.find_named_entry, data))
+        # Each preference applies only if it leaves a file.
         data = {path for path in data if self.get_kind(path) is Kind.BINARY} or data
         data = {path for path in data if self.get_kind(path) is not Kind.LINES} or data
         data = {path for path in data if not _is_best(path)} or data
@@ -365,12 +411,8 @@ class ChangeTracker:
             return set()
         leading = list(filter(self.is_numbered, main)) or list(main)
         began_ns = min(main[path].modified_ns for path in leading) - SAVE_LEAD_NS
-        folders = {self.parse(path).entry for path in leading}
-        return {
-            path
-            for path, version in newest.items()
-            if version.link or version.modified_ns >= began_ns or self.parse(path).entry in folders
-        }
+        entries = {self.parse(path).entry for path in leading}
+        return list_written_since(newest, began_ns) | {path for path in newest if self.parse(path).entry in entries}
 
     def _drop_older_entries(self, files: Listing, evidence: SeriesEvidence) -> dict[str, FileVersion]:
         """Keep only the most recently written number of each series for which there is this much evidence."""
@@ -379,98 +421,102 @@ class ChangeTracker:
         for path, name in names.items():
             candidate = files[path].modified_ns // SAVE_LEAD_NS, name.number
             newest[name.series] = max(candidate, newest.get(name.series, candidate))
-        return {
-            path: files[path]
-            for path, name in names.items()
-            if name.evidence < evidence or name.number == newest[name.series][1]
-        }
+        older = set()
+        for path, name in names.items():
+            _, newest_number = newest[name.series]
+            if name.evidence >= evidence and name.number != newest_number:
+                older.add(path)
+        return omit_files(files, older)
 
     def _measure_shape(self, files: Listing) -> set[str]:
         """Return the main files and those that came after them, which a save in progress may lack."""
         main = self.select_main(files)
         began_ns = min((version.modified_ns for version in main.values()), default=0)
-        trailing = {path for path, version in files.items() if version.link or version.modified_ns >= began_ns}
         shape = set(main)
-        for path in trailing - self.passive.keys() - self._list_noisy():
+        for path in list_written_since(files, began_ns) - self.passive.keys() - self._list_noisy():
             may_be_log = self.get_kind(path) is Kind.LINES and not (is_pointer(path) or self.is_numbered(path))
             if not (may_be_log or _is_best(path)):
                 shape.add(path)
         return shape
 
-    def compare_shape(self, selected: Set[str]) -> bool | None:
-        """Return whether a save has all files of the previous one, or None if it is the first of its kind."""
+    def compare_shape(self, selected: Set[str]) -> Shape:
+        """Compare the files of a save with those of the previous one."""
         if self._shape is None:
-            return None
+            return Shape.NEW
         names = [self.parse(path) for path in selected]
         expected = Counter(self.parse(path).pattern for path in self._shape)
         missing = expected - Counter(name.pattern for name in names)
-        if missing.keys() <= self.list_patterns(self.passive if missing else ()) - self.list_patterns(self.main):
-            return True
+        # A file of the previous save may have turned out to be a log.
+        if not missing or missing.keys() <= self.list_patterns(self.passive) - self.list_patterns(self.main):
+            return Shape.SAME
         series = {name.series for name in names}
-        is_related = any(is_within(pattern, item) for pattern in expected for item in series)
-        return False if is_related or not selected else None
+        if not selected or any(is_within_any(pattern, series) for pattern in expected):
+            return Shape.INCOMPLETE
+        return Shape.NEW
 
     def compose(
-        self, saved: Set[str], consumed: Listing, kept: Iterable[str], *, is_training_state: bool
+        self, saved: Set[str], consumed: Listing, kept: tuple[str, ...], *, is_training_state: bool
     ) -> dict[str, FileVersion]:
         """Return the files of the checkpoint that a save completes.
 
         `consumed` are all changes that it accounts for. `kept` are older checkpoints that it must include too. Training
         state does without logs. Other state may refer to them, as an offset refers to a file of results.
         """
-        candidates = {path: version for path, version in self.files.items() if self.listing.get(path) == version}
+        candidates = select_unchanged(self.files, self.listing)
         candidates |= consumed
         if not is_training_state:
             candidates |= self.passive
-        others = {path: candidates[path] for path in candidates.keys() - saved}
-        current = self._drop_older_entries(others, SeriesEvidence.TRAINING)
-        replaced = set()
+        newest = self._drop_older_entries(omit_files(candidates, saved), SeriesEvidence.TRAINING)
+        replaced_series = set()
         for name in map(self.parse, saved):
             # Without a number, the same series means the same path except for a timestamp.
             if name.evidence >= SeriesEvidence.TRAINING or (is_training_state and not name.evidence):
-                replaced.add(name.series)
-        kept = tuple(kept)
+                replaced_series.add(name.series)
 
-        def is_kept(path: str, version: FileVersion) -> bool:
-            # A restored copy of another pod's file may be outdated, unless its name has a number.
-            is_current = path in candidates or self.is_numbered(path)
-            return (
-                any(is_within(path, item) for item in kept) and self._known.get(path, version) == version and is_current
-            )
-
-        return {
-            path: version
-            for path, version in self.listing.items()
-            if path in saved or (path in current and self.parse(path).series not in replaced) or is_kept(path, version)
-        }
+        files = {}
+        for path, version in self.listing.items():
+            if path in saved or (path in newest and self.parse(path).series not in replaced_series):
+                files[path] = version
+            elif is_within_any(path, kept) and self._known.get(path, version) == version:
+                # A restored copy of another pod's file may be outdated, unless its name has a number.
+                is_current = path in candidates or self.is_numbered(path)
+                if is_current:
+                    files[path] = version
+        return files
 
     def choose_name(self, main: Listing, saved: Set[str]) -> str:
         """Return the path that a script must load to resume from a save with these main files."""
         sizes: Counter[str] = Counter()
         for path, version in main.items():
-            entry = self.find_named_entry(path) or (self.parse(path).entry if self.is_numbered(path) else None)
-            if entry is not None:
+            if entry := self.find_named_entry(path):
                 sizes[entry] += version.size_bytes
+            elif self.is_numbered(path):
+                sizes[self.parse(path).entry] += version.size_bytes
         if sizes:
             return max(sizes, key=lambda entry: (self.parse(entry).evidence, sizes[entry], entry))
+        return os.path.commonpath(self._list_loaded_files(main, saved) or self._roots[-1:])
+
+    def _list_loaded_files(self, main: Listing, saved: Set[str]) -> list[str]:
+        """Return the main files of a save and the binary files beside them. Of several hard links, the shortest stays."""
         folders = {path.rpartition("/")[0] for path in main}
-        distinct = {}
-        for path in sorted(saved, key=len, reverse=True):  # Of several hard links, the shortest name stays.
+        by_inode: dict[int | str, str] = {}
+        for path in sorted(saved, key=len, reverse=True):
             folder, _, name = path.rpartition("/")
             is_sibling = folder in folders and self.get_kind(path) is Kind.BINARY and not _is_best(path)
             if (path in main or is_sibling) and not name.startswith("."):
-                history = self._histories.get(path)
-                distinct[(history.content.inode if history else 0) or path] = path
-        return os.path.commonpath(list(distinct.values()) or self._roots[-1:])
+                inode = self._histories[path].content.inode if path in self._histories else 0
+                by_inode[inode or path] = path
+        return list(by_inode.values())
 
     def accept(self, files: Listing, saved: Set[str], consumed: Listing) -> None:
-        """Continue from a checkpoint that was secured or restored."""
-        saved_files = {path: files[path] for path in saved if path in files}
+        """Continue from a checkpoint that was staged or restored. Its save becomes the previous one."""
+        saved_files = pick_files(files, saved)
         self.main = self.select_main(saved_files)
         self._shape = self._measure_shape(saved_files)
         self.absorb(consumed)
-        self._known = {path: version for path, version in self._known.items() if path in self.listing or not consumed}
-        self.files = {path: version for path, version in files.items() if path in saved or path not in self.passive}
+        if consumed:  # A restored checkpoint precedes the first listing.
+            self._known = pick_files(self._known, self.listing)
+        self.files = omit_files(files, self.passive.keys() - saved)
         self.saved, self.superseded = frozenset(saved), {}
         self.mark_boundary(saved)
 

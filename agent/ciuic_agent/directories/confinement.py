@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.checkpoints.source import RestoreRefusedError
-from ciuic_agent.directories.names import is_within
-from ciuic_agent.directories.restore import RestorePlan
+from ciuic_agent.directories.names import is_within_any
+from ciuic_agent.directories.restore_plan import RestorePlan
 from ciuic_store.archive import FileTree, Part
 from ciuic_store.manifest import DamagedCheckpointError
 
@@ -65,7 +65,7 @@ def confine_plan(
     """
     signed = {item for part in plan.parts for item in part.signed_directories.items()}
     trusted = [*known, *(directory for directory, signature in signed if signer.verify(signature, directory))]
-    directories = [stage.directory for stage in plan.stages if stage.directory]
+    directories = plan.list_stage_directories()
     if not is_automatic:
         directories += [plan.root, *plan.list_other_roots()]
     for directory in directories:
@@ -77,40 +77,42 @@ def confine_plan(
             )
     roots = [plan.root] if is_automatic else directories
     for path in (plan.name, *plan.files):
-        if not any(is_within(path, root) for root in roots):
+        if not is_within_any(path, roots):
             raise DamagedCheckpointError(f"its file {path} is outside the checkpoint")
     for path, file in plan.files.items():
-        if f"/{STATE_PREFIX}" in (path if file.version.link else path.rpartition("/")[0]):
+        way = path if file.version.link else path.rpartition("/")[0]  # A link can take the place of a directory.
+        if f"/{STATE_PREFIX}" in way:
             raise DamagedCheckpointError(f"its file {path} is in the agent's own directory")
-    has_links = any(file.version.link for file in plan.files.values())
-    return _drop_unsafe_links(plan, signer, roots) if has_links else plan
+    if any(file.version.link for file in plan.files.values()):
+        return _drop_unsafe_links(plan, signer, roots)
+    return plan
 
 
 def _is_trusted(directory: str, trusted: Sequence[str]) -> bool:
     if not directory.startswith("/") or os.path.normpath(directory) != directory:
         return False
     resolved = os.path.realpath(directory)  # An earlier restore may have put a link on the way.
-    return any(is_within(resolved, root) for root in trusted)
+    return is_within_any(resolved, trusted)
 
 
 def _drop_unsafe_links(plan: RestorePlan, signer: PathSigner, roots: Sequence[str]) -> RestorePlan:
-    signed = {
-        (str(Path(plan.root, name)), version.link)
-        for part in plan.parts
-        for name, version in part.files.items()
-        if version.link and signer.verify(part.signed_links.get(name, ""), name, version.link)
-    }
+    """Leave out the links that lead out of the checkpoint, unless the script had created them."""
+    signed = set()
+    for part in plan.parts:
+        for name, version in part.files.items():
+            if version.link and signer.verify(part.signed_links.get(name, ""), name, version.link):
+                signed.add((str(Path(plan.root, name)), version.link))
     files = dict(plan.files)
     # A directory that held only unsafe links is not created, so the links that lead to it must be checked again.
     while True:
         tree = FileTree({path: file.version for path, file in files.items()})
-        unsafe = [
-            (path, link)
-            for path, file in files.items()
-            if (link := file.version.link)
-            and not tree.is_inner_link(path, roots)
-            and ((path, link) not in signed or tree.is_directory(path))
-        ]
+        unsafe = []
+        for path, file in files.items():
+            link = file.version.link
+            if not link or tree.is_inner_link(path, roots):
+                continue
+            if (path, link) not in signed or tree.is_directory(path):
+                unsafe.append((path, link))
         if not unsafe:
             return dataclasses.replace(plan, files=files)
         for path, link in unsafe:

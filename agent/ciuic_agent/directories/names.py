@@ -23,6 +23,10 @@ def is_within(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory}/")
 
 
+def is_within_any(path: str, directories: Iterable[str]) -> bool:
+    return any(is_within(path, directory) for directory in directories)
+
+
 def is_pointer(path: str) -> bool:
     """Return whether a file only names the newest checkpoint."""
     return any(adapter.pointer_files and re.search(adapter.pointer_files, path) for adapter in ADAPTERS)

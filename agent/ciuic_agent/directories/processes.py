@@ -1,28 +1,38 @@
-"""Observes what this pod's processes do with checkpoints: through the startup hook's records, /proc and inotify.
+"""Observes what this pod's processes do with checkpoints, through the startup hook's records and /proc.
+
+Each process keeps a record in the attempt's directory: the training stages that it has begun, the paths that it has written,
+and the saves that are open or finished. This module merges the records of a pod into the `Activity` from which `saves.py`
+decides. A process that must not overwrite a save before it is staged waits until the agent acknowledges its record.
 
 The hook sees only Python, but most files are opened by C++ or Rust. The kernel therefore answers which files are open for
-writing, and whether a restored file has been read.
+writing.
 """
 
 import os
-from collections import Counter
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-
-from inotify_simple import INotify, flags
+from typing import NamedTuple
 
 from ciuic.ipc import processes
-from ciuic.ipc.checkpoint_directory import Digest, Observations, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import Digest, Observations, Save, Scope, TrainingStage
 from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Progress, ProgressReader, Source
 from ciuic.system import procfs
-from ciuic_agent.directories.saves import Activity, select_newest_save
+from ciuic_agent.directories.saves import Activity, find_step_range, select_newest_save
 from ciuic_agent.ranks.ray_cluster import ClusterProgress, has_ray_node
 
 
+class JobStep(NamedTuple):
+    """The progress of the job according to this pod's workers. `Scan` explains the fields."""
+
+    step: int | None = None
+    counting_origin: int = 0
+    explicit_step: int | None = None
+
+
 class ProcessObserver:
-    """Reads the records that the processes of one attempt keep in its directory."""
+    """Reads the records that the processes of one attempt keep in its directory. Call `refresh` before the other methods."""
 
     def __init__(self, attempt_dir: Path, ranks_per_node: int) -> None:
         self._directory = attempt_dir
@@ -37,9 +47,10 @@ class ProcessObserver:
         self.uses_ray = False
 
     def refresh(self) -> None:
+        """Read the progress and the records again."""
         self._read_progress()  # This comes first, so that the records have everything that has preceded a step.
-        observed = (record for record in processes.read_records(self._directory) if record.checkpoints.updated_at)
-        self._records = sorted(observed, key=lambda record: record.checkpoints.updated_at)
+        records = [record for record in processes.read_records(self._directory) if record.checkpoints.updated_at]
+        self._records = sorted(records, key=lambda record: record.checkpoints.updated_at)
         self.observations = [record.checkpoints for record in self._records]
 
     def _read_progress(self) -> None:
@@ -53,6 +64,8 @@ class ProcessObserver:
                 self._readers[path] = ProgressReader(path)
         self.progress = [reader.read() for reader in self._readers.values()]
 
+    # --- Processes that wait for the agent ---
+
     def count_requests(self) -> int:
         """Return a number that increases whenever a process begins to wait for the agent."""
         return sum(record.request.number for record in self._records)
@@ -60,36 +73,52 @@ class ProcessObserver:
     def has_new_request(self) -> bool:
         """Return whether a process has begun to wait since the last `refresh`. This touches no volume."""
         seen = {(record.pid, record.request.number) for record in self._records}
-        waiting = (record for record in processes.read_records(self._directory) if record.awaits_acknowledgment)
-        return any((record.pid, record.request.number) not in seen for record in waiting)
+        for record in processes.read_records(self._directory):
+            if record.awaits_acknowledgment and (record.pid, record.request.number) not in seen:
+                return True
+        return False
 
     def acknowledge(self, *, except_savers: bool) -> None:
-        """Let the processes continue that were waiting at the last `refresh`."""
+        """Let the processes continue that were waiting at the last `refresh`.
+
+        With `except_savers`, those that have saved keep waiting, because their save has not been staged yet.
+        """
         for record in processes.select_waiting(self._directory, self._records):
             is_held = except_savers and record.checkpoints.save is not None
             if record.awaits_acknowledgment and not is_held:
                 processes.answer(self._directory, record)
 
+    # --- What the processes have reported ---
+
     def list_stages(self) -> list[TrainingStage]:
         """Return the stages that have begun, the most recent one last."""
-        stages = {stage.identity: stage for record in self.observations for stage in record.stages}
-        latest = next((record.stages[-1] for record in reversed(self.observations) if record.stages), None)
-        return sorted(stages.values(), key=lambda stage: (latest is not None and stage == latest, stage.offset))
+        stages, latest = {}, None
+        for record in self.observations:
+            for stage in record.stages:
+                stages[stage.identity] = latest = stage
+        return sorted(stages.values(), key=lambda stage: (stage == latest, stage.offset))
 
     def list_directories(self) -> list[str]:
-        """Return the directories that adapters have named, the most recent one last."""
-        named = [directory for record in self.observations for directory in record.directories]
-        staged = [stage.directory for stage in self.list_stages() if stage.directory]
-        return [directory for directory in dict.fromkeys(staged or named) if directory.startswith("/")]
+        """Return the directories that adapters have named, the most recent one last. Those of stages take precedence."""
+        directories = [stage.directory for stage in self.list_stages() if stage.directory]
+        if not directories:
+            for record in self.observations:
+                directories += record.directories
+        return [directory for directory in dict.fromkeys(directories) if directory.startswith("/")]
 
     def list_claims(self) -> frozenset[str]:
+        """Return the paths that the processes have written. In a discovered directory, the job owns nothing else."""
         return frozenset(path for record in self.observations for path in record.claims)
 
     def list_latest(self) -> list[Observations]:
         """Return the record of each rank's latest process that has trained or saved, and those of other processes."""
-        by_rank = {record.local_rank: record for record in self.observations if record.save or record.stages}
-        others = [record for record in self.observations if record.local_rank is None]
-        return [record for rank, record in by_rank.items() if rank is not None] + others
+        by_rank, others = {}, []
+        for record in self.observations:
+            if record.local_rank is None:
+                others.append(record)
+            elif record.save or record.stages:
+                by_rank[record.local_rank] = record
+        return [*by_rank.values(), *others]
 
     def list_digests(self) -> tuple[tuple[int, Digest], ...]:
         """Return the digest of each process's last save, with the step of that save."""
@@ -97,108 +126,77 @@ class ProcessObserver:
         return tuple((record.save.known_step, record.digest) for record in latest if record.save and record.digest)
 
     def list_stepped(self) -> list[Progress]:
+        """Return the progress of the ranks that have completed a step in this attempt."""
         return [progress for progress in self.progress if progress and progress.step > progress.first_step]
 
-    def measure_step(self, restored_step: int) -> tuple[int | None, int | None]:
-        """Return the job's step, and the same step again if the script itself has reported it."""
-        leader = next(iter(self.list_stepped()), None)
-        if leader is None:
-            return None, None
-        step = leader.step + (restored_step if leader.source is Source.COUNTED else 0)
-        return step, step if leader.source is Source.EXPLICIT else None
+    def measure_step(self, restored_step: int) -> JobStep:
+        """Return the job's step according to the first rank that has one. Counted steps continue from `restored_step`."""
+        stepped = self.list_stepped()
+        if not stepped:
+            return JobStep()
+        first = stepped[0]
+        if first.source is Source.COUNTED:
+            return JobStep(restored_step + first.step, counting_origin=restored_step)
+        if first.source is Source.EXPLICIT:
+            return JobStep(first.step, explicit_step=first.step)
+        return JobStep(first.step)
 
     def describe_activity(self, open_files: frozenset[str], *, has_exited: bool) -> Activity:
-        # A save that a finished process has left open is never continued.
-        active = [record for record in self._records if has_exited or procfs.is_running(record.pid)]
-        saving = [record for record in active if record.checkpoints.open_saves]
+        """Summarize the pod's processes for the decision whether a save is complete.
+
+        While the ranks run, a save that a finished process has left open is ignored, because it is never continued. Once
+        they have all exited, every open save counts as interrupted.
+        """
+        open_saves: set[str] = set()
+        is_saving = is_waiting = False
+        for record in self._records:
+            if not has_exited and not procfs.is_running(record.pid):
+                continue
+            open_saves.update(record.checkpoints.open_saves)
+            if record.awaits_acknowledgment and not has_exited:
+                is_waiting |= record.checkpoints.save is not None
+            elif record.checkpoints.open_saves:
+                is_saving = True
+
         latest = self.list_latest()
+        saves = [record.save for record in latest if record.save]
         steps = [progress.step for progress in self.list_stepped()]
-        readers = self._cluster.readers if self.uses_ray else self._readers
-        counters = [reader.read_activity().forward_passes for reader in readers.values()]
-        has_other_loop = any(progress.source is not Source.FRAMEWORK for progress in self.list_stepped())
-        has_other_loop |= any(record.save.scope is Scope.FILES and record.save.step for record in latest if record.save)
         return Activity(
             open_files=open_files,
-            open_saves=frozenset(path for record in saving for path in record.checkpoints.open_saves),
-            is_saving=any(has_exited or not record.awaits_acknowledgment for record in saving),
-            is_waiting=not has_exited
-            and any(record.awaits_acknowledgment and record.checkpoints.save for record in active),
-            save=select_newest_save([record.save for record in latest if record.save], self._ranks_per_node),
+            open_saves=frozenset(open_saves),
+            is_saving=is_saving,
+            is_waiting=is_waiting,
+            save=select_newest_save(saves, self._ranks_per_node),
             reports_saves=any(record.reports_saves and record.stage_is_running for record in latest),
-            is_after_stage=not has_other_loop and any(record.reports_saves for record in latest),
-            steps=(min(steps), max(steps)) if steps else None,
-            is_starting=not steps and max(counters, default=0) == 1,  # Importing PyTorch sets the counter to 1.
+            is_after_stage=any(record.reports_saves for record in latest) and not self._has_own_loop(saves),
+            steps=find_step_range(steps),
+            is_starting=not steps and self._count_forward_passes() == 1,  # Importing PyTorch sets the counter to 1.
         )
+
+    def _has_own_loop(self, saves: list[Save]) -> bool:
+        """Return whether the script trains in a loop that no framework runs."""
+        has_own_steps = any(progress.source is not Source.FRAMEWORK for progress in self.list_stepped())
+        return has_own_steps or any(save.scope is Scope.FILES and save.step for save in saves)
+
+    def _count_forward_passes(self) -> int:
+        readers = self._cluster.readers if self.uses_ray else self._readers
+        return max((reader.read_activity().forward_passes for reader in readers.values()), default=0)
 
 
 def list_open_files(is_watched: Callable[[str], bool]) -> frozenset[str]:
     """Return the watched files that a process of the script has open for writing, except for its redirected output."""
     paths = set()
     for pid in procfs.list_descendants(os.getpid()):
-        with suppress(OSError):
+        with suppress(OSError):  # The process may have just exited.
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                if descriptor.name in ("1", "2"):
+                    continue
                 target = procfs.read_link(pid, f"fd/{descriptor.name}")
-                if target and is_watched(target) and descriptor.name not in ("1", "2"):
-                    mode = int(procfs.read_fields(pid, f"fdinfo/{descriptor.name}").get("flags", "0"), 8)
-                    if mode & os.O_ACCMODE != os.O_RDONLY:
-                        paths.add(target)
+                if target and is_watched(target) and _is_writable(pid, descriptor.name):
+                    paths.add(target)
     return frozenset(paths)
 
 
-class ReadMonitor:
-    """Records which restored files any process on this node reads before they are modified.
-
-    The watches are on the files' directories, so the agent's own reads through staged hard links do not count.
-    """
-
-    _EVENTS = (
-        flags.OPEN
-        | flags.ACCESS
-        | flags.CLOSE_NOWRITE
-        | flags.CLOSE_WRITE
-        | flags.MODIFY
-        | flags.MOVED_FROM
-        | flags.MOVED_TO
-    )
-
-    def __init__(self, paths: Iterable[str]) -> None:
-        self._unmodified = set(paths)
-        self._open: Counter[str] = Counter()
-        self._directories: dict[int, str] = {}
-        self._inotify: INotify | None = None
-        self.read: set[str] = set()
-        self.is_exhaustive = True
-        """Whether a file that is not in `read` has certainly not been read."""
-        try:
-            self._inotify = INotify()
-            for directory in {path.rpartition("/")[0] for path in self._unmodified}:
-                self._directories[self._inotify.add_watch(directory, self._EVENTS)] = directory
-        except OSError:
-            self.is_exhaustive = False
-
-    def poll(self) -> None:
-        if self._inotify is None:
-            return
-        # A mapped file causes no event until it is unmapped, and a writer would have modified it by now.
-        was_open: Set[str] = {path for path, count in self._open.items() if count > 0}
-        for event in self._inotify.read(timeout=0):
-            path = f"{self._directories.get(event.wd)}/{event.name}"
-            if event.mask & flags.Q_OVERFLOW or (event.mask & flags.MOVED_FROM and path in self._unmodified):
-                self.is_exhaustive = False
-            elif path not in self._unmodified:
-                continue
-            elif event.mask & (flags.MODIFY | flags.CLOSE_WRITE | flags.MOVED_TO):
-                self._unmodified.discard(path)
-            elif event.mask & flags.OPEN:
-                self._open[path] += 1
-            else:
-                self.read.add(path)
-        self.read |= was_open & self._unmodified
-
-    def is_modified(self, path: str) -> bool:
-        return path not in self._unmodified
-
-    def close(self) -> None:
-        inotify, self._inotify = self._inotify, None
-        if inotify is not None:
-            inotify.close()
+def _is_writable(pid: int, descriptor: str) -> bool:
+    octal_flags = procfs.read_fields(pid, f"fdinfo/{descriptor}").get("flags", "0")
+    return int(octal_flags, 8) & os.O_ACCMODE != os.O_RDONLY

@@ -88,22 +88,23 @@ class SaveRequester:
         for record in self._savers:
             if record.saver.stop is StopSave.SAVED or procfs.is_running(record.pid):
                 found.add(record.saver.stop)
-        return next((stop for stop in _URGENCY if stop in found), None)
+        for stop in _URGENCY:
+            if stop in found:
+                return stop
+        return None
 
     def describe(self) -> SaveReport | None:
         """Summarize the answers of the latest training loop, or return None if there are none."""
         if self._attempt_dir is None or not self._savers:
             return None
         latest = self._savers[-1].saver
-        answers = [record.saver.answer for record in self._savers if record.saver.answer is not None]
-        answer = next((item for item in answers if item.request_id == self._orders.request_id), None)
-        saved_step = answer.step if answer is not None else None
+        answered_id, answered_step = self._find_answer()
         return SaveReport(
             stop=self.get_stop_save() or StopSave.IMPOSSIBLE,
             accepts_requests=latest.accepts_requests,
             limitation=latest.limitation,
-            answered_id=answer.request_id if answer is not None else "",
-            answered_step=saved_step if saved_step is not None and saved_step >= 0 else None,
+            answered_id=answered_id,
+            answered_step=answered_step,
             has_automatic_saves=latest.has_automatic_saves,
             automatic_obstacle=self._describe_automatic_obstacle(latest),
             interval_seconds=_limit(latest.interval_seconds),
@@ -111,6 +112,17 @@ class SaveRequester:
             total_seconds=_limit(latest.total_seconds),
             training_seconds=_limit(latest.training_seconds),
         )
+
+    def _find_answer(self) -> tuple[str, int | None]:
+        """Return the ID of the current request if a process has answered it, and the step if it has saved."""
+        for record in self._savers:
+            answer = record.saver.answer
+            if answer is None or answer.request_id != self._orders.request_id:
+                continue
+            if answer.step is None or answer.step < 0:
+                return answer.request_id, None
+            return answer.request_id, answer.step
+        return "", None
 
     def _describe_automatic_obstacle(self, state: SaverState) -> Finding | None:
         if state.automatic_obstacle is not None:

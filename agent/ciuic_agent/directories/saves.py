@@ -17,7 +17,7 @@ Only the volume of slot 0 has all the evidence, because rank 0 writes the last f
 """
 
 import math
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
@@ -25,9 +25,18 @@ import msgspec
 
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic_agent.checkpoints.source import Ending
-from ciuic_agent.directories.changes import MAIN_FILE_FRACTION, ChangeTracker, Listing, Writers
+from ciuic_agent.directories.changes import (
+    MAIN_FILE_FRACTION,
+    ChangeTracker,
+    Listing,
+    Shape,
+    Writers,
+    list_written_since,
+    omit_files,
+    pick_files,
+)
 from ciuic_agent.directories.contents import Kind
-from ciuic_agent.directories.names import is_pointer, is_unfinished, is_within
+from ciuic_agent.directories.names import is_pointer, is_unfinished, is_within, is_within_any
 from ciuic_store.archive import Part, SeriesEvidence
 
 DEFAULT_MARKER = ".complete"
@@ -39,6 +48,8 @@ LONG_QUIET_SECONDS = 120.0
 """The quiet time for a save that lacks files of the previous one, or whose script should have made another step."""
 SHORT_QUIET_SECONDS = 2.0
 """The quiet time for a new shape if the ranks were then killed, or if slot 0 has already waited."""
+NO_QUIET_SECONDS = -math.inf
+"""The quiet time is negative if the last change was found after the ranks had exited."""
 LARGER_SAVE_FACTOR = 1.5
 OVERDUE_INTERVALS = 3
 """Other files take the place of the main ones if they are this much larger, or if this many saves were left out."""
@@ -66,7 +77,12 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the workers are observed and have not begun to train."""
 
 
+def find_step_range(steps: Sequence[int]) -> tuple[int, int] | None:
+    return (min(steps), max(steps)) if steps else None
+
+
 def merge_activities(pods: Sequence[Activity]) -> Activity:
+    """Combine the activities of the pods that share a volume."""
     steps = [step for pod in pods for step in pod.steps or ()]
     return Activity(
         open_files=frozenset().union(*(pod.open_files for pod in pods)),
@@ -76,7 +92,7 @@ def merge_activities(pods: Sequence[Activity]) -> Activity:
         save=select_newest_save([pod.save for pod in pods if pod.save is not None], len(pods)),
         reports_saves=any(pod.reports_saves for pod in pods),
         is_after_stage=any(pod.is_after_stage for pod in pods),
-        steps=(min(steps), max(steps)) if steps else None,
+        steps=find_step_range(steps),
         is_starting=all(pod.is_starting for pod in pods),
     )
 
@@ -118,7 +134,7 @@ class CompleteSave:
     saved_step: int | None
     script_step: int | None
     is_repeated: bool
-    is_amendment: bool
+    is_amendment: bool = False
     """Whether this adds late files to the previous save."""
     is_training_state: bool
     kept: tuple[str, ...]
@@ -160,7 +176,7 @@ class Scan:
 
 
 class SaveDetector:
-    """Pass each scan to `observe` and then to `decide` or `follow`. Call `accept` once the result has been secured."""
+    """Pass each scan to `observe` and then to `decide` or `follow`. Call `accept` once the result has been staged."""
 
     def __init__(
         self, tracker: ChangeTracker, marker: str | None, is_step_taken: Callable[[int], bool] = lambda step: False
@@ -184,7 +200,7 @@ class SaveDetector:
         self._last_save: CompleteSave | None = None
         self._last_name = ""
         self._last_report: Save | None = None
-        self._announced: tuple[int, float] = (-1, 0.0)
+        self._announced_step, self._announced_at = -1, 0.0
         """The step of the newest announcement, and the time at which it arrived."""
         self._reported_step = -1
         self.newest_step = -1
@@ -193,50 +209,73 @@ class SaveDetector:
         """Make the restored checkpoint the previous save."""
         self.newest_step = self._step_at_scan = part.checkpoint.step
         self._last_name = f"{part.root}/{part.name}"
-        self._reported_step = part.saved_step if part.stages and part.saved_step is not None else -1
+        if part.stages and part.saved_step is not None:
+            self._reported_step = part.saved_step
         self._interval_seconds, self._has_training_state = part.interval_seconds, part.is_training_state
 
     def has_new_report(self, activity: Activity) -> bool:
-        report = self._get_new_report(activity)
-        return report is not None and report.scope is not Scope.FILES
+        """Return whether an adapter has reported a checkpoint that has not been taken yet."""
+        return _is_checkpoint(self._get_new_report(activity))
 
     def observe(self, scan: Scan) -> None:
+        """Pass a scan to the tracker, and note the times and steps at which the files have changed."""
         tracker, activity = self._tracker, scan.activity
         was_idle = not tracker.select_main(tracker.changes) or self._is_between_saves(scan)
         has_ended = scan.ending is not None
         writers = Writers(activity.open_files, scan.is_probed, activity.steps, has_ended, scan.was_killed)
         tracker.observe(scan.listing, writers, scan.now)
+
         self._started_at = min(self._started_at, scan.now)
         if self._saved_at == math.inf or (self._has_training_state and activity.is_starting):
             self._saved_at = scan.now
-        if not tracker.is_settled and activity.steps is not None:
-            self._step_at_change, self._job_step_at_change = activity.steps[1], scan.step
+        self._follow_steps(scan, was_idle=was_idle)
+        if self._is_between_saves(scan):
+            tracker.mark_boundary(tracker.closed)
+        if activity.is_starting and activity.save is None and not self._has_marker(tracker.changes):
+            self._absorb_preparations()
+
+    def _follow_steps(self, scan: Scan, *, was_idle: bool) -> None:
+        """Remember the steps around the newest change, from which an unreported save gets its step."""
+        if not self._tracker.is_settled and scan.activity.steps is not None:
+            self._step_at_change, self._job_step_at_change = scan.activity.steps[1], scan.step
             if was_idle:
                 self._step_before_change = self._step_at_scan
         self._step_at_scan = scan.step or self._step_at_scan
-        if scan.explicit_step is not None and not tracker.list_state():
+        if scan.explicit_step is not None and not self._tracker.list_state():
             self._has_step_reset |= scan.explicit_step < (self._explicit_step or 0)
             self._explicit_step = scan.explicit_step
-        if self._is_between_saves(scan):
-            tracker.mark_boundary(tracker.closed)
-        if activity.is_starting and activity.save is None and not any(map(self._is_marker, tracker.changes)):
-            # A script may write a tokenizer or a base model before it trains.
-            prepared = {path for path in tracker.closed if not tracker.is_recurring(path) and path not in tracker.files}
-            tracker.absorb({path: tracker.closed[path] for path in prepared if not tracker.find_named_entry(path)})
+
+    def _absorb_preparations(self) -> None:
+        """Keep what a script writes before it trains, such as a tokenizer or a base model, from becoming a save."""
+        tracker, prepared = self._tracker, {}
+        for path, version in tracker.closed.items():
+            may_be_save = tracker.is_recurring(path) or path in tracker.files or tracker.find_named_entry(path)
+            if not may_be_save:
+                prepared[path] = version
+        tracker.absorb(prepared)
 
     def _is_between_saves(self, scan: Scan) -> bool:
         """Return whether the next file that appears belongs to another save than the closed ones."""
-        tracker, steps = self._tracker, scan.activity.steps
+        tracker = self._tracker
         if scan.activity.is_saving or not tracker.is_settled or not tracker.list_state() <= tracker.closed.keys():
             return False
-        if any(map(self._is_last_file, tracker.closed)):
+        if self._has_last_file(tracker.closed):
             return True
-        if self._marker is not None or any(map(self._is_last_file, tracker.saved)):
+        if self._marker is not None or self._has_last_file(tracker.saved):
             return False
-        return self._measure_quiet(scan) >= STEP_QUIET_SECONDS and (steps is None or steps[0] > self._step_at_change)
+        has_continued = scan.activity.steps is None or self._has_stepped(scan)
+        return has_continued and self._measure_quiet(scan) >= STEP_QUIET_SECONDS
 
-    def _is_last_file(self, path: str) -> bool:
-        return self._is_marker(path) or is_pointer(path)
+    def _has_stepped(self, scan: Scan) -> bool:
+        """Return whether every worker has completed a step since the newest change."""
+        return scan.activity.steps is not None and scan.activity.steps[0] > self._step_at_change
+
+    def _has_marker(self, paths: Iterable[str]) -> bool:
+        return any(map(self._is_marker, paths))
+
+    def _has_last_file(self, paths: Iterable[str]) -> bool:
+        """Return whether one of the files is of a kind that ends a save."""
+        return any(self._is_marker(path) or is_pointer(path) for path in paths)
 
     def has_pending_save(self, activity: Activity) -> bool:
         """Return whether the changes may still become a checkpoint."""
@@ -249,15 +288,14 @@ class SaveDetector:
             return self._is_amendment(state, self._saved_at)
         if activity.is_after_stage:
             is_sequence = any(tracker.is_numbered(path) and path not in tracker.files for path in state)
-            return is_sequence or any(map(self._is_marker, tracker.changes))
+            return is_sequence or self._has_marker(tracker.changes)
         return True
 
     def accept(self, save: CompleteSave, scan: Scan) -> None:
         """Make a save the previous one."""
         self._last_save, self._last_report, self.newest_step = save, scan.activity.save, save.summary.step
-        self._reported_step = (
-            max(self._reported_step, save.saved_step or -1) if save.summary.scope else self._reported_step
-        )
+        if save.summary.scope:
+            self._reported_step = max(self._reported_step, save.saved_step or -1)
         self._saved_at, self._interval_seconds = scan.now, save.interval_seconds
         self._last_name, self._has_training_state = save.name, save.is_training_state
         self._tracker.accept(save.files, save.saved, save.consumed)
@@ -270,17 +308,20 @@ class SaveDetector:
     # --- Deciding on the volume of slot 0 ---
 
     def decide(self, scan: Scan) -> CompleteSave | None:
-        """Return the save that has become complete, if any."""
+        """Return the save that has become complete, if any. The strongest evidence is tried first."""
         tracker, activity = self._tracker, scan.activity
-        if (save := self._take_report(scan)) is not None:
+        if save := self._take_report(scan):
             return save
         if not self._may_infer(activity):
             return None
-        needs_marker = self._marker is not None or any(map(self._is_marker, tracker.saved))
-        if (save := self._take_superseded(scan, needs_marker=needs_marker)) is not None or activity.is_saving:
+        needs_marker = self._marker is not None or self._has_marker(tracker.saved)
+        if save := self._take_superseded(scan, needs_marker=needs_marker):
             return save
+        if activity.is_saving:
+            return None
         if markers := [path for path in tracker.changes if self._is_marker(path)]:
-            return self._take_marker(scan, max(markers, key=lambda path: tracker.changes[path].modified_ns))
+            newest_marker = max(markers, key=lambda path: tracker.changes[path].modified_ns)
+            return self._take_marker(scan, newest_marker)
         if needs_marker and not self._is_amendment(tracker.list_state(), scan.now):
             return None
         return self._infer(scan)
@@ -289,6 +330,7 @@ class SaveDetector:
         return activity.save if activity.save != self._last_report else None
 
     def _take_report(self, scan: Scan) -> CompleteSave | None:
+        """Take the checkpoint that an adapter has reported, unless the next save has already replaced one of its files."""
         tracker, activity = self._tracker, scan.activity
         report = self._get_new_report(activity)
         if report is None or report.scope is Scope.FILES or (activity.is_saving and scan.exited_at is None):
@@ -296,20 +338,20 @@ class SaveDetector:
         # A file system with coarse times, or the detection of repeats, can hide that a reported file has changed.
         # A restored copy of another pod's file stays out, because that pod has just replaced the original.
         written = tracker.changes.keys() | tracker.files.keys() | tracker.passive.keys()
-        own = {
-            path: version for path, version in scan.listing.items() if is_within(path, report.path) and path in written
-        }
-        newer = {path for path in tracker.changes if any(is_within(path, item) for item in activity.open_saves)}
-        consumed = {path: version for path, version in tracker.list_finished().items() if path not in newer} | own
+        reported = pick_files(scan.listing, [path for path in written if is_within(path, report.path)])
+        newer = {path for path in tracker.changes if is_within_any(path, activity.open_saves)}
+        consumed = omit_files(tracker.list_finished(), newer) | reported
+
         is_repeat = report.step is not None and report.step <= self._reported_step  # An earlier stage is run again.
-        if is_repeat or newer & own.keys() or self._has_later_pointer(consumed, newer, activity):
+        if is_repeat or newer & reported.keys() or self._has_later_pointer(consumed, newer, activity):
             self._last_report = report
             return None
-        began_ns = min((version.modified_ns for version in own.values() if not version.link), default=math.inf)
-        companions = (path for path, version in consumed.items() if version.link or version.modified_ns >= began_ns)
-        series = {tracker.parse(path).series for path in own}
-        selected = {*own, *(path for path in companions if tracker.parse(path).series not in series)}
-        return self._build(scan, selected, consumed, is_confirmed=True)
+
+        # Files elsewhere that were written since the save began, such as a pointer, belong to it too.
+        began_ns = min((version.modified_ns for version in reported.values() if not version.link), default=math.inf)
+        series = {tracker.parse(path).series for path in reported}
+        selected = {path for path in list_written_since(consumed, began_ns) if tracker.parse(path).series not in series}
+        return self._build(scan, selected.union(reported), consumed, is_confirmed=True)
 
     def _has_later_pointer(self, consumed: Listing, newer: Set[str], activity: Activity) -> bool:
         """Return whether a save that was killed may have replaced an unnumbered file of the one before it."""
@@ -325,8 +367,8 @@ class SaveDetector:
         tracker = self._tracker
         files, tracker.superseded = tracker.superseded, {}
         selected = tracker.select_save(files)
-        has_marker = any(map(self._is_marker, selected))
-        if (needs_marker and not has_marker) or not (has_marker or self._is_save(selected, scan)):
+        has_marker = self._has_marker(selected)
+        if not has_marker and (needs_marker or not self._is_save(selected, scan)):
             return None
         if self._has_truncated_file(selected) or not selected.isdisjoint(tracker.changes):
             return None
@@ -335,73 +377,95 @@ class SaveDetector:
     def _take_marker(self, scan: Scan, marker: str) -> CompleteSave | None:
         """Take the files up to the marker, unless the next save has already replaced one of them."""
         tracker = self._tracker
-        is_numbered = tracker.is_numbered(marker)
-        newer = tracker.list_newer(tracker.parse(marker).number) if is_numbered else set()
+        newer = self._list_files_after(marker)
+        consumed = omit_files(tracker.list_finished(), newer)
+        selected = tracker.select_save(consumed) | {marker}
+        are_all_closed = marker in consumed and tracker.list_state() - newer <= consumed.keys()
+        if not are_all_closed or any(map(tracker.is_emptied, selected)) or self._check_end(marker) is False:
+            return None
+
+        contents, marker_ns = selected - {marker}, consumed[marker].modified_ns
+        main = tracker.select_main(pick_files(consumed, contents))
+        has_later_main = any(version.modified_ns > marker_ns for version in main.values())
+        if has_later_main and (newer or not tracker.is_numbered(marker)):
+            return None
+        if not newer and marker not in tracker.saved:
+            # A pointer or another file may follow the marker.
+            if tracker.compare_shape(selected) is Shape.INCOMPLETE and self._measure_quiet(scan) < FIRST_QUIET_SECONDS:
+                return None
+            if not self._is_at_rest(scan, contents, before_ns=marker_ns):
+                return None
+        return self._build(scan, selected, consumed, is_confirmed=True)
+
+    def _list_files_after(self, marker: str) -> set[str]:
+        """Return the changed files that do not belong to a marker's save, because they have followed it."""
+        tracker, newer = self._tracker, self._list_later_in_series(marker)
         for path, version in tracker.select_main(tracker.changes).items():
             is_elsewhere = not is_within(path, marker.rpartition("/")[0]) and not tracker.is_recurring(path)
             if is_elsewhere and version.modified_ns > tracker.changes[marker].modified_ns:
                 newer.add(path)  # A final model can follow the last save at once.
-        consumed = {path: version for path, version in tracker.list_finished().items() if path not in newer}
-        selected, state = tracker.select_save(consumed) | {marker}, tracker.list_state() - newer
-        if marker not in consumed or not state <= consumed.keys() or any(map(tracker.is_emptied, selected)):
-            return None
-        if self._check_end(marker) is False:
-            return None
-        main = tracker.select_main({path: consumed[path] for path in selected - {marker}})
-        is_followed = any(version.modified_ns > consumed[marker].modified_ns for version in main.values())
-        if is_followed and (newer or not is_numbered):
-            return None
-        if not newer and marker not in tracker.saved:
-            # A pointer or another file may follow the marker.
-            is_early = tracker.compare_shape(selected) is False and self._measure_quiet(scan) < FIRST_QUIET_SECONDS
-            if is_early or not self._is_at_rest(scan, selected - {marker}, before_ns=consumed[marker].modified_ns):
-                return None
-        return self._build(scan, selected, consumed, is_confirmed=True)
+        return newer
+
+    def _list_later_in_series(self, path: str) -> set[str]:
+        """Return the changed files with a higher number than a path, if that has one."""
+        if not self._tracker.is_numbered(path):
+            return set()
+        return self._tracker.list_newer(self._tracker.parse(path).number)
 
     def _is_marker(self, path: str) -> bool:
         pattern = self._marker or DEFAULT_MARKER
         return fnmatchcase(path.rpartition("/")[2], pattern) or fnmatchcase(self._tracker.relativize(path), pattern)
 
     def _infer(self, scan: Scan) -> CompleteSave | None:
+        """Take the changed files as a save once the script has evidently moved on, although nothing has declared one."""
         tracker, activity = self._tracker, scan.activity
         newer: set[str] = set()
-        if activity.is_waiting and activity.save is not None and tracker.is_numbered(activity.save.path):
-            newer = tracker.list_newer(tracker.parse(activity.save.path).number)
-        consumed = {path: version for path, version in tracker.list_finished().items() if path not in newer}
+        if activity.is_waiting and activity.save is not None:
+            newer = self._list_later_in_series(activity.save.path)
+        consumed = omit_files(tracker.list_finished(), newer)
         selected, state = tracker.select_save(consumed), tracker.list_state() - newer
         if not state or not state <= consumed.keys():
             return None
+
         is_amendment = self._is_amendment(state, scan.now)
-        has_shape = None if is_amendment or not selected else tracker.compare_shape(selected)
-        is_confirmed = self._weigh_evidence(scan, selected, has_shape)
-        if is_confirmed is None or self._has_truncated_file(selected or state):
+        shape = Shape.NEW
+        if selected and not is_amendment:
+            shape = tracker.compare_shape(selected)
+        has_ended = self._has_save_ended(scan, shape)
+        if not has_ended and not self._has_been_quiet(scan, selected, shape):
             return None
+        if self._has_truncated_file(selected or state):
+            return None
+
+        whole = selected
         if is_amendment:
             selected |= state
+            whole = selected | tracker.saved
         elif not self._is_save(selected & state, scan):
             self.dismiss(consumed, scan)
             return None
         # A program may resemble a framework and never write its last file, so an earlier save of this shape outranks that.
-        whole = selected | tracker.saved if is_amendment else selected
-        if not has_shape and is_unfinished([tracker.relativize(path) for path in whole]):
+        if shape is not Shape.SAME and is_unfinished([tracker.relativize(path) for path in whole]):
             return None
+        is_confirmed = has_ended or self._has_stepped(scan)
         return self._build(scan, selected, consumed, is_confirmed=is_confirmed, is_amendment=is_amendment)
 
     def _is_save(self, paths: Set[str], scan: Scan) -> bool:
         """Return whether changed files are worth a checkpoint, as opposed to metrics, samples or a final model."""
         tracker = self._tracker
-        main = tracker.select_main({path: tracker.listing[path] for path in paths & tracker.listing.keys()})
+        main = tracker.select_main(pick_files(tracker.listing, paths))
         if not main or tracker.pattern is not None:
             return bool(main)
         if scan.activity.steps is None and Kind.DATABASE in map(tracker.get_kind, tracker.passive):
             return False  # The database cannot be copied, and the files may be wrong without it.
-        if tracker.list_patterns(main) & tracker.list_patterns(tracker.main):
+        if tracker.repeats_main(main):
             return True
         if scan.succeeded and not any(map(tracker.is_numbered, main)):
             return False
         return any(self._may_hold_state(path, scan) for path in main) and self._displaces_main_files(main, scan)
 
     def _may_hold_state(self, path: str, scan: Scan) -> bool:
+        """Return whether a script could resume from a file of this kind."""
         kind, has_explicit_steps = self._tracker.get_kind(path), scan.explicit_step is not None
         if kind is Kind.BINARY:
             return True
@@ -436,29 +500,31 @@ class SaveDetector:
         is_recent = not previous.is_repeated and now - self._saved_at < LONG_QUIET_SECONDS
         return is_recent and all(is_within(path, previous.name) and not tracker.is_recurring(path) for path in paths)
 
-    def _weigh_evidence(self, scan: Scan, selected: Set[str], has_shape: bool | None) -> bool | None:
-        """Return whether a save without a report or marker is confirmed, or None if it may be unfinished."""
-        steps, quiet_seconds = scan.activity.steps, self._measure_quiet(scan)
+    def _has_save_ended(self, scan: Scan, shape: Shape) -> bool:
+        """Return whether the script has succeeded, or waits for the agent at one step before it begins the next save."""
+        steps = scan.activity.steps
         is_between_saves = scan.activity.is_waiting and steps is not None and steps[0] == steps[1]
-        if scan.succeeded or (is_between_saves and scan.is_probed and has_shape is not False):
-            return True
-        if not self._is_at_rest(scan, selected):
-            return None
-        has_stepped = steps is not None and steps[0] > self._step_at_change
-        if has_shape is False:
-            needed_seconds = FIRST_QUIET_SECONDS if has_stepped else LONG_QUIET_SECONDS
-        elif has_stepped:
-            needed_seconds = -math.inf if has_shape else STEP_QUIET_SECONDS
-        elif scan.exited_at is not None:
-            needed_seconds = -math.inf if has_shape or not scan.was_killed else SHORT_QUIET_SECONDS
-        elif steps is not None:
-            needed_seconds = LONG_QUIET_SECONDS
-        else:
-            needed_seconds = 0.0 if has_shape else FIRST_QUIET_SECONDS
-        return has_stepped if quiet_seconds >= needed_seconds else None
+        return scan.succeeded or (is_between_saves and scan.is_probed and shape is not Shape.INCOMPLETE)
+
+    def _has_been_quiet(self, scan: Scan, selected: Set[str], shape: Shape) -> bool:
+        return self._is_at_rest(scan, selected) and self._measure_quiet(scan) >= self._choose_quiet_seconds(scan, shape)
+
+    def _choose_quiet_seconds(self, scan: Scan, shape: Shape) -> float:
+        """Return for how long nothing must change before a save without a report or marker is complete."""
+        if shape is Shape.INCOMPLETE:
+            return FIRST_QUIET_SECONDS if self._has_stepped(scan) else LONG_QUIET_SECONDS
+        if self._has_stepped(scan):
+            return STEP_QUIET_SECONDS if shape is Shape.NEW else NO_QUIET_SECONDS
+        if scan.exited_at is not None:
+            return SHORT_QUIET_SECONDS if shape is Shape.NEW and scan.was_killed else NO_QUIET_SECONDS
+        if scan.activity.steps is not None:
+            return LONG_QUIET_SECONDS
+        return FIRST_QUIET_SECONDS if shape is Shape.NEW else 0.0
 
     def _measure_quiet(self, scan: Scan) -> float:
-        return (scan.now if scan.exited_at is None else scan.exited_at) - self._tracker.changed_at
+        """Return the seconds since the newest change in which the script could have written more."""
+        until = scan.now if scan.exited_at is None else scan.exited_at
+        return until - self._tracker.changed_at
 
     def _is_at_rest(self, scan: Scan, paths: Set[str], *, before_ns: int = -1) -> bool:
         """Return whether files are no longer being written, and were not cut off by a kill.
@@ -469,14 +535,11 @@ class SaveDetector:
         if not scan.was_killed:
             return scan.ending is not None or (tracker.is_settled and scan.is_probed)
         for path in paths:
-            is_reported = report is not None and is_within(path, report.path)
-            if (
-                is_reported
-                or tracker.closed.get(path) == scan.listing[path]
-                or scan.listing[path].modified_ns <= before_ns
-            ):
+            if report is not None and is_within(path, report.path):
                 continue
-            if not (scan.listing[path].link or self._check_end(path) or tracker.has_usual_size(path)):
+            version = scan.listing[path]
+            was_finished = tracker.closed.get(path) == version or version.modified_ns <= before_ns
+            if not (was_finished or version.link or self._check_end(path) or tracker.has_usual_size(path)):
                 return False
         return True
 
@@ -490,44 +553,53 @@ class SaveDetector:
         """Return this volume's part of a save that its ranks have reported or slot 0 has announced, once it is complete."""
         report = scan.activity.save
         has_own_step = report is not None and report.scope is Scope.RANK and (report.step or 0) > self.newest_step
-        if has_own_step and (save := self._take_report(scan)) is not None:
+        if has_own_step and (save := self._take_report(scan)):
             return save
         if announced is None or announced.step <= self.newest_step or announced.scope is Scope.RANK:
             return None
-        if self._announced[0] < announced.step:
-            self._announced = announced.step, scan.now
+        if self._announced_step < announced.step:
+            self._announced_step, self._announced_at = announced.step, scan.now
+        return self._take_announced(announced, scan)
+
+    def _take_announced(self, announced: SaveSummary, scan: Scan) -> CompleteSave | None:
         tracker = self._tracker
         newer = tracker.list_newer(announced.number)
-        finished = tracker.superseded | tracker.list_finished()
-        consumed = {path: version for path, version in finished.items() if path not in newer}
+        consumed = omit_files(tracker.superseded | tracker.list_finished(), newer)
         selected, state = tracker.select_save(consumed), tracker.list_state() - newer
-        is_open = any(is_within(path, item) for path in selected for item in scan.activity.open_saves)
-        if (
-            is_open
-            or not state <= consumed.keys()
-            or not all(self._matches(path, announced) for path in state & selected)
-        ):
+        is_open = any(is_within_any(path, scan.activity.open_saves) for path in selected)
+        if is_open or not state <= consumed.keys():
             return None
+        if not all(self._matches(path, announced) for path in state & selected):
+            return None
+
         last_number = self._last_save.summary.number if self._last_save else None
         is_amendment = announced.number is not None and announced.number == last_number
-        has_shape = is_amendment or tracker.compare_shape(selected)
-        if announced.is_confirmed:  # All ranks had passed the save, unless they do not wait for each other.
-            needed_seconds = FIRST_QUIET_SECONDS if has_shape is False and announced.scope is not Scope.JOB else 0.0
-        else:
-            needed_seconds = {True: 0.0, None: SHORT_QUIET_SECONDS, False: LONG_QUIET_SECONDS}[has_shape]
-            if not self._is_at_rest(scan, selected):
-                return None
-        waited_seconds = scan.now - max(self._announced[1], tracker.changed_at)
-        if scan.was_killed and needed_seconds:
-            waited_seconds = self._measure_quiet(scan) if has_shape is None else 0.0
-        if (waited_seconds < needed_seconds and not scan.succeeded) or not scan.is_probed:
+        shape = Shape.SAME if is_amendment else tracker.compare_shape(selected)
+        if not announced.is_confirmed and not self._is_at_rest(scan, selected):
             return None
-        if False in map(self._check_end, selected):
+        if not scan.is_probed or not self._has_waited_for(announced, scan, shape):
             return None
+        if any(self._check_end(path) is False for path in selected):
+            return None
+
         if announced.number is not None:
             tracker.learn_step(selected, range(announced.number, announced.number + 1))
         save = self._build(scan, selected, consumed, is_confirmed=announced.is_confirmed, is_amendment=is_amendment)
         return replace(save, summary=announced)
+
+    def _has_waited_for(self, announced: SaveSummary, scan: Scan, shape: Shape) -> bool:
+        """Return whether this volume's ranks have had enough time to add their files to an announced save."""
+        needed_seconds = 0.0
+        if announced.is_confirmed:  # All ranks had passed the save, unless they do not wait for each other.
+            if shape is Shape.INCOMPLETE and announced.scope is not Scope.JOB:
+                needed_seconds = FIRST_QUIET_SECONDS
+        elif shape is Shape.NEW:
+            needed_seconds = SHORT_QUIET_SECONDS
+        elif shape is Shape.INCOMPLETE:
+            needed_seconds = LONG_QUIET_SECONDS
+        if scan.was_killed and needed_seconds:  # Killed ranks never write the missing files, so waiting proves nothing.
+            return shape is Shape.NEW and self._measure_quiet(scan) >= needed_seconds
+        return scan.succeeded or scan.now - max(self._announced_at, self._tracker.changed_at) >= needed_seconds
 
     def _matches(self, path: str, announced: SaveSummary) -> bool:
         """Return whether a changed file belongs to the announced save, and not to an earlier or later one."""
@@ -547,7 +619,9 @@ class SaveDetector:
         if report is not None and report.observed_step is not None:
             return scan.counting_origin + report.observed_step, scan.counting_origin + report.observed_step
         step = scan.step if self._job_step_at_change is None else self._job_step_at_change
-        return None if step is None else (min(self._step_before_change, step), step)
+        if step is None:
+            return None
+        return min(self._step_before_change, step), step
 
     def _learn_names(self, scan: Scan, main: Listing, saved: Set[str], *, is_declared: bool) -> int | None:
         """Update the series from a complete save. Returns the step that its name gives, if any."""
@@ -578,65 +652,107 @@ class SaveDetector:
             if self._last_name == max(main, key=lambda path: main[path].size_bytes):
                 return self._last_name  # It was a whole save before, so the other files are optional.
             extents = [report.path] if report is not None else []
-            extents += [
-                path.rpartition("/")[0] for path in saved if self._is_marker(path) and "/" in tracker.relativize(path)
-            ]
+            markers = [path for path in saved if self._is_marker(path) and "/" in tracker.relativize(path)]
+            extents += [marker.rpartition("/")[0] for marker in markers]
             for extent in extents:
                 if all(is_within(path, extent) for path in main):
                     return extent
         return tracker.choose_name(main, saved)
 
-    def _build(
-        self, scan: Scan, selected: Set[str], consumed: Listing, *, is_confirmed: bool, is_amendment: bool = False
-    ) -> CompleteSave:
-        tracker, report = self._tracker, self._get_new_report(scan.activity)
-        is_reported = report is not None and report.scope is not Scope.FILES
-        previous = self._last_save if is_amendment and not is_reported else None
-        saved = frozenset(selected | tracker.saved & scan.listing.keys() if previous else selected)
-        main = tracker.select_main({path: scan.listing[path] for path in saved if not self._is_marker(path)})
-        is_declared = is_reported or any(map(self._is_last_file, saved))
-        named_step = self._learn_names(scan, main, saved, is_declared=is_declared)
-        name = previous.name if previous else self._choose_name(main, saved, report)
+    def _choose_step(self, scan: Scan, report: Save | None, named_step: int | None) -> tuple[int | None, int | None]:
+        """Return the best known step of a save, and the step that the script or its framework has told, if any."""
+        if report is not None and report.step is not None:
+            return report.step, report.step
+        told_step = None if self._has_step_reset else self._explicit_step
+        observed = self._observe_steps(scan)
+        if named_step is None and observed is not None:
+            return observed[1], told_step
+        return named_step, told_step
 
-        step = saved_step = report.step if report is not None else None
-        if step is None:
-            saved_step = None if self._has_step_reset else self._explicit_step
-            observed = self._observe_steps(scan)
-            step = observed[1] if named_step is None and observed is not None else named_step
-        times = [scan.listing[path].modified_ns for path in saved if not scan.listing[path].link] or [0]
-        interval_ns = min(times) - self._last_save.summary.written_ns[1] if self._last_save else 2 * MAX_SKEW_NS
-        lowest_step = max(self.newest_step + 1, 1 if step is None else step)
-        summary = SaveSummary(
-            step=lowest_step + self._is_step_taken(lowest_step),
+    def _summarize(
+        self, saved: Listing, main: Listing, step: int | None, report: Save | None, *, is_confirmed: bool
+    ) -> SaveSummary:
+        """Give a save the step of its ID, and collect the facts by which other volumes recognize their part of it."""
+        tracker = self._tracker
+        id_step = max(self.newest_step + 1, 1 if step is None else step)
+        if self._is_step_taken(id_step):
+            id_step += 1
+        times = [version.modified_ns for version in saved.values() if not version.link] or [0]
+        skew_ns = MAX_SKEW_NS
+        if self._last_save is not None:
+            interval_ns = min(times) - self._last_save.summary.written_ns[1]
+            skew_ns = min(MAX_SKEW_NS, abs(interval_ns) // 2)
+        return SaveSummary(
+            step=id_step,
             number=max((tracker.parse(path).number for path in main if tracker.is_numbered(path)), default=None),
             scope=report.scope if report is not None and (step or 0) > self.newest_step else None,
             is_confirmed=is_confirmed,
             written_ns=(min(times), max(times)),
-            skew_ns=MAX_SKEW_NS if previous else min(MAX_SKEW_NS, abs(interval_ns) // 2),
+            skew_ns=skew_ns,
         )
 
-        is_same_kind = not tracker.list_patterns(main).isdisjoint(tracker.list_patterns(tracker.main))
-        interval_seconds = scan.now - (self._saved_at if is_same_kind else self._started_at)
+    def _build(
+        self, scan: Scan, selected: Set[str], consumed: Listing, *, is_confirmed: bool, is_amendment: bool = False
+    ) -> CompleteSave:
+        """Describe the checkpoint of a complete save: its files, its step and the path that the script must load."""
+        tracker, report = self._tracker, self._get_new_report(scan.activity)
+        amended = self._last_save if is_amendment and not _is_checkpoint(report) else None
+        saved = frozenset(selected)
+        if amended is not None:
+            saved |= tracker.saved & scan.listing.keys()
+        saved_files = {path: scan.listing[path] for path in saved}
+        main = tracker.select_main(omit_files(saved_files, set(filter(self._is_marker, saved))))
+        is_declared = _is_checkpoint(report) or self._has_last_file(saved)
         is_training_state = is_declared or scan.activity.steps is not None or tracker.pattern is not None
-        kept = (*scan.retained, *(scan.activity.save.companions if scan.activity.save is not None else ()))
-        if report is not None and not any(is_within(path, report.path) for path in saved):
-            # The script may have renamed the file, unless the report is of a later save.
-            report = report if tracker.list_state() <= consumed.keys() else None
-        return CompleteSave(
+
+        named_step = self._learn_names(scan, main, saved, is_declared=is_declared)
+        name = self._choose_name(main, saved, report)
+        step, saved_step = self._choose_step(scan, report, named_step)
+        summary = self._summarize(saved_files, main, step, report, is_confirmed=is_confirmed)
+
+        is_same_kind = tracker.repeats_main(main)
+        interval_start = self._saved_at if is_same_kind else self._started_at
+        kept = scan.retained
+        if scan.activity.save is not None:
+            kept += scan.activity.save.companions
+        # If no file has the reported path, the script may have renamed it. Further changes show a later save instead.
+        is_elsewhere = report is not None and not any(is_within(path, report.path) for path in saved)
+        if is_elsewhere and not tracker.list_state() <= consumed.keys():
+            report = None
+        save = CompleteSave(
             summary=summary,
             name=name,
             files=tracker.compose(saved, consumed, kept, is_training_state=is_training_state),
             saved=saved,
             consumed=consumed,
-            saved_step=previous.saved_step if previous else saved_step,
+            saved_step=saved_step,
             script_step=None if step is None else step - scan.stage_offset,
-            is_repeated=previous.is_repeated if previous else tracker.is_repeated or is_same_kind,
-            is_amendment=previous is not None,
+            is_repeated=tracker.is_repeated or is_same_kind,
             is_training_state=is_training_state,
             kept=kept,
-            interval_seconds=previous.interval_seconds if previous else interval_seconds,
-            report=previous.report if previous else report,
+            interval_seconds=scan.now - interval_start,
+            report=report,
         )
+        return save if amended is None else _amend(amended, save)
+
+
+def _amend(previous: CompleteSave, save: CompleteSave) -> CompleteSave:
+    """Return a save that adds late files to the previous one, and is otherwise the same save."""
+    return replace(
+        save,
+        summary=msgspec.structs.replace(save.summary, skew_ns=MAX_SKEW_NS),
+        name=previous.name,
+        saved_step=previous.saved_step,
+        is_repeated=previous.is_repeated,
+        is_amendment=True,
+        interval_seconds=previous.interval_seconds,
+        report=previous.report,
+    )
+
+
+def _is_checkpoint(report: Save | None) -> bool:
+    """Return whether a report declares a whole checkpoint, and not only that some files were written."""
+    return report is not None and report.scope is not Scope.FILES
 
 
 def _sum_sizes(files: Listing) -> int:

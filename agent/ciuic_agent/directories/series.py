@@ -37,19 +37,23 @@ class _Tokens(NamedTuple):
     """The numbers of each component."""
 
     def get_key(self, depth: int) -> str:
+        """Return the template of the entry that ends at this depth, which is the key of its rule."""
         return "/".join(self.templates[: depth + 1])
 
     def read_counter(self, depth: int, position: int) -> int | None:
         """Return a number if it can be a counter. A decimal, such as a loss, cannot."""
-        numbers = self.numbers[depth]
-        text = numbers[position] if 0 <= position < len(numbers) else ""
+        if not 0 <= position < len(self.numbers[depth]):
+            return None
+        text = self.numbers[depth][position]
         return int(text) if text.isdecimal() and len(text) <= _MAX_COUNTER_DIGITS else None
 
     def list_differences(self, other: "_Tokens") -> list[tuple[int, int]]:
         """Return the depth and position of each number that differs from a path of the same template."""
         differences = []
         for depth, pairs in enumerate(map(zip, self.numbers, other.numbers)):
-            differences += [(depth, position) for position, (own, theirs) in enumerate(pairs) if own != theirs]
+            for position, (own, theirs) in enumerate(pairs):
+                if own != theirs:
+                    differences.append((depth, position))
         return differences
 
 
@@ -72,6 +76,7 @@ class SeriesCatalog:
         """The rule for each template of an entry."""
 
     def parse(self, path: str) -> Name:
+        """Return the entry, series and number of a path, according to the rules so far."""
         components, tokens = [mask_timestamps(component) for component in path.split("/")], _tokenize(path)
         found = self._find_rule(tokens)
         if found is None:
@@ -84,7 +89,9 @@ class SeriesCatalog:
 
     def _find_rule(self, tokens: _Tokens) -> tuple[int, SeriesRule] | None:
         """Return the innermost rule for a path, and the depth of its entry."""
-        for depth in reversed(range(len(tokens.templates) if self.rules else 0)):
+        if not self.rules:
+            return None
+        for depth in reversed(range(len(tokens.templates))):
             rule = self.rules.get(tokens.get_key(depth))
             if rule is not None and tokens.read_counter(depth, rule.counter) is not None:
                 return depth, rule
@@ -110,25 +117,30 @@ class SeriesCatalog:
                 grown[position] = number
         if not grown:
             return
-        rule = SeriesRule(max(grown, key=grown.__getitem__), varying, evidence)  # A step is larger than its epoch.
-        known_depth, known = self._find_rule(new) or (depth, None)
-        if known is None:
-            self._add_rule(new.get_key(depth), rule)
-        elif known_depth == depth and known.counter in grown:
-            merged = tuple(sorted({*known.varying, *varying}))
-            self._add_rule(new.get_key(depth), SeriesRule(known.counter, merged, max(known.evidence, evidence)))
+        counter = max(grown, key=grown.__getitem__)  # A step is larger than its epoch.
+        self._merge_rule(new, depth, SeriesRule(counter, varying, evidence), grown)
+
+    def _merge_rule(self, tokens: _Tokens, depth: int, rule: SeriesRule, grown: Mapping[int, int]) -> None:
+        """Add a rule unless a better one applies to the path. `grown` has the numbers that have grown, by position."""
+        key, found = tokens.get_key(depth), self._find_rule(tokens)
+        if found is None:
+            self._add_rule(key, rule)
+            return
+        known_depth, known = found
+        if known_depth == depth and known.counter in grown:
+            varying = tuple(sorted({*known.varying, *rule.varying}))
+            self._add_rule(key, SeriesRule(known.counter, varying, max(known.evidence, rule.evidence)))
         elif known_depth < depth:
             # Within an entry, only training between two files shows that they are separate saves.
-            if evidence > SeriesEvidence.PAUSE and known.evidence < SeriesEvidence.CHECKPOINT:
-                self._add_rule(new.get_key(depth), rule)
+            if rule.evidence > SeriesEvidence.PAUSE and known.evidence < SeriesEvidence.CHECKPOINT:
+                self._add_rule(key, rule)
         else:
-            is_repeated_outside = new.read_counter(known_depth, known.counter) == grown[rule.counter]
-            was_between_shards = known.evidence is SeriesEvidence.PAUSE and (
-                known_depth > depth or known.counter in varying
-            )
-            if (is_repeated_outside and known_depth > depth) or was_between_shards:
-                del self.rules[new.get_key(known_depth)]
-                self._add_rule(new.get_key(depth), rule)
+            is_outer = depth < known_depth
+            repeats_counter = is_outer and tokens.read_counter(known_depth, known.counter) == grown[rule.counter]
+            was_between_shards = known.evidence is SeriesEvidence.PAUSE and (is_outer or known.counter in rule.varying)
+            if repeats_counter or was_between_shards:
+                del self.rules[tokens.get_key(known_depth)]
+                self._add_rule(key, rule)
 
     def learn_step(self, paths: Collection[str], steps: range) -> None:
         """Learn from the files of one complete save which of their numbers is its step, which is in `steps`."""
@@ -144,6 +156,7 @@ class SeriesCatalog:
                 self._add_rule(key, SeriesRule(position, (), SeriesEvidence.TRAINING))
 
     def strengthen(self, path: str, evidence: SeriesEvidence) -> None:
+        """Raise the evidence of the rule for a path, if it has one."""
         tokens = _tokenize(path)
         if found := self._find_rule(tokens):
             depth, rule = found

@@ -3,7 +3,7 @@
 Lifecycle of an attempt:
 
 1. `verify` lets the previous attempt's watcher take its last save, and lists the parts that are staged on the volume.
-2. `prepare` puts the selected checkpoint into the directories; see `restore.py`.
+2. `prepare` puts the selected checkpoint into the directories; see `restore_plan.py` and `restore.py`.
 3. While the ranks run, a thread polls the directories and stages each checkpoint; see `watcher.py`.
 4. The uploader stores one archive per pod. Pods that share a volume divide its files among them.
 5. The other files that the ranks have left are outputs; see `checkpoints/outputs.py`.
@@ -15,7 +15,7 @@ import dataclasses
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -32,24 +32,24 @@ from ciuic.ipc.checkpoint_directory import (
 )
 from ciuic_agent.checkpoints.source import (
     Ending,
+    RestoreDelayedError,
     SourceDamagedError,
     SourceOutputs,
     UploadContext,
 )
-from ciuic_agent.directories import deletions, restore
+from ciuic_agent.directories import deletions, restore_plan
 from ciuic_agent.directories.announcements import MAX_REQUESTS_PER_SECOND, Announcer
 from ciuic_agent.directories.confinement import PathSigner, confine_plan
-from ciuic_agent.directories.names import is_within
 from ciuic_agent.directories.parts import PartInventory, select_share
-from ciuic_agent.directories.restore import (
-    DirectoryPreparer,
+from ciuic_agent.directories.restore import WITHDRAWN, DirectoryPreparer
+from ciuic_agent.directories.restore_plan import (
     Downloader,
     RangeServer,
     RestoredAutomaticSave,
     RestoredFile,
     RestorePlan,
 )
-from ciuic_agent.directories.volume import StagedPart, Volume
+from ciuic_agent.directories.volume import StagedPart, Volume, find_volume, make_newest
 from ciuic_agent.directories.watcher import PEER_WAIT_SECONDS, AttemptWatcher
 from ciuic_agent.threads import Worker
 from ciuic_api.names import SPARE
@@ -79,6 +79,8 @@ MIN_REFERENCE_BYTES = 16 * 1024**2
 
 
 class DirectoryCheckpoints:
+    """The directory checkpoints of one pod, across all attempts."""
+
     def __init__(
         self,
         config: AgentConfig,
@@ -122,35 +124,39 @@ class DirectoryCheckpoints:
         with self._lock, watch_volume(self._describe_root()):
             yield
 
+    def _get_volumes(self) -> list[Volume]:
+        return self._watcher.volumes if self._watcher else self._volumes
+
     def _describe_root(self) -> str:
-        volumes = self._watcher.volumes if self._watcher else self._volumes
-        if volumes:
+        if volumes := self._get_volumes():
             return str(volumes[-1].root)
         return self._config.checkpoint_directory or "the script's checkpoint directory"
 
+    # --- Background threads ---
+
     def _poll_forever(self, on_work: Callable[[], None]) -> None:
+        """Let the current watcher look for saves, and wake the uploader whenever it has found one."""
         while True:
             started_at, watcher = time.monotonic(), self._watcher
             before = self._inventory.pending.keys(), self.is_settled()
-            try:
-                with self._access_volume():
-                    if watcher is not None and watcher is self._watcher:
-                        watcher.poll()
-                self._error = ""
-            except Exception as error:
-                if not self._error:
-                    logger.exception("scanning the checkpoint directory failed and will be retried")
-                self._error = self._error or f"The checkpoint directory cannot be used: {error}."
+            self._poll(watcher)
             if (self._inventory.pending.keys(), self.is_settled()) != before:
                 on_work()
-            shortest, longest = POLL_SECONDS
-            next_at = time.monotonic() + min(longest, shortest + 5 * (time.monotonic() - started_at))
-            while time.monotonic() < next_at:
-                time.sleep(REQUEST_POLL_SECONDS)
-                if watcher is not None and watcher.has_new_request():
-                    break
+            _pause(watcher, scan_seconds=time.monotonic() - started_at)
+
+    def _poll(self, watcher: AttemptWatcher | None) -> None:
+        try:
+            with self._access_volume():
+                if watcher is not None and watcher is self._watcher:
+                    watcher.poll()
+            self._error = ""
+        except Exception as error:
+            if not self._error:
+                logger.exception("scanning the checkpoint directory failed and will be retried")
+                self._error = f"The checkpoint directory cannot be used: {error}."
 
     def _serve_restored_files_forever(self) -> None:
+        """Answer the ranks' requests for remote files, and finish the copies that `_protect_restored_files` has begun."""
         errors = OnceLogger(logger)
         while True:
             server, attempt_dir = self._range_server, self._attempt_dir
@@ -200,25 +206,27 @@ class DirectoryCheckpoints:
         if self._room_findings is not None or checkpoint is None or checkpoint in self._inventory.pending:
             return
         staged = self._inventory.get(checkpoint)
-        if staged is None or len(staged[1].part.slots) == self._config.nodes:
+        if staged is None or self._is_on_shared_volume(checkpoint):
             return
         downloader = Downloader(self._repository, lambda: watcher is self._watcher)
         with suppress(TransferCanceledError):
-            plan = restore.plan_download(self._config, downloader, checkpoint, watcher.slot, lambda *_: None)
-            self._room_findings = plan.check_room(staged[0].measure_free_bytes())
+            plan = restore_plan.plan_download(self._config, downloader, checkpoint, watcher.slot)
+            self._room_findings = plan.check_room(staged.volume.measure_free_bytes())
 
     # --- Attempts ---
 
     def list_local(self) -> tuple[CheckpointId, ...]:
-        inventory = self._inventory
+        """Return the staged checkpoints. Without a store, and in a spare, only those that the volume has whole count."""
         if self._repository is not None and self._slot != SPARE:
-            return inventory.complete
-        staged = ((checkpoint, inventory.get(checkpoint)) for checkpoint in inventory.complete)
-        return tuple(
-            checkpoint for checkpoint, item in staged if item and len(item[1].part.slots) == self._config.nodes
-        )
+            return self._inventory.complete
+        return tuple(filter(self._is_on_shared_volume, self._inventory.complete))
+
+    def _is_on_shared_volume(self, checkpoint: CheckpointId) -> bool:
+        staged = self._inventory.get(checkpoint)
+        return staged is not None and len(staged.part.slots) == self._config.nodes
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
+        """End the previous attempt, and return the checkpoints that this pod can offer the operator for the next one."""
         self._finish_watching()
         if directive.parent is None:
             return ()
@@ -227,9 +235,9 @@ class DirectoryCheckpoints:
             if not self._volumes:  # The volume may have outlived the previous pod.
                 self._announcer.receive(directive.parent)
                 root = self._announcer.incoming.verify_root(PathSigner(directive.path_key))
-                self._open_volumes(
-                    directive, [self._config.checkpoint_directory, root if root and Path(root).is_dir() else None]
-                )
+                self._open_volume(directive, self._config.checkpoint_directory)
+                if root and Path(root).is_dir():
+                    self._open_volume(directive, root)
             self._inventory.refresh(self._volumes, directive.slot)
         return self.list_local()
 
@@ -247,15 +255,16 @@ class DirectoryCheckpoints:
                 time.sleep(REQUEST_POLL_SECONDS)
         with self._access_volume():
             watcher.close()
-            self._volumes, self._watcher, self._attempt_dir, self._unprotected = watcher.volumes, None, None, iter(())
+            self._volumes = watcher.volumes
+            self._watcher = self._attempt_dir = None
+            self._unprotected = iter(())
 
-    def _open_volumes(self, directive: Directive, directories: Sequence[str | None]) -> None:
-        """Add directories that no volume contains yet. The volume of the last one becomes the newest."""
-        for directory in filter(None, directories):
-            resolved = str(Path(directory).resolve())
-            volume = next((item for item in self._volumes if is_within(resolved, str(item.root))), None)
-            volume = volume or Volume(Path(resolved), self._config, directive.run_start)
-            self._volumes = [*(item for item in self._volumes if item is not volume), volume]
+    def _open_volume(self, directive: Directive, directory: str | None) -> None:
+        """Make the volume of a directory the newest one. It is added unless a known volume contains the directory."""
+        if directory:
+            resolved = Path(directory).resolve()
+            volume = find_volume(self._volumes, str(resolved)) or Volume(resolved, self._config, directive.run_start)
+            self._volumes = make_newest(self._volumes, volume)
 
     def prepare(
         self,
@@ -264,42 +273,33 @@ class DirectoryCheckpoints:
         is_needed: Callable[[], bool],
         automatic: RestoredAutomaticSave | None = None,
     ) -> None:
-        """Restore one of the script's own checkpoints. With `automatic`, the adapters make the script load that instead."""
+        """Restore one of the script's own checkpoints, or none, and create the watcher of the new attempt.
+
+        This runs in the restore thread before the ranks start. With `automatic`, the adapters make the script load that instead.
+        """
         self._finish_watching()
-        config, self._slot, self._injects_resume = self._config, directive.slot, directive.injects_resume
-        downloader = Downloader(self._repository, is_needed) if self._repository is not None else None
+        self._slot, self._injects_resume = directive.slot, directive.injects_resume
+        downloader = Downloader(self._repository, is_needed)
         with watch_volume(self._describe_root()):
-            plan = self.confine(self._plan_restore(checkpoint, downloader), directive) if checkpoint else None
-            is_superseded = automatic is not None and len(automatic.plan.stages) == 1 and not config.resume_args
-            self._deferred = {}
-            if plan is not None and is_superseded:
-                plan = plan.skip_foreign_state()
-                # A reader that the hook cannot see fails without these files, so only a pod's first attempt lacks them.
-                if self._last_started is None:
-                    self._deferred = plan.find_deferrable_files()
-            roots = [config.checkpoint_directory]
-            if plan is not None:
-                roots += [*(stage.directory for stage in plan.stages), *plan.list_other_roots(), plan.root]
-            self._open_volumes(directive, roots)
+            plan, self._deferred = None, {}
+            if checkpoint is not None:
+                plan = self.confine(self._plan_restore(checkpoint, downloader), directive)
+                plan = self._skip_unloaded_files(plan, automatic)
             preparer = DirectoryPreparer(
                 directive=directive,
                 plan=plan,
                 downloader=downloader,
-                is_needed=is_needed,
                 keeps_files=automatic is not None and automatic.keeps_directories,
                 deferred=frozenset(self._deferred),
             )
-            self._inventory.keep_abandoned(directive.keep.pins.abandoned)
-            preparer.prepare(self._volumes)
-            is_withdrawn = any(volume.has_record(directive.attempt, restore.WITHDRAWN) for volume in self._volumes)
-            self._resume_path = plan.name if plan is not None and not is_withdrawn else ""
-            self._is_directory_new = any(volume.read_restore().added for volume in self._volumes)
+            self._prepare_directories(preparer)
         with self._access_volume():
             self._inventory.refresh(self._volumes, directive.slot)
             self._serve_ranges(plan, downloader, automatic)
-            self._protect_restored_files(plan)
+            if plan is not None:
+                self._protect_restored_files(plan.part.checkpoint)
             self._watcher = AttemptWatcher(
-                config,
+                self._config,
                 directive,
                 self._volumes,
                 plan,
@@ -311,43 +311,70 @@ class DirectoryCheckpoints:
 
     def confine(self, plan: RestorePlan, directive: Directive, *, is_automatic: bool = False) -> RestorePlan:
         """Check a plan against the directories of this job. See `confine_plan`."""
-        known = [str(volume.root) for volume in (self._watcher.volumes if self._watcher else self._volumes)]
+        known = [str(volume.root) for volume in self._get_volumes()]
         if self._config.checkpoint_directory:
             known.append(str(Path(self._config.checkpoint_directory).resolve()))
         return confine_plan(plan, PathSigner(directive.path_key), known, is_automatic=is_automatic)
 
-    def _plan_restore(self, checkpoint: CheckpointId, downloader: Downloader | None) -> RestorePlan:
+    def _plan_restore(self, checkpoint: CheckpointId, downloader: Downloader) -> RestorePlan:
         """Plan a restore. The store is not contacted if the volume has the whole checkpoint."""
         staged = self._inventory.get(checkpoint)
-        if staged is not None and (plan := restore.plan_locally(self._config, *staged)) is not None:
+        if staged is not None and (plan := restore_plan.plan_locally(self._config, staged.volume, staged.record)):
             return plan
-        restore.require_commit(self._repository, checkpoint, is_staged=staged is not None)
-        assert downloader is not None
-        return restore.plan_download(self._config, downloader, checkpoint, self._slot, self._inventory.find_copy)
+        if self._repository is None:
+            raise DamagedCheckpointError("its files were changed or deleted, and there is no checkpoint.path")
+        if staged is not None and checkpoint not in self._repository.list_checkpoints():
+            raise RestoreDelayedError("the pods are still uploading the files that they need from each other")
+        return restore_plan.plan_download(self._config, downloader, checkpoint, self._slot, self._inventory.find_copy)
+
+    def _skip_unloaded_files(self, plan: RestorePlan, automatic: RestoredAutomaticSave | None) -> RestorePlan:
+        """Leave out or defer the large files of a checkpoint if the script loads only an automatic save."""
+        if automatic is None or len(automatic.plan.stages) != 1 or self._config.resume_args:
+            return plan
+        plan = plan.skip_foreign_state()
+        # A reader that the hook cannot see fails without these files, so only a pod's first attempt lacks them.
+        if self._last_started is None:
+            self._deferred = plan.find_deferrable_files()
+        return plan
+
+    def _prepare_directories(self, preparer: DirectoryPreparer) -> None:
+        """Open all directories of the checkpoint, roll them back, and note the path from which the script must resume."""
+        directive, plan = preparer.directive, preparer.plan
+        self._open_volume(directive, self._config.checkpoint_directory)
+        if plan is not None:
+            for directory in (*plan.list_stage_directories(), *plan.list_other_roots(), plan.root):
+                self._open_volume(directive, directory)
+        self._inventory.keep_abandoned(directive.keep.pins.abandoned)
+        preparer.prepare(self._volumes)
+        is_withdrawn = any(volume.has_record(directive.attempt, WITHDRAWN) for volume in self._volumes)
+        self._resume_path = plan.name if plan is not None and not is_withdrawn else ""
+        self._is_directory_new = any(volume.read_restore().added for volume in self._volumes)
 
     def _serve_ranges(
-        self, plan: RestorePlan | None, downloader: Downloader | None, automatic: RestoredAutomaticSave | None
+        self, plan: RestorePlan | None, downloader: Downloader, automatic: RestoredAutomaticSave | None
     ) -> None:
+        """Replace the server from which the ranks get the files that were not downloaded in advance."""
         earlier, self._range_server = self._range_server, None
         if automatic is not None:
-            plan = dataclasses.replace(automatic.plan, files={**(plan.files if plan else {}), **automatic.plan.files})
+            own_files = plan.files if plan else {}
+            plan = dataclasses.replace(automatic.plan, files={**own_files, **automatic.plan.files})
             downloader = automatic.downloader
-        if plan is None or downloader is None or not plan.list_remote():
+        if plan is None or not plan.list_remote():
             return
         parent = Path(plan.root) / STATE_PREFIX if automatic else self._volumes[-1].state
         self._range_server = RangeServer(plan, downloader, parent / f"ranges-{self._slot}")
         self._range_server.reuse(earlier)
 
-    def _protect_restored_files(self, plan: RestorePlan | None) -> None:
-        if plan is None:
+    def _protect_restored_files(self, checkpoint: CheckpointId) -> None:
+        """Begin to copy a restored checkpoint that the store lacks, in case the script overwrites it instead of loading it."""
+        staged = self._inventory.get(checkpoint)
+        if staged is None or staged.part.slots[0] != self._slot or self._inventory.is_uploaded(checkpoint):
             return
-        staged = self._inventory.get(plan.part.checkpoint)
-        if staged and staged[1].part.slots[0] == self._slot and not self._inventory.is_uploaded(plan.part.checkpoint):
-            copies, deadline = self._copy_restored_files(*staged), time.monotonic() + COPY_SECONDS
-            for _ in copies:
-                if time.monotonic() > deadline:
-                    break
-            self._unprotected = copies
+        copies, deadline = self._copy_restored_files(staged.volume, staged.record), time.monotonic() + COPY_SECONDS
+        for _ in copies:
+            if time.monotonic() > deadline:
+                break
+        self._unprotected = copies
 
     def _copy_restored_files(self, volume: Volume, record: StagedPart) -> Iterator[None]:
         """Make the staged files independent of the originals, until the script has been seen to load them."""
@@ -363,6 +390,7 @@ class DirectoryCheckpoints:
             yield
 
     def _fetch_deferred(self, watcher: AttemptWatcher, files: Mapping[str, RestoredFile], attempt_dir: Path) -> None:
+        """Download the deferred files in the background, once the ranks train or wait for them."""
         while watcher.is_loading and not Fact.NEEDS_OWN_SAVE.read(attempt_dir):
             time.sleep(REQUEST_POLL_SECONDS)
         try:
@@ -383,11 +411,12 @@ class DirectoryCheckpoints:
     def _download(self, watcher: AttemptWatcher, files: Mapping[str, RestoredFile]) -> None:
         downloads = {}
         for path in files:
-            volume = next(volume for volume in watcher.volumes if is_within(path, str(volume.root)))
+            volume = find_volume(watcher.volumes, path)
+            assert volume is not None
             downloads[path] = volume.create_temporary_path(watcher.number)
         downloader = Downloader(self._repository, lambda: not watcher.is_final and watcher is self._watcher)
         try:
-            restore.create_files({downloads[path]: file for path, file in files.items()}, downloader, may_link=False)
+            restore_plan.create_files({downloads[path]: files[path] for path in files}, downloader, may_link=False)
             with self._access_volume():
                 if watcher is not self._watcher:
                     raise TransferCanceledError
@@ -410,30 +439,43 @@ class DirectoryCheckpoints:
         return self._watcher is not None and self._watcher.number == attempt
 
     def handle_ranks_starting(self, attempt_dir: Path) -> Mapping[str, str]:
-        assert self._watcher is not None
-        plan, loaded, briefing = self._watcher.plan, self._watcher.loaded, Briefing(self._config.job_uid)
-        if loaded is not None:
-            remote = dict.fromkeys((*loaded.list_remote(), *(plan.list_remote() if plan else ())))
-            briefing = Briefing(
-                self._config.job_uid, loaded.stages, tuple(remote), loaded.root if loaded.part.is_automatic else None
-            )
+        """Tell the startup hook what was restored, begin to watch, and return the environment variables of the ranks."""
+        watcher = self._watcher
+        assert watcher is not None
         attempt_dir.mkdir(parents=True, exist_ok=True)
-        if plan is not None and self._deferred:
-            briefing = dataclasses.replace(briefing, pending_directories=plan.list_checkpoint_paths())
+        if self._deferred:
             Fact.PENDING_OWN_SAVE.record(attempt_dir)
-            Worker("own checkpoint", partial(self._fetch_deferred, self._watcher, self._deferred, attempt_dir)).start()
-        briefing = dataclasses.replace(
-            briefing,
+            Worker("own checkpoint", partial(self._fetch_deferred, watcher, self._deferred, attempt_dir)).start()
+        write_instruction(attempt_dir, self._build_briefing(watcher))
+        self._attempt_dir = attempt_dir
+        watcher.handle_ranks_starting(attempt_dir)
+        self._last_started = watcher
+        script_step = watcher.plan.part.script_step if watcher.plan else None
+        variables = build_resume_variables(self._resume_path, script_step)
+        return {DIRECTORY_ENV: self._config.checkpoint_directory or "", **variables}
+
+    def _build_briefing(self, watcher: AttemptWatcher) -> Briefing:
+        own, loaded = watcher.plan, watcher.loaded
+        briefing = Briefing(
+            self._config.job_uid,
             injects_resume=self._injects_resume,
             program_checksum=self._config.program_checksum,
-            digests=self._watcher.restored_digests,
+            digests=watcher.restored_digests,
         )
-        write_instruction(attempt_dir, briefing)
-        self._attempt_dir = attempt_dir
-        self._watcher.handle_ranks_starting(attempt_dir)
-        self._last_started = self._watcher
-        variables = build_resume_variables(self._resume_path, plan.part.script_step if plan else None)
-        return {DIRECTORY_ENV: self._config.checkpoint_directory or "", **variables}
+        if loaded is None:
+            return briefing
+        remote, pending = loaded.list_remote(), tuple[str, ...]()
+        if own is not None:
+            remote += own.list_remote()
+            if self._deferred:
+                pending = own.list_checkpoint_paths()
+        return dataclasses.replace(
+            briefing,
+            stages=loaded.stages,
+            remote_files=tuple(dict.fromkeys(remote)),
+            automatic_directory=loaded.root if loaded.part.is_automatic else None,
+            pending_directories=pending,
+        )
 
     def handle_rank_failed(self) -> None:
         if (watcher := self._watcher) is not None:
@@ -462,9 +504,9 @@ class DirectoryCheckpoints:
         return set(self._inventory.complete) - set(self._inventory.pending)
 
     def list_pending(self) -> list[CheckpointId]:
-        preferred = (self._inventory.preferred, self._announcer.incoming.uploading)
-        ordered = sorted(self._inventory.pending, key=lambda checkpoint: (checkpoint in preferred, checkpoint))
-        return ordered[::-1]
+        """Return the checkpoints to upload: first those that other pods have begun, and otherwise the newest first."""
+        begun = (self._inventory.preferred, self._announcer.incoming.uploading)
+        return sorted(self._inventory.pending, key=lambda checkpoint: (checkpoint in begun, checkpoint), reverse=True)
 
     def is_settled(self) -> bool:
         watcher = self._watcher
@@ -478,6 +520,7 @@ class DirectoryCheckpoints:
     def open_upload(
         self, checkpoint: CheckpointId, context: UploadContext, is_needed: Callable[[], bool]
     ) -> Iterator[Sequence[Shard]]:
+        """Provide this pod's share of a staged checkpoint as one archive, and mark it as uploaded if the block succeeds."""
         self._inventory.uploading = checkpoint
         staged = self._inventory.pending.get(checkpoint)
         if staged is None:
@@ -489,14 +532,16 @@ class DirectoryCheckpoints:
         archive = ArchiveReader(
             share, lambda name: (volume.get_staged_path(checkpoint, name), record.staged[name]), is_needed, references
         )
-        required = {*(reference.checkpoint for reference in references.values()), share.fallback} - {None}
+        required = {reference.checkpoint for reference in references.values()}
+        if share.fallback is not None:
+            required.add(share.fallback)
         shard = ShardRecord(
             rank=self._slot,
             world_size=context.shard_count,
             checkpoint=checkpoint,
             size_bytes=archive.size_bytes,
             crc32s=(),
-            requires=tuple(sorted(filter(None, required))),
+            requires=tuple(sorted(required)),
         )
         try:
             yield [Shard(shard, archive)]
@@ -513,35 +558,45 @@ class DirectoryCheckpoints:
 
     def _choose_references(self, volume: Volume, share: Part, context: UploadContext) -> dict[str, Reference]:
         """Find the large carried files that the store already has. The choice is kept, since a retry must write the same."""
-        assert self._repository is not None
         large = {name for name in share.carried if share.files[name].size_bytes >= MIN_REFERENCE_BYTES}
         if not large:
             return {}
         file = volume.get_upload_file(share.checkpoint, f"references-{self._slot}")
         with watch_volume(volume.root), suppress(FileNotFoundError, msgspec.DecodeError):
             return msgspec.json.decode(file.read_bytes(), type=dict[str, Reference])
-        committed = filter(context.is_on_lineage, self._repository.list_checkpoints())
-        references = {}
-        with suppress(ValueError, IndexError, DamagedCheckpointError, ObjectNotFoundError):
-            manifest = self._repository.get_manifest(max(item for item in committed if item < share.checkpoint))
-            index = read_index(self._repository.open_reader(manifest), self._slot)
-            usable = {manifest.checkpoint, *manifest.shards[self._slot].requires}
-            stored = {Path(index.part.root, name): name for name in index.part.files}
-            for name in large:
-                earlier = stored.get(Path(share.root, name))
-                if earlier is not None and index.part.files[earlier] == share.files[name]:
-                    references[name] = index.locate(earlier, self._slot)
-            references = {name: place for name, place in references.items() if place.checkpoint in usable}
+        references = self._find_stored_files(share, large, context)
         with watch_volume(volume.root):
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_bytes(msgspec.json.encode(references))
+        return references
+
+    def _find_stored_files(self, share: Part, names: Iterable[str], context: UploadContext) -> dict[str, Reference]:
+        """Return the places of those files that this pod's archive of the previous committed checkpoint has unchanged."""
+        assert self._repository is not None
+        committed = filter(context.is_on_lineage, self._repository.list_checkpoints())
+        earlier = [checkpoint for checkpoint in committed if checkpoint < share.checkpoint]
+        try:
+            manifest = self._repository.get_manifest(max(earlier))
+            index = read_index(self._repository.open_reader(manifest), self._slot)
+            retained = {manifest.checkpoint, *manifest.shards[self._slot].requires}
+        except (ValueError, IndexError, DamagedCheckpointError, ObjectNotFoundError):
+            return {}  # There is no such checkpoint, or it has no usable archive of this slot.
+        stored_names = {Path(index.part.root, name): name for name in index.part.files}
+        references = {}
+        for name in names:
+            stored_name = stored_names.get(Path(share.root, name))
+            if stored_name is None or index.part.files[stored_name] != share.files[name]:
+                continue
+            place = index.locate(stored_name, self._slot)
+            if place.checkpoint in retained:
+                references[name] = place
         return references
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         """Stop offering the checkpoint for a restore, because the pods could not get each other's files."""
         with self._access_volume():
             if (staged := self._inventory.get(checkpoint)) is not None:
-                staged[0].discard(checkpoint)
+                staged.volume.discard(checkpoint)
             self._inventory.refresh((), self._slot)
 
     def get_outputs(self) -> SourceOutputs:
@@ -549,3 +604,13 @@ class DirectoryCheckpoints:
         if watcher is None:
             return SourceOutputs({}, frozenset())
         return SourceOutputs(watcher.outputs, frozenset(volume.root for volume in watcher.volumes))
+
+
+def _pause(watcher: AttemptWatcher | None, *, scan_seconds: float) -> None:
+    """Wait until the next scan is due, or until a process begins to wait for one."""
+    shortest, longest = POLL_SECONDS
+    next_at = time.monotonic() + min(longest, shortest + 5 * scan_seconds)
+    while time.monotonic() < next_at:
+        time.sleep(REQUEST_POLL_SECONDS)
+        if watcher is not None and watcher.has_new_request():
+            return

@@ -92,12 +92,13 @@ class Volume:
         self.is_discovered = not (own_directory and is_within(str(root), own_directory))
         self._excluded = config.excluded_paths
         self._limit_bytes = _find_limit(root, config.volume_limits)
-        self._usage = -math.inf, 0
+        self._measured_at, self._used_bytes = -math.inf, 0
         """The time at which the files were last added up, and their size in bytes."""
         self._claims: set[str] = set()
         self._read_claims()
 
     def _read_claims(self) -> None:
+        """Take over the claims of all jobs of this run."""
         for state in self.state.parent.glob("*"):
             if _read_json(state / "job.json", str) == self._run:
                 self.claim(_read_json(state / "claims.json", set[str]) or ())
@@ -109,6 +110,11 @@ class Volume:
 
     def read_record(self, attempt: int, name: str, kind: type[Record]) -> Record | None:
         return _read_json(self._get_attempt_dir(attempt) / name, kind)
+
+    def update_record(self, attempt: int, name: str, value: msgspec.Struct) -> None:
+        """Write a record only if it has changed, because reads are much cheaper on a network file system."""
+        if self.read_record(attempt, name, type(value)) != value:
+            self.write_record(attempt, name, value)
 
     def has_record(self, attempt: int, name: str) -> bool:
         return (self._get_attempt_dir(attempt) / name).exists()
@@ -138,6 +144,7 @@ class Volume:
         return True
 
     def _list_initial_paths(self, started_ns: float) -> list[str]:
+        """Return the paths that existed before this job. A discovered directory may be huge, so its root stands for them."""
         if not self.is_discovered:
             return list(self._walk(str(self.root)))
         with suppress(OSError):
@@ -162,10 +169,7 @@ class Volume:
         """
         for path in _list_numbered(self.state / "attempts")[:-MAX_ATTEMPT_RECORDS]:
             shutil.rmtree(path, ignore_errors=True)
-        moves = {
-            path: _read_json(path.with_suffix(".json"), MovedRecord) or MovedRecord()
-            for path in _list_numbered(self.state / "moved")
-        }
+        moves = {path: _read_move(path) for path in _list_numbered(self.state / "moved")}
         highest = max(reversed(moves), key=lambda path: moves[path].step, default=None)
         for path, record in list(moves.items())[:-MAX_MOVED_ATTEMPTS]:
             is_ahead = path == highest and record.step > restored_step
@@ -213,12 +217,12 @@ class Volume:
         """Return the paths that existed before this job."""
         return _read_json(self.state / "initial.json", set[str]) or set()
 
-    def get_start_ns(self) -> int | None:
-        """Return the time, on the volume's clock, at which this job first used the directory."""
+    def get_start_ns(self) -> int:
+        """Return the time, on the volume's clock, at which this job first used the directory, or 0 if it has not."""
         version = read_version(self.state / "initial.json")
-        return version.modified_ns if version else None
+        return version.modified_ns if version else 0
 
-    def find_own_files(self, listing: dict[str, FileVersion]) -> set[str]:
+    def find_own_files(self, listing: Mapping[str, FileVersion]) -> set[str]:
         """Return the files that this job or an earlier one of its run has created, and that no other job may have."""
         if self.is_discovered:
             return set(listing)
@@ -229,9 +233,15 @@ class Volume:
             initial = _read_json(state / "initial.json", set[str])
             if heartbeat is None or initial is None:
                 continue
-            until_ns = time.time_ns() * 2 if state == self.state else heartbeat.modified_ns + HEARTBEAT_TIMEOUT_NS
+            # A job may have written any file that is new since its start and not newer than its last heartbeat.
+            until_ns = heartbeat.modified_ns + HEARTBEAT_TIMEOUT_NS
+            if state == self.state:
+                until_ns = time.time_ns() * 2
             possible = {path for path, item in listing.items() if path not in initial and item.modified_ns <= until_ns}
-            (own if run == self._run else foreign).update(possible)
+            if run == self._run:
+                own |= possible
+            else:
+                foreign |= possible
         return own - foreign
 
     # --- Parts ---
@@ -248,25 +258,27 @@ class Volume:
         return self.state / "parts" / str(checkpoint)
 
     def get_staged_path(self, checkpoint: CheckpointId, name: str) -> Path:
-        return self.get_staging_dir(checkpoint) / (f"{STATE_PREFIX}{name}" if name.startswith("/") else name)
+        if name.startswith("/"):  # The file is in the directory of an earlier stage.
+            name = f"{STATE_PREFIX}{name}"
+        return self.get_staging_dir(checkpoint) / name
 
     def measure_free_bytes(self) -> int:
         """Return the room on the file system, or within a limit for which the kubelet would evict the pod."""
         free_bytes = shutil.disk_usage(self.state if self.state.exists() else self.root).free
         if not self._limit_bytes:
             return free_bytes
-        if time.monotonic() - self._usage[0] > USAGE_SECONDS:
+        if time.monotonic() - self._measured_at > USAGE_SECONDS:
             sizes = {}
             for path in (*self.list_files(), *map(str, self.state.rglob("*"))):
                 with suppress(FileNotFoundError):
                     status = os.lstat(path)
                     sizes[status.st_ino] = status.st_size
-            self._usage = time.monotonic(), sum(sizes.values())
-        return min(free_bytes, self._limit_bytes - self._usage[1])
+            self._measured_at, self._used_bytes = time.monotonic(), sum(sizes.values())
+        return min(free_bytes, self._limit_bytes - self._used_bytes)
 
     def has_room(self, copy_bytes: int, save_bytes: int) -> bool:
         """Return whether the script could still save twice after a copy. It may write a save before it deletes one."""
-        self._usage = -math.inf, 0
+        self._measured_at = -math.inf
         return self.measure_free_bytes() - copy_bytes >= 2 * save_bytes
 
     def stage(
@@ -290,17 +302,13 @@ class Volume:
         self.get_staging_dir(part.checkpoint).mkdir(parents=True)
         staged: dict[str, FileVersion] = {}
         try:
-            for name, version in part.files.items():
-                source, target = self.root / name, self.get_staged_path(part.checkpoint, name)
-                with suppress(FileNotFoundError):
-                    if not version.link:
-                        copy_file(earlier[name] or source, target, may_link=name not in copied)
-                    if name in growing and name in copied and target.stat().st_size >= version.size_bytes:
-                        os.truncate(target, version.size_bytes)
-                        staged[name] = read_version(target) or version
-                    elif read_version(source) == version:
-                        staged[name] = read_version(target) or version
-                if name not in staged and name not in part.carried:
+            for name in part.files:
+                version = self._stage_file(
+                    part, name, earlier[name], must_copy=name in copied, is_growing=name in growing
+                )
+                if version is not None:
+                    staged[name] = version
+                elif name not in part.carried:
                     self.release(part.checkpoint)
                     return None
             files = {name: part.files[name] for name in staged}
@@ -310,6 +318,22 @@ class Volume:
             self.release(part.checkpoint)
             raise
         return record
+
+    def _stage_file(
+        self, part: Part, name: str, earlier_copy: Path | None, *, must_copy: bool, is_growing: bool
+    ) -> FileVersion | None:
+        """Link or copy one file and return its staged version, or None if the script has changed or deleted it."""
+        version, source, target = part.files[name], self.root / name, self.get_staged_path(part.checkpoint, name)
+        try:
+            if not version.link:
+                copy_file(earlier_copy or source, target, may_link=not must_copy)
+            if is_growing and must_copy and target.stat().st_size >= version.size_bytes:
+                os.truncate(target, version.size_bytes)
+            elif read_version(source) != version:
+                return None
+        except FileNotFoundError:
+            return None
+        return read_version(target) or version
 
     def unlink_from_original(self, record: StagedPart, name: str) -> None:
         """Replace a staged hard link with a copy, so that it survives if the script overwrites the file."""
@@ -346,7 +370,7 @@ class Volume:
     def release(self, checkpoint: CheckpointId) -> None:
         """Remove a part's links and copies."""
         shutil.rmtree(self.get_staging_dir(checkpoint), ignore_errors=True)
-        self._usage = -math.inf, 0
+        self._measured_at = -math.inf
 
     def discard(self, checkpoint: CheckpointId) -> None:
         """Remove a part's records, links and copies. The script's own files are not affected."""
@@ -395,23 +419,17 @@ class Volume:
         """List the regular files and symbolic links by absolute path."""
         return {path: version for path in self.list_paths(is_whole=is_whole) if (version := read_version(path))}
 
+    def list_files_before(self, before_ns: float) -> dict[str, FileVersion]:
+        return {path: version for path, version in self.list_files().items() if version.modified_ns < before_ns}
+
     def move_aside(self, attempt: int, paths: Iterable[str], *, step: int = -1) -> None:
-        """Move files to the attempt's `moved` directory."""
-        directory, initial = self.state / "moved" / str(attempt), self.read_initial_paths()
+        """Move files to the attempt's `moved` directory, instead of deleting them. `step` is that of their newest save."""
         moved = {path: version for path in paths if (version := read_version(path))}
         if not moved:
             return
-        before = _read_json(directory.with_suffix(".json"), MovedRecord) or MovedRecord()
-        start_ns = self.get_start_ns() or 0
-        record = MovedRecord(
-            step=max(before.step, step),
-            has_original=before.has_original
-            or any(
-                0 < version.modified_ns < start_ns
-                for path, version in moved.items()
-                if self.is_discovered or path in initial
-            ),
-        )
+        directory = self.state / "moved" / str(attempt)
+        before = _read_move(directory)
+        record = MovedRecord(max(before.step, step), before.has_original or self._has_original(moved))
         _write_json(directory.with_suffix(".json"), record)
         for path in map(Path, moved):
             target = directory / path.relative_to(self.root)
@@ -419,18 +437,26 @@ class Volume:
                 target = target.with_name(f"{target.name}.{time.time_ns()}")
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(path, target)
+
         names = sorted({Path(path).relative_to(self.root).parts[0] for path in moved})
+        listed = str(names[:10])
+        if len(names) > 10:
+            listed += f" and {len(names) - 10} more"
         logger.warning(
-            "moved %s%s from %s to %s, since it is unfinished or newer than the checkpoint",
-            names[:10],
-            f" and {len(names) - 10} more" if len(names) > 10 else "",
-            self.root,
-            directory,
+            "moved %s from %s to %s, since it is unfinished or newer than the checkpoint", listed, self.root, directory
         )
+
+    def _has_original(self, files: Mapping[str, FileVersion]) -> bool:
+        """Return whether one of the files is unchanged since before this job."""
+        initial, start_ns = self.read_initial_paths(), self.get_start_ns()
+        for path, version in files.items():
+            if (self.is_discovered or path in initial) and 0 < version.modified_ns < start_ns:
+                return True
+        return False
 
     def remove_empty_directories(self, is_removable: Callable[[str], bool], moved: Iterable[str]) -> None:
         """Remove directories that this job has created or emptied, since a script would take them for checkpoints."""
-        initial = self.read_initial_paths() - {str(parent) for path in moved for parent in Path(path).parents}
+        initial = self.read_initial_paths() - list_parents(moved)
         for path in sorted(self.list_paths(), reverse=True):
             if path not in initial and is_removable(path):
                 with suppress(OSError):
@@ -438,6 +464,23 @@ class Volume:
 
     def create_temporary_path(self, attempt: int) -> Path:
         return self._get_attempt_dir(attempt) / f"download-{uuid.uuid4().hex}"
+
+
+def find_volume(volumes: Iterable[Volume], path: str) -> Volume | None:
+    """Return the first volume that contains a path."""
+    for volume in volumes:
+        if is_within(path, str(volume.root)):
+            return volume
+    return None
+
+
+def make_newest(volumes: Iterable[Volume], newest: Volume) -> list[Volume]:
+    """Return the volumes with this one last, so that it receives the parts."""
+    return [*(volume for volume in volumes if volume is not newest), newest]
+
+
+def list_parents(paths: Iterable[str]) -> set[str]:
+    return {str(parent) for path in paths for parent in Path(path).parents}
 
 
 def copy_file(source: Path, target: Path, *, may_link: bool) -> None:
@@ -473,6 +516,10 @@ def _find_limit(root: Path, limits: Mapping[str, int]) -> int:
 def _list_numbered(directory: Path) -> list[Path]:
     """Return the entries whose name is a number, in ascending order."""
     return sorted((path for path in directory.glob("*") if path.name.isdecimal()), key=lambda path: int(path.name))
+
+
+def _read_move(directory: Path) -> MovedRecord:
+    return _read_json(directory.with_suffix(".json"), MovedRecord) or MovedRecord()
 
 
 def _write_json(path: Path, value: object) -> None:

@@ -19,6 +19,7 @@ Polling is used instead of inotify, which does not report the writes of other no
 """
 
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Iterable
@@ -35,17 +36,16 @@ from ciuic_agent.directories.announcements import Announcement, Announcer
 from ciuic_agent.directories.changes import ChangeTracker, Listing
 from ciuic_agent.directories.confinement import PathSigner
 from ciuic_agent.directories.contents import FileReader, Kind
-from ciuic_agent.directories.names import is_within
 from ciuic_agent.directories.parts import MAX_PARTS, PartInventory
 from ciuic_agent.directories.processes import ProcessObserver, list_open_files
-from ciuic_agent.directories.restore import RestorePlan
+from ciuic_agent.directories.restore_plan import RestorePlan
 from ciuic_agent.directories.resume import ResumeObserver, limit_digests
 from ciuic_agent.directories.saves import Activity, CompleteSave, SaveDetector, SaveSummary, Scan, merge_activities
-from ciuic_agent.directories.volume import Volume
+from ciuic_agent.directories.volume import Volume, find_volume, make_newest
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, Directive, Finding, ScriptCheckpoint
-from ciuic_store.archive import Part, SeriesEvidence, read_version
+from ciuic_store.archive import FileVersion, Part, SeriesEvidence, read_version
 
 logger = logging.getLogger(__name__)
 
@@ -90,6 +90,18 @@ class LeaderRecord(msgspec.Struct, frozen=True, kw_only=True):
     is_final: bool = False
 
 
+class _Round(NamedTuple):
+    """The facts that all steps of one `poll` share. They are read once, because other threads change them."""
+
+    processes: ProcessObserver
+    slots: tuple[int, ...]
+    """The pods on the newest volume, the leader first. There are none until the script has a directory."""
+    announcement: Announcement
+    exit: Exit | None
+    is_overdue: bool
+    """Whether this pod has stopped waiting for the last word of other pods."""
+
+
 class AttemptWatcher:
     """All methods block on the volume. Other threads only read `use`, `newest`, `outputs` and `is_final`."""
 
@@ -116,8 +128,9 @@ class AttemptWatcher:
         self.volumes: list[Volume] = []
         self._tracker = ChangeTracker(FileReader(), config.checkpoint_pattern)
         self._detector = SaveDetector(self._tracker, config.completion_marker, has_automatic_save)
-        self._stages = {stage.identity: stage for stage in plan.stages} if plan else {}
-        self._newest: Part | None = plan.part if plan else None
+        self._restored_files = plan.files if plan else {}
+        self._stages: dict[str, TrainingStage] = {}
+        self._newest: Part | None = None
         self._summaries: tuple[SaveSummary, ...] = ()
         self._processes: ProcessObserver | None = None
         self._resume: ResumeObserver | None = None
@@ -131,7 +144,7 @@ class AttemptWatcher:
         self._exit: Exit | None = None
         self.has_failed_rank = False
         self.use = CheckpointUse()
-        self.newest = _describe_checkpoint(plan.name, plan.part, plan.stages) if plan else None
+        self.newest: ScriptCheckpoint | None = None
         self.is_final = False
         """Whether the ranks have exited and this pod will find no further checkpoint."""
         self.outputs: dict[str, Path] = {}
@@ -157,26 +170,28 @@ class AttemptWatcher:
             download.rename(path)
             self._tracker.add_existing({path: version})
 
-    def _add_volume(self, volume: Volume, *, since_ns: int | None = None) -> None:
+    def _add_volume(self, volume: Volume, *, since_ns: float = math.inf) -> None:
         """Watch a directory. Files that are newer than `since_ns` count as changes."""
-        listing, tracker = volume.list_files(), self._tracker
-        existing = {path: item for path, item in listing.items() if since_ns is None or item.modified_ns < since_ns}
+        existing = volume.list_files_before(since_ns)
         self.volumes.append(volume)
-        tracker.add_root(str(volume.root))
-        tracker.add_existing(existing)
-        # An earlier attempt may have written results, or the outputs of a stage that the script now skips.
-        own = volume.find_own_files(existing) - volume.read_initial_paths() - set(self.plan.files if self.plan else ())
+        self._tracker.add_root(str(volume.root))
+        self._tracker.add_existing(existing)
+        self._tracker.absorb(self._select_earlier_results(volume, existing))
+
+    def _select_earlier_results(self, volume: Volume, existing: Listing) -> Listing:
+        """Return what earlier attempts have left besides checkpoints, such as the outputs of a stage that is now skipped."""
+        own = volume.find_own_files(existing) - volume.read_initial_paths() - self._restored_files.keys()
         left_out = {Kind.DATABASE}
         if self.plan is not None and self.plan.part.is_training_state:
             left_out |= {Kind.LINES, Kind.MEDIA}
-        since_ns = (volume.get_start_ns() or 0) if volume.is_discovered else 0
-        carried = {}
+        since_ns = volume.get_start_ns() if volume.is_discovered else 0
+        results = {}
         for path in own:
-            is_replaced = tracker.parse(path).evidence >= SeriesEvidence.TRAINING
+            is_replaced = self._tracker.parse(path).evidence >= SeriesEvidence.TRAINING
             is_new = existing[path].modified_ns >= since_ns
-            if is_new and not is_replaced and tracker.reader.read_content(path).kind not in left_out:
-                carried[path] = existing[path]
-        tracker.absorb(carried)
+            if is_new and not is_replaced and self._tracker.reader.read_content(path).kind not in left_out:
+                results[path] = existing[path]
+        return results
 
     def _claim(self, paths: Iterable[str]) -> None:
         """Own the paths that the script has written in discovered directories, or the saves that they are part of."""
@@ -184,22 +199,25 @@ class AttemptWatcher:
         for volume in self.volumes:
             if volume.claim(entries):
                 volume.record_claims()
-                older = {
-                    path: item for path, item in volume.list_files().items() if item.modified_ns < self._started_ns
-                }
-                self._tracker.add_existing(older)
+                self._tracker.add_existing(volume.list_files_before(self._started_ns))
 
     def _is_watched(self, path: str) -> bool:
-        return any(is_within(path, str(volume.root)) for volume in self.volumes)
+        return find_volume(self.volumes, path) is not None
 
     def _continue_from(self, plan: RestorePlan) -> None:
+        """Make the restored checkpoint the previous save."""
+        self._stages = {stage.identity: stage for stage in plan.stages}
+        self._newest, self.newest = plan.part, _describe_checkpoint(plan.name, plan.part, plan.stages)
         own = {path: file.version for path, file in plan.files.items() if file.is_own}
-        self._tracker.add_restored(own, own.keys() & set(plan.list_saved()))
+        self._tracker.add_restored(own, own.keys() & plan.list_saved())
         self._detector.continue_from(plan.part)
-        is_reported = any(stage.checkpoint == plan.name for stage in plan.stages)
-        if is_reported and len(plan.part.slots) == 1 < self._config.nodes and os.path.lexists(plan.name):
+        if plan.is_reported and self._has_own_disk(plan.part.slots) and os.path.lexists(plan.name):
             restored = {path: file.version for path, file in plan.files.items() if file.is_needed}
             deletions.record_save(self.volumes[-1], plan.part.checkpoint, plan.name, restored)
+
+    def _has_own_disk(self, slots: tuple[int, ...]) -> bool:
+        """Return whether the job has other pods, and none of them is among the `slots` of a volume."""
+        return len(slots) == 1 and self._config.nodes > 1
 
     # --- Methods for the event loop ---
 
@@ -237,88 +255,94 @@ class AttemptWatcher:
             self._resume.close()
 
     def poll(self, *, is_abandoned: bool = False) -> None:
-        """Do one round of the work. With `is_abandoned`, a restart is waiting, even if this pod's ranks have succeeded."""
+        """Do one round of the steps that the module describes. The source's thread calls this several times a second.
+
+        With `is_abandoned`, a restart is waiting, even if this pod's ranks have succeeded.
+        """
         processes, exit_, now = self._processes, self._exit, time.monotonic()
         if processes is None:
             return
         processes.refresh()
         self._open_named_directories(processes)
-        slots = self._join() if self.volumes else ()
+        slots = self._join()
+
+        # A pod on another volume than slot 0 learns about saves, and perhaps their directory, from its announcements.
         is_following = self.slot != 0 and self._config.store is not None and 0 not in slots
         needs_root = self.slot != 0 and not self._config.checkpoint_directory and not processes.list_directories()
         self._announcer.followed_attempt = self.number if is_following or needs_root else 0
-        incoming = self._announcer.incoming if self._announcer.incoming.attempt == self.number else Announcement()
         is_overdue = exit_ is not None and (is_abandoned or not self.succeeded) and now - exit_.at > PEER_WAIT_SECONDS
-        leader = LeaderRecord(is_final=exit_ is not None)
-        if slots:
-            leader = self._exchange_records(processes, slots, incoming, exit_, is_overdue=is_overdue)
-        processes.acknowledge(
-            except_savers=bool(slots) and leader.served.get(self.slot, -1) < self._pod_record.requests
-        )
+        round_ = _Round(processes, slots, self._announcer.get_incoming(self.number), exit_, is_overdue)
+
+        leader = self._exchange_records(round_)
+        may_have_unstaged_save = bool(slots) and leader.served.get(self.slot, -1) < self._pod_record.requests
+        processes.acknowledge(except_savers=may_have_unstaged_save)
         self._inventory.refresh(self.volumes, self.slot)
-        has_last_word = leader.is_final and (incoming.is_final or not is_following)
+
+        has_last_word = leader.is_final and (round_.announcement.is_final or not is_following)
         is_final = exit_ is not None and (has_last_word or is_overdue)
         if self.slot == 0:
             self._announce(is_final=is_final)
         if is_final and not self.is_final and (self.succeeded or self._config.working_directory is not None):
             self.outputs = self._list_outputs()
-        self.use = self._describe_use(processes, slots)
+        self.use = self._describe_use(round_)
         self.is_final = self.is_final or is_final
 
     def _open_named_directories(self, processes: ProcessObserver) -> None:
+        """Watch the directories that this pod's processes have named, or else the one that slot 0 has announced."""
         directories = processes.list_directories()
-        incoming = self._announcer.incoming
-        if not directories and incoming.attempt == self.number and (root := incoming.verify_root(self._signer)):
+        if not directories and (root := self._announcer.get_incoming(self.number).verify_root(self._signer)):
             directories = [root]
         for directory in directories:
-            volume = next((item for item in self.volumes if is_within(directory, str(item.root))), None)
-            if volume is None and len(self.volumes) < MAX_STAGES:
-                volume = Volume(Path(directory), self._config, self._run_start)
-                self._add_volume(volume, since_ns=self._started_ns)
+            if volume := find_volume(self.volumes, directory):
+                self.volumes = make_newest(self.volumes, volume)
+            elif len(self.volumes) < MAX_STAGES:
+                self._add_volume(Volume(Path(directory), self._config, self._run_start), since_ns=self._started_ns)
                 self._join()
                 logger.info("watching %s for checkpoints", directory)
-            elif volume is not None:
-                self.volumes = [*(item for item in self.volumes if item is not volume), volume]
 
     def _join(self) -> tuple[int, ...]:
         """Return the pods on the newest volume. Join it if it is new, or if the script has deleted the records."""
+        if not self.volumes:
+            return ()
         volume = self.volumes[-1]
-        if not volume.has_record(self.number, f"slot-{self.slot}") and volume.join(
-            self.number, self.slot, started_ns=self._started_ns
-        ):
+        has_joined = volume.has_record(self.number, f"slot-{self.slot}")
+        if not has_joined and volume.join(self.number, self.slot, started_ns=self._started_ns):
             volume.write_record(self.number, "prepared", True)
         return volume.list_slots(self.number)
 
-    def _exchange_records(
-        self,
-        processes: ProcessObserver,
-        slots: tuple[int, ...],
-        incoming: Announcement,
-        exit_: Exit | None,
-        *,
-        is_overdue: bool,
-    ) -> LeaderRecord:
+    def _exchange_records(self, round_: _Round) -> LeaderRecord:
+        """Do this pod's work on the newest volume, as its leader or as another pod, and return the leader's state."""
+        if not round_.slots:
+            return LeaderRecord(is_final=round_.exit is not None)
         volume = self.volumes[-1]
-        if self.slot == slots[0]:
-            leader = self._lead(processes, slots, incoming, exit_, is_overdue=is_overdue)
-            if len(slots) > 1 and volume.read_record(self.number, "leader", LeaderRecord) != leader:
-                volume.write_record(self.number, "leader", leader)
+        if self.slot == round_.slots[0]:
+            leader = self._lead(round_)
+            if len(round_.slots) > 1:
+                volume.update_record(self.number, "leader", leader)
             self._leader_record = leader
-            return leader
-        leader = volume.read_record(self.number, "leader", LeaderRecord) or LeaderRecord()
-        record = self._describe_pod(processes, leader.probe, exit_)
-        if (digests := processes.list_digests()) != self._published_digests:  # They are too large for the pod's record.
-            volume.write_record(self.number, f"digests-{self.slot}", digests)
-            self._published_digests = digests
-        if not leader.probe and not record.activity.is_waiting:  # The leader has no use for each step.
-            record = msgspec.structs.replace(record, activity=msgspec.structs.replace(record.activity, steps=None))
-        if volume.read_record(self.number, f"slot-{self.slot}", PodRecord) != record:
-            volume.write_record(self.number, f"slot-{self.slot}", record)
-        self._pod_record = record
+        else:
+            leader = volume.read_record(self.number, "leader", LeaderRecord) or LeaderRecord()
+            self._publish_pod_record(round_, leader.probe)
         return leader
 
-    def _describe_pod(self, processes: ProcessObserver, probe: int, exit_: Exit | None) -> PodRecord:
-        open_files = list_open_files(self._is_watched) if probe and exit_ is None else frozenset()
+    def _publish_pod_record(self, round_: _Round, probe: int) -> None:
+        """Tell the leader what this pod's processes are doing."""
+        volume, record = self.volumes[-1], self._describe_pod(round_, probe)
+        digests = round_.processes.list_digests()
+        if digests != self._published_digests:  # They are too large for the pod's record.
+            volume.write_record(self.number, f"digests-{self.slot}", digests)
+            self._published_digests = digests
+        if not probe and not record.activity.is_waiting:  # The leader has no use for each step.
+            record = msgspec.structs.replace(record, activity=msgspec.structs.replace(record.activity, steps=None))
+        volume.update_record(self.number, f"slot-{self.slot}", record)
+        self._pod_record = record
+
+    def _describe_pod(self, round_: _Round, probe: int) -> PodRecord:
+        """Read the state of this pod's processes again. Open files are looked for only during a probe, which is costly."""
+        processes, exit_ = round_.processes, round_.exit
+        open_files: frozenset[str] = frozenset()
+        if probe and exit_ is None:
+            open_files = list_open_files(self._is_watched)
         processes.refresh()
         if self._resume is not None:
             running_seconds = (time.time_ns() - self._started_ns) / 1e9
@@ -336,92 +360,94 @@ class AttemptWatcher:
 
     # --- The leader ---
 
-    def _lead(
-        self,
-        processes: ProcessObserver,
-        slots: tuple[int, ...],
-        incoming: Announcement,
-        exit_: Exit | None,
-        *,
-        is_overdue: bool,
-    ) -> LeaderRecord:
+    def _lead(self, round_: _Round) -> LeaderRecord:
+        """Scan the directories, stage a save that has become complete, and return the state for the volume's other pods."""
         tracker = self._tracker
         self.volumes[-1].record_heartbeat()
-        before = self._read_pods(slots, self._describe_pod(processes, 0, exit_))
+
+        # The pods' records are read before and after the listing, to be sure that they describe it.
+        before = self._read_pods(round_.slots, self._describe_pod(round_, probe=0))
         self._claim(path for pod in before.values() for path in pod.claims)
-        listing = {path: version for volume in self.volumes for path, version in volume.list_files().items()}
+        listing: dict[str, FileVersion] = {}
+        for volume in self.volumes:
+            listing |= volume.list_files()
         is_changing = bool(self._leader_record.probe) or listing != tracker.listing
-        self._pod_record = self._describe_pod(processes, int(is_changing), exit_)
-        pods = self._read_pods(slots, self._pod_record)
+        self._pod_record = self._describe_pod(round_, probe=int(is_changing))
+        pods = self._read_pods(round_.slots, self._pod_record)
         if any(pod.has_finished_since(before[slot]) for slot, pod in pods.items()):
             return self._leader_record  # The listing may lack the last files.
+
         running_stage = self._merge_stages(pods)
-        scan = self._build_scan(processes, listing, pods, exit_, running_stage)
-        self._detector.observe(scan)
-        if 0 in slots:
-            save = self._detector.decide(scan)
-        else:
-            followed = (self._detector.follow(summary, scan) for summary in (*incoming.saves, None))
-            save = next(filter(None, followed), None)
-        if save is not None and 0 in slots and self._is_empty(save, processes):
+        scan = self._build_scan(round_, listing, pods, running_stage)
+        save = self._find_complete_save(round_, scan)
+        if save is not None and self._is_empty(round_, save):
             logger.warning("the save to %s is no checkpoint, because it has written no file", save.name)
             self._detector.dismiss(save.consumed, scan)
-        elif save is not None and self._stage(save, slots, running_stage):
+        elif save is not None and self._stage(round_, save, running_stage):
             self._detector.accept(save, scan)
         self._inventory.make_room()
         for volume in self.volumes:
             volume.record_unfinished(scan.activity.open_saves)
 
-        self._probes += not tracker.is_settled
+        if not tracker.is_settled:
+            self._probes += 1
         needs_probe = bool(tracker.list_state()) and not scan.activity.reports_saves
-        is_pending = self._detector.has_pending_save(scan.activity)
+        served = self._leader_record.served
+        if not self._detector.has_pending_save(scan.activity):
+            served = {slot: pod.requests for slot, pod in pods.items()}
         have_all_exited = all(pod.ending is not None for pod in pods.values())
-        may_follow_more = 0 not in slots and save is not None
+        may_follow_more = 0 not in round_.slots and save is not None
         return LeaderRecord(
             probe=max(1, self._probes) if needs_probe else 0,
-            served=self._leader_record.served if is_pending else {slot: pod.requests for slot, pod in pods.items()},
-            is_final=(have_all_exited or is_overdue) and not may_follow_more,
+            served=served,
+            is_final=(have_all_exited or round_.is_overdue) and not may_follow_more,
         )
 
-    def _is_empty(self, save: CompleteSave, processes: ProcessObserver) -> bool:
-        may_be_elsewhere = processes.uses_ray and self._config.nodes > 1
+    def _find_complete_save(self, round_: _Round, scan: Scan) -> CompleteSave | None:
+        """Decide on the volume of slot 0 whether a save is complete. Other volumes follow its announcements."""
+        self._detector.observe(scan)
+        if 0 in round_.slots:
+            return self._detector.decide(scan)
+        for announced in round_.announcement.saves:
+            if save := self._detector.follow(announced, scan):
+                return save
+        return self._detector.follow(None, scan)
+
+    def _is_empty(self, round_: _Round, save: CompleteSave) -> bool:
+        """Return whether a save has written nothing, as opposed to writing its files on another volume."""
+        may_be_elsewhere = 0 not in round_.slots or (round_.processes.uses_ray and self._config.nodes > 1)
         return not may_be_elsewhere and not any(save.files[path].size_bytes for path in save.saved)
 
     def _build_scan(
-        self,
-        processes: ProcessObserver,
-        listing: Listing,
-        pods: dict[int, PodRecord],
-        exit_: Exit | None,
-        running_stage: TrainingStage | None,
+        self, round_: _Round, listing: Listing, pods: dict[int, PodRecord], running_stage: TrainingStage | None
     ) -> Scan:
-        step, explicit_step = processes.measure_step(self.loaded.part.checkpoint.step if self.loaded else 0)
-        stepped = processes.list_stepped()
-        # A kill closes unfinished files, so it counts at once, even while other ranks still run.
-        ending = _merge_endings(
-            [pod.ending or (Ending.KILLED if pod.has_failed_rank else None) for pod in pods.values()]
-        )
+        """Combine a listing with the state of all pods that write to the volume."""
+        restored_step = self.loaded.part.checkpoint.step if self.loaded else 0
+        progress = round_.processes.measure_step(restored_step)
+        ending = _merge_endings(pods.values())
         if ending is not None and self._volume_exited_at is None:
-            self._volume_exited_at = exit_.at if exit_ else time.monotonic()
-        others = (pod for slot, pod in pods.items() if slot != self.slot and pod.ending is None)
-        earlier_stages = (stage for stage in self._stages.values() if stage != running_stage)
+            self._volume_exited_at = round_.exit.at if round_.exit else time.monotonic()
+        other_running = [pod for slot, pod in pods.items() if slot != self.slot and pod.ending is None]
+        earlier_stages = [stage for stage in self._stages.values() if stage != running_stage]
         return Scan(
             now=time.monotonic(),
             listing=listing,
             activity=merge_activities([pod.activity for pod in pods.values()]),
-            is_probed=all(pod.probe == self._leader_record.probe for pod in others),
+            is_probed=all(pod.probe == self._leader_record.probe for pod in other_running),
             exited_at=self._volume_exited_at,
             ending=ending,
-            step=step,
-            counting_origin=step - stepped[0].step if step is not None else 0,
-            explicit_step=explicit_step,
+            step=progress.step,
+            counting_origin=progress.counting_origin,
+            explicit_step=progress.explicit_step,
             stage_offset=running_stage.offset if running_stage else 0,
             retained=tuple(stage.checkpoint for stage in earlier_stages if stage.checkpoint),
         )
 
     def _read_pods(self, slots: tuple[int, ...], own: PodRecord) -> dict[int, PodRecord]:
-        others = {slot: self.volumes[-1].read_record(self.number, f"slot-{slot}", PodRecord) for slot in slots[1:]}
-        return {self.slot: own} | {slot: record or PodRecord() for slot, record in others.items()}
+        pods = {self.slot: own}
+        for slot in slots[1:]:
+            pods[slot] = self.volumes[-1].read_record(self.number, f"slot-{slot}", PodRecord) or PodRecord()
+        return pods
 
     def _merge_stages(self, pods: dict[int, PodRecord]) -> TrainingStage | None:
         """Add the stages that have begun to those of the restored checkpoint, and return the one that saves now."""
@@ -437,128 +463,160 @@ class AttemptWatcher:
         self._stages = dict(sorted(self._stages.items(), key=lambda item: item[1].offset)[-MAX_STAGES:])
         return self._stages.get(current) if current is not None else None
 
-    def _stage(self, save: CompleteSave, slots: tuple[int, ...], stage: TrainingStage | None) -> bool:
-        volume, previous, summary = self.volumes[-1], self._newest, save.summary
-        root, stages = str(volume.root), dict(self._stages)
-        for identity, other in self._stages.items():
-            if other.checkpoint == save.name:  # A checkpoint belongs to the stage that wrote it last.
-                stages[identity] = replace(other, checkpoint=None)
-        if stage is not None:
-            stages[stage.identity] = replace(stage, checkpoint=save.name, step=summary.step)
-        names = {path: path.removeprefix(f"{root}/") for path in save.files}
-        fallback = None
-        if previous is not None and not summary.is_confirmed:
-            fallback = previous.fallback if save.is_amendment else previous.checkpoint
-        part = Part(
-            checkpoint=CheckpointId(summary.step, self.number),
-            root=root,
-            name=save.name.removeprefix(f"{root}/") if is_within(save.name, root) and save.name != root else ".",
-            slots=slots,
-            files={names[path]: version for path, version in sorted(save.files.items())},
-            carried=frozenset(name for path, name in names.items() if path not in save.saved or name == path),
-            kept=tuple(path.removeprefix(f"{root}/") for path in save.kept),
-            series=dict(self._tracker.catalog.rules),
-            is_training_state=save.is_training_state,
-            interval_seconds=save.interval_seconds,
-            world_size=self._config.nodes * self._config.ranks_per_node,
-            has_moving_workers=self._processes is not None and self._processes.uses_ray,
-            stages=tuple(stages.values()),
-            has_discovered_root=self._get_discovered_root() is not None,
-            is_confirmed=summary.is_confirmed,
-            is_repeated=save.is_repeated,
-            saved_step=save.saved_step,
-            digests=self._collect_digests(save, slots),
-            script_step=save.script_step,
-            fallback=fallback,
-        )
-        part = self._signer.sign_part(part, (str(item.root) for item in self.volumes))
-        linkable = {name for path, name in names.items() if self._tracker.is_numbered(path)}
+    def _stage(self, round_: _Round, save: CompleteSave, running_stage: TrainingStage | None) -> bool:
+        """Protect a complete save from the script, and offer it for upload. Returns False if its files changed meanwhile."""
+        volume, tracker = self.volumes[-1], self._tracker
+        stages = self._assign_to_stage(save, running_stage)
+        names = {path: path.removeprefix(f"{volume.root}/") for path in save.files}
+        part = self._describe_part(round_, save, names, stages)
+        linkable = {name for path, name in names.items() if tracker.is_numbered(path)}
+        growing = {name for path, name in names.items() if path in tracker.passive and path not in save.saved}
 
         def find_copy(name: str) -> Path | None:
             path = str(volume.root / name)
             return self._inventory.find_copy(path, save.files[path], is_independent=True)
 
-        growing = {names[path] for path in self._tracker.passive.keys() & names.keys() - save.saved}
         if volume.stage(part, linkable, find_copy, growing) is None:
             return False
         logger.info("found checkpoint %s in %s", part.checkpoint, save.name)
-        if summary.scope in (Scope.RANK, Scope.JOB) and len(slots) == 1 < self._config.nodes:
+        if save.summary.scope in (Scope.RANK, Scope.JOB) and self._has_own_disk(round_.slots):
             deletions.record_save(volume, part.checkpoint, save.name, dict(save.files))
-        self._newest, self._stages, self._summaries = part, stages, (*self._summaries, summary)[-MAX_PARTS:]
+        self._newest, self._stages = part, stages
+        self._summaries = (*self._summaries, save.summary)[-MAX_PARTS:]
         self.newest = _describe_checkpoint(str(volume.root / part.name), part, part.stages)
         self._inventory.refresh(self.volumes, self.slot)
-        self._inventory.prune((self._announcer.incoming.uploading, self.plan.part.checkpoint if self.plan else None))
+        restored = self.plan.part.checkpoint if self.plan else None
+        self._inventory.prune(protected=(self._announcer.incoming.uploading, restored))
         return True
 
-    def _collect_digests(self, save: CompleteSave, slots: tuple[int, ...]) -> tuple[Digest, ...]:
-        if save.report is None or self._processes is None:
+    def _assign_to_stage(self, save: CompleteSave, running_stage: TrainingStage | None) -> dict[str, TrainingStage]:
+        """Return the training stages with the save as the newest checkpoint of the running one."""
+        stages = dict(self._stages)
+        for identity, other in self._stages.items():
+            if other.checkpoint == save.name:  # A checkpoint belongs to the stage that wrote it last.
+                stages[identity] = replace(other, checkpoint=None)
+        if running_stage is not None:
+            stages[running_stage.identity] = replace(running_stage, checkpoint=save.name, step=save.summary.step)
+        return stages
+
+    def _describe_part(
+        self, round_: _Round, save: CompleteSave, names: dict[str, str], stages: dict[str, TrainingStage]
+    ) -> Part:
+        """Return the signed record of this volume's part of a checkpoint. `names` has the stored name of each path."""
+        root, previous, summary = str(self.volumes[-1].root), self._newest, save.summary
+        name = "."
+        if save.name.startswith(f"{root}/"):
+            name = save.name.removeprefix(f"{root}/")
+        fallback = None
+        if previous is not None and not summary.is_confirmed:
+            fallback = previous.fallback if save.is_amendment else previous.checkpoint
+        # A file outside the root keeps its absolute path, and a restore accepts that only for a carried file.
+        carried = frozenset(names[path] for path in names if path not in save.saved or names[path] == path)
+        part = Part(
+            checkpoint=CheckpointId(summary.step, self.number),
+            root=root,
+            name=name,
+            slots=round_.slots,
+            files={names[path]: version for path, version in sorted(save.files.items())},
+            carried=carried,
+            kept=tuple(path.removeprefix(f"{root}/") for path in save.kept),
+            series=dict(self._tracker.catalog.rules),
+            is_training_state=save.is_training_state,
+            interval_seconds=save.interval_seconds,
+            world_size=self._config.nodes * self._config.ranks_per_node,
+            has_moving_workers=round_.processes.uses_ray,
+            stages=tuple(stages.values()),
+            has_discovered_root=self.volumes[-1].is_discovered,
+            is_confirmed=summary.is_confirmed,
+            is_repeated=save.is_repeated,
+            saved_step=save.saved_step,
+            digests=self._collect_digests(round_, save),
+            script_step=save.script_step,
+            fallback=fallback,
+        )
+        return self._signer.sign_part(part, (str(volume.root) for volume in self.volumes))
+
+    def _collect_digests(self, round_: _Round, save: CompleteSave) -> tuple[Digest, ...]:
+        """Return the digests of the training state that the volume's ranks have computed for this save."""
+        if save.report is None:
             return ()
-        found = list(self._processes.list_digests())
-        for slot in slots[1:]:
+        found = list(round_.processes.list_digests())
+        for slot in round_.slots[1:]:
             found += self.volumes[-1].read_record(self.number, f"digests-{slot}", list[tuple[int, Digest]]) or ()
         return limit_digests(digest for step, digest in found if step == save.report.known_step)
 
-    def _get_discovered_root(self) -> str | None:
-        return str(self.volumes[-1].root) if self.volumes and self.volumes[-1].is_discovered else None
-
     def _announce(self, *, is_final: bool) -> None:
-        root = self._get_discovered_root()
-        if self._config.nodes > 1 or root is not None:
-            announcement = Announcement(
-                attempt=self.number,
-                discovered_root=root,
-                root_signature=self._signer.sign(root) if root else "",
-                saves=self._summaries,
-                deleted=self.deleted,
-                uploading=self._inventory.uploading,
-                is_final=is_final or self.is_final,
-            )
-            self._announcer.publish(announcement)
+        """Publish the saves of slot 0 for the other pods, and a discovered directory also for a later pod."""
+        root, signature = None, ""
+        if self.volumes and self.volumes[-1].is_discovered:
+            root = str(self.volumes[-1].root)
+            signature = self._signer.sign(root)
+        elif self._config.nodes == 1:
+            return
+        announcement = Announcement(
+            attempt=self.number,
+            discovered_root=root,
+            root_signature=signature,
+            saves=self._summaries,
+            deleted=self.deleted,
+            uploading=self._inventory.uploading,
+            is_final=is_final or self.is_final,
+        )
+        self._announcer.publish(announcement)
 
     # --- Results ---
 
     def _list_outputs(self) -> dict[str, Path]:
         """Return what the script has left, other than numbered checkpoints, on the volumes that this pod leads."""
-        outputs = {}
-        workspace = self._config.working_directory
-        stage_directories = {stage.directory for stage in self._stages.values()}
-        roots = [str(volume.root) for volume in self.volumes]
-        base = Path(os.path.commonpath(roots)) if roots else Path()
+        if not self.volumes:
+            return {}
+        outputs, base = {}, os.path.commonpath([volume.root for volume in self.volumes])
         for volume in self.volumes:
             if volume.list_slots(self.number)[:1] != (self.slot,):
                 continue
             since_ns = min(self._started_ns, volume.get_start_ns() or self._started_ns)
-            is_in_workspace = workspace is not None and volume.root.is_relative_to(Path(workspace).resolve())
-            is_own_directory = is_in_workspace or (str(volume.root) in stage_directories and volume.was_empty())
-            for path, version in volume.list_files(is_whole=is_own_directory).items():
-                restored = self.plan.files.get(path) if self.plan else None
-                is_checkpoint = self._tracker.parse(path).evidence is SeriesEvidence.CHECKPOINT
-                is_copy = restored is not None and restored.version == version and not restored.is_own
-                is_new = restored is not None or Path(path).lstat().st_ctime_ns >= since_ns
-                is_inner_link = bool(version.link) and (Path(path).is_dir() or not Path(path).exists())
-                if is_new and not (is_checkpoint or is_copy or is_inner_link):
+            for path, version in volume.list_files(is_whole=self._is_own_directory(volume)).items():
+                if self._is_output(path, version, since_ns):
                     outputs[str(Path(path).relative_to(base))] = Path(path)
         return outputs
 
-    def _describe_use(self, processes: ProcessObserver, slots: tuple[int, ...]) -> CheckpointUse:
+    def _is_own_directory(self, volume: Volume) -> bool:
+        """Return whether even the files that no process has claimed in a directory are the job's."""
+        workspace = self._config.working_directory
+        if workspace is not None and volume.root.is_relative_to(Path(workspace).resolve()):
+            return True
+        return any(stage.directory == str(volume.root) for stage in self._stages.values()) and volume.was_empty()
+
+    def _is_output(self, path: str, version: FileVersion, since_ns: int) -> bool:
+        restored = self._restored_files.get(path)
+        is_new = restored is not None or Path(path).lstat().st_ctime_ns >= since_ns
+        is_checkpoint = self._tracker.parse(path).evidence is SeriesEvidence.CHECKPOINT
+        is_foreign_copy = restored is not None and restored.version == version and not restored.is_own
+        is_link_without_file = bool(version.link) and (Path(path).is_dir() or not Path(path).exists())
+        return is_new and not (is_checkpoint or is_foreign_copy or is_link_without_file)
+
+    def _describe_use(self, round_: _Round) -> CheckpointUse:
+        """Summarize for the operator how the script saves, and whether it has resumed."""
+        processes, complete = round_.processes, self._inventory.complete
         findings = [finding for record in processes.observations for finding in record.findings]
-        newest = next(iter(self._inventory.complete), None)
-        has_saved = newest is not None and newest.attempt == self.number
-        if has_saved and self._config.store is None and len(slots) < self._config.nodes:
+        has_saved = bool(complete) and complete[0].attempt == self.number
+        if has_saved and self._config.store is None and len(round_.slots) < self._config.nodes:
             findings.append(UNSHARED_VOLUME)
-        stages = processes.list_stages()
-        earlier = {
-            stage.identity for stage in (*self._stages.values(), *stages) if stages and stage.offset < stages[-1].offset
-        }
+        resume = None
+        if self._resume is not None:
+            resume = self._resume.describe(processes, has_saved=has_saved, has_succeeded=self.succeeded)
+        stage_number = stage_offset = 0
+        if stages := processes.list_stages():
+            offset = stages[-1].offset
+            earlier = {stage.identity for stage in (*self._stages.values(), *stages) if stage.offset < offset}
+            stage_number, stage_offset = len(earlier) + 1, min(max(0, offset), 2**62)
         return CheckpointUse(
-            detected=bool(processes.list_directories() or self._inventory.complete),
+            detected=bool(processes.list_directories() or complete),
             findings=tuple(dict.fromkeys(findings)),
-            resume=self._resume.describe(processes, has_saved=has_saved, has_succeeded=self.succeeded)
-            if self._resume
-            else None,
+            resume=resume,
             step_is_known=self._newest is None or self._newest.script_step is not None,
-            stage=len(earlier) + 1 if stages else 0,
-            stage_offset=min(max(0, stages[-1].offset), 2**62) if stages else 0,
+            stage=stage_number,
+            stage_offset=stage_offset,
         )
 
 
@@ -569,10 +627,14 @@ def _describe_checkpoint(path: str, part: Part, stages: Iterable[TrainingStage])
     )
 
 
-def _merge_endings(endings: list[Ending | None]) -> Ending | None:
+def _merge_endings(pods: Iterable[PodRecord]) -> Ending | None:
     """Return how the writers of a volume have ended, or None while one runs and none has been killed."""
-    if Ending.KILLED in endings:
-        return Ending.KILLED
+    endings = set()
+    for pod in pods:
+        # A kill closes unfinished files, so it counts at once, even while other ranks still run.
+        if pod.ending is Ending.KILLED or (pod.ending is None and pod.has_failed_rank):
+            return Ending.KILLED
+        endings.add(pod.ending)
     if None in endings:
         return None
     return Ending.STOPPED if Ending.STOPPED in endings else Ending.SUCCEEDED

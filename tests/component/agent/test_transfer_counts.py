@@ -16,7 +16,7 @@ from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.directories.restore import Downloader, RestoredAutomaticSave
+from ciuic_agent.directories.restore_plan import Downloader, RestoredAutomaticSave
 from ciuic_agent.peers import heartbeat, parts, transfer
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Holder, Listener, Restore, Tier

@@ -11,7 +11,7 @@ from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage, record_ordered_restart
-from ciuic_agent.directories import restore
+from ciuic_agent.directories import restore_plan
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Finding, Holder, Restore, RetentionPolicy, Tier
 from ciuic_store.archive import Part, list_versions
@@ -71,7 +71,7 @@ class Pod:
     def load(self, step: int) -> str:
         wanted = Restore(checkpoint=CheckpointId(step, 1), tier=Tier.MEMORY, holders=(Holder(tier=Tier.MEMORY),))
         directive = Directive(attempt=2, run=True, slot=0, restore=wanted)
-        downloader = restore.Downloader(None, lambda: True)
+        downloader = restore_plan.Downloader(None, lambda: True)
         save = plan_restore(self.config, self.storage, directive, downloader, lambda plan: plan)
         save.fetch()
         content = "".join(set(Path(save.plan.name, "model.bin").read_text()))

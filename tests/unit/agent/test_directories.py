@@ -21,9 +21,10 @@ import pytest
 from ciuic.ipc.checkpoint_directory import Comparison, Observations
 from ciuic_agent.directories.contents import FileReader, Kind
 from ciuic_agent.directories.parts import PartInventory
-from ciuic_agent.directories.processes import ProcessObserver, ReadMonitor
-from ciuic_agent.directories.restore import DirectoryPreparer, plan_locally
-from ciuic_agent.directories.resume import ResumeObserver
+from ciuic_agent.directories.processes import ProcessObserver
+from ciuic_agent.directories.restore import DirectoryPreparer
+from ciuic_agent.directories.restore_plan import Downloader, plan_locally
+from ciuic_agent.directories.resume import ReadMonitor, ResumeObserver
 from ciuic_agent.directories.volume import StagedPart, Volume
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, StateVerdict
@@ -87,7 +88,7 @@ def read_archive(volume: Volume, record: StagedPart) -> dict[str, bytes]:
 def restart(volume: Volume, attempt: int, record: StagedPart | None) -> None:
     plan = plan_locally(make_config(), volume, record) if record else None
     directive = Directive(attempt=attempt, slot=0, parent=attempt - 1, run=True)
-    preparer = DirectoryPreparer(directive=directive, plan=plan, downloader=None, is_needed=lambda: True)
+    preparer = DirectoryPreparer(directive=directive, plan=plan, downloader=Downloader(None, lambda: True))
     volume.join(attempt, 0)
     volume.remove_old_attempts(record.part.checkpoint.step if record else -1)
     preparer.roll_back(volume)

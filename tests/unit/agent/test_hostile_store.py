@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.checkpoints.source import RestoreRefusedError
-from ciuic_agent.directories import restore
+from ciuic_agent.directories import restore_plan
 from ciuic_agent.directories.announcements import Announcement
 from ciuic_agent.directories.confinement import PathSigner
 from ciuic_agent.directories.source import DirectoryCheckpoints
@@ -220,7 +220,7 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
         stages = (TrainingStage("1", "Test", expand(stage) if stage else None),)
         files = {expand(name): expand(link) for name, link in files.items()}
         run = commit(base, expand(root), files, "a guessed key", stages=stages, has_discovered_root=True)
-        source, downloader = DirectoryCheckpoints(configure(output), run), restore.Downloader(run, lambda: True)
+        source, downloader = DirectoryCheckpoints(configure(output), run), restore_plan.Downloader(run, lambda: True)
         with suppress(RestoreRefusedError, DamagedCheckpointError, ExportError, OSError):
             if use == "own":
                 source.prepare(DIRECTIVE, CHECKPOINT, lambda: True)
@@ -228,8 +228,8 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
                 write_files(list_saved_files(downloader.open(CHECKPOINT)), unpacked)
             else:
                 unpacked.mkdir()
-                plan = restore.plan_automatic_save(configure(output), downloader, CHECKPOINT, 0, str(unpacked))
-                restore.place_files(source.confine(plan, DIRECTIVE, is_automatic=True), downloader)
+                plan = restore_plan.plan_automatic_save(configure(output), downloader, CHECKPOINT, 0, str(unpacked))
+                restore_plan.place_files(source.confine(plan, DIRECTIVE, is_automatic=True), downloader)
         assert set(list_escaping_links(output)) <= {output / "old"}
         assert not list_escaping_links(unpacked)
 
