@@ -54,7 +54,9 @@ def read_version(path: Path | str) -> FileVersion | None:
             return FileVersion(0, 0, str(Path(path).readlink()))
     except (FileNotFoundError, NotADirectoryError):
         return None
-    return FileVersion(status.st_size, status.st_mtime_ns) if stat.S_ISREG(status.st_mode) else None
+    if not stat.S_ISREG(status.st_mode):
+        return None
+    return FileVersion(status.st_size, status.st_mtime_ns)
 
 
 def list_versions(directory: Path) -> dict[str, FileVersion]:
@@ -254,7 +256,15 @@ def read_index(reader: ShardReader, slot: int) -> Index:
         index = msgspec.json.decode(content, type=Index)
     except (tarfile.TarError, ValueError, msgspec.DecodeError) as error:
         raise DamagedCheckpointError(f"the file index of pod {slot} cannot be read: {error}") from error
-    part, start = index.part, tarfile.BLOCKSIZE + len(content) + len(_build_padding(len(content)))
+    _check_index(index, slot)
+    start = tarfile.BLOCKSIZE + len(content) + len(_build_padding(len(content)))
+    offsets = {name: start + offset for name, offset in index.offsets.items()}
+    return Index(index.part, offsets, index.references)
+
+
+def _check_index(index: Index, slot: int) -> None:
+    """Raise DamagedCheckpointError for an index that no agent writes. Others may be able to write to the store."""
+    part = index.part
     for name in (part.name, *part.files):
         if ".." in Path(name).parts or (Path(name).is_absolute() and name not in part.carried):
             raise DamagedCheckpointError(f"its file {name} is outside the checkpoint")
@@ -266,8 +276,6 @@ def read_index(reader: ShardReader, slot: int) -> Index:
         raise DamagedCheckpointError(f"the file index of pod {slot} has an invalid name")
     if part.files.keys() != index.offsets.keys() | index.references.keys():
         raise DamagedCheckpointError(f"the file index of pod {slot} is inconsistent")
-    offsets = {name: start + offset for name, offset in index.offsets.items()}
-    return Index(part, offsets, index.references)
 
 
 class StoredFile(NamedTuple):
@@ -297,7 +305,8 @@ def list_saved_files(reader: ShardReader) -> list[StoredFile]:
             read = partial(reader.read_range, slot, start, start + version.size_bytes)
             saved.setdefault(name, StoredFile(name, version.size_bytes, read, version.link))
     prefix = f"{indexes[0].part.name}/"
-    prefix = prefix if all(name.startswith(prefix) for name in saved) else ""
+    if not all(name.startswith(prefix) for name in saved):
+        prefix = ""
     return [file._replace(name=file.name.removeprefix(prefix).lstrip("/")) for file in saved.values()]
 
 
@@ -314,8 +323,11 @@ def _read_index_alone(reader: ShardReader, slot: int) -> bytes | None:
     except (tarfile.TarError, ValueError):
         return None
     end = tarfile.BLOCKSIZE + header.size
-    content = (data if end <= len(data) else read(end))[tarfile.BLOCKSIZE : end]
-    return content if (header.name, header.uname) == (INDEX_NAME, str(zlib.crc32(content))) else None
+    if end > len(data):
+        data = read(end)
+    content = data[tarfile.BLOCKSIZE : end]
+    checksum = str(zlib.crc32(content))  # The header has it in place of the owner's name.
+    return content if (header.name, header.uname) == (INDEX_NAME, checksum) else None
 
 
 def _read_index_in_blocks(reader: ShardReader, slot: int) -> bytes:

@@ -48,11 +48,13 @@ class ClaimLog:
 
     def list_claims(self) -> list[Claim]:
         """Return all claims, bids and locks, oldest first. Raises AmbiguousOwnerError."""
-        claims = sorted(
-            Claim(int(match["generation"]), int(match["attempt"] or 0), match["uid"] or "", entry.key)
-            for entry in self._store.list(self._prefix)
-            if (match := _NAME.fullmatch(entry.key.removeprefix(self._prefix)))
-        )
+        claims = []
+        for entry in self._store.list(self._prefix):
+            match = _NAME.fullmatch(entry.key.removeprefix(self._prefix))
+            if match is None:
+                continue
+            claims.append(Claim(int(match["generation"]), int(match["attempt"] or 0), match["uid"] or "", entry.key))
+        claims.sort()
         owners: dict[int, str] = {}
         for claim in claims:
             if claim.attempt and owners.setdefault(claim.generation, claim.uid) != claim.uid:
@@ -81,14 +83,14 @@ class ClaimLog:
         owner = self._find_owner(claims, claimant.uid)
         if owner is not None and owner.uid not in (claimant.uid, take_over):
             return owner
-        if owner is not None and owner.uid == claimant.uid and claims[-1].attempt:
-            generation = claims[-1].generation
-            if owner.attempt >= claimant.attempt:
-                return None if owner == claimant else owner
-        else:
+        generation = claims[-1].generation if claims else 0
+        is_own_generation = owner is not None and owner.uid == claimant.uid
+        is_owner = is_own_generation and claims[-1].attempt > 0  # Otherwise this job has only bid so far.
+        if is_owner and owner is not None and owner.attempt >= claimant.attempt:
+            return None if owner == claimant else owner
+        if not is_owner:
             self._require_unused_attempt(claims, claimant)
-            generation = claims[-1].generation if claims else 0
-            if owner is None or owner.uid != claimant.uid:
+            if not is_own_generation:
                 generation += 1
             if rival := self._bid(generation, claimant):
                 return rival
@@ -110,9 +112,9 @@ class ClaimLog:
         return None if owner.uid == claimant.uid else owner
 
     def _read_back(self, generation: int, claimant: Owner) -> Owner:
-        owner = self._find_owner(
-            [claim for claim in self.list_claims() if claim.generation >= generation], claimant.uid
-        )
+        """List the claims again after a write, and return the owner. Raises StoreUnreachableError if the listing lags."""
+        claims = [claim for claim in self.list_claims() if claim.generation >= generation]
+        owner = self._find_owner(claims, claimant.uid)
         if owner is None or (owner.uid == claimant.uid and owner.attempt < claimant.attempt):
             raise StoreUnreachableError(f"{self._store.location} does not list the new claim in {self._prefix} yet")
         return owner

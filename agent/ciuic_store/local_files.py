@@ -16,7 +16,6 @@ import threading
 import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePath
 
@@ -52,19 +51,23 @@ def write_files(
         temporary = path.with_name(f".{uuid.uuid4().hex}.partial")
         try:
             with temporary.open("xb") as output:
-                with suppress(*([ObjectNotFoundError] if are_changing else [])):
+                try:
                     for chunk in file.read():
                         if is_canceled.is_set():
                             return
                         report_bytes(output.write(chunk))
                         if output.tell() > file.size_bytes:
                             break
-                if output.tell() != file.size_bytes and are_changing:
-                    _warn(f"{file.name!r} is left out, because the job has just replaced or deleted it")
-                    changed.add(file.name)
-                    return
-                if output.tell() != file.size_bytes:
+                except ObjectNotFoundError:
+                    if not are_changing:
+                        raise
+                written_bytes = output.tell()
+            if written_bytes != file.size_bytes:
+                if not are_changing:
                     raise ExportError(f"{file.name!r} changed in the store during the download; run the command again")
+                _warn(f"{file.name!r} is left out, because the job has just replaced or deleted it")
+                changed.add(file.name)
+                return
             _check_path(destination, file.name, force=force)  # Two names may differ only in case.
             temporary.replace(path)
         finally:

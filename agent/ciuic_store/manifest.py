@@ -46,6 +46,10 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Return the byte range of the given block within the shard."""
         return range(number * self.block_size_bytes, min((number + 1) * self.block_size_bytes, self.size_bytes))
 
+    def find_blocks(self, start: int, end: int) -> range:
+        """Return the numbers of the blocks that hold the bytes from offset `start` up to `end`."""
+        return range(start // self.block_size_bytes, -(-end // self.block_size_bytes))
+
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     version: int = MANIFEST_VERSION
@@ -88,7 +92,7 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
         raise DamagedCheckpointError("its manifest lists shards of another checkpoint")
     if [shard.rank for shard in manifest.shards] != list(range(manifest.world_size)):
         raise DamagedCheckpointError("its manifest does not list every rank's shard")
-    if any(len(shard.crc32s) != -(-shard.size_bytes // shard.block_size_bytes) for shard in manifest.shards):
+    if any(len(shard.crc32s) != shard.find_blocks(0, shard.size_bytes).stop for shard in manifest.shards):
         raise DamagedCheckpointError("its manifest does not have every block's checksum")
     return manifest
 

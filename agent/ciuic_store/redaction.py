@@ -125,12 +125,10 @@ def redact_bytes(data: bytes) -> bytes:
 
 def redact_unfinished(text: str) -> str:
     """Redact text whose rest has not been written yet. An end that may be the beginning of a secret is removed."""
-    with _store_keys_lock:
-        secrets = _secrets.union(*_store_keys.values())
     text = redact(text)
     url = _UNFINISHED_URL.search(text)
     end = url.start(1) if url else len(text)
-    for secret in secrets:
+    for secret in _list_secrets():
         start = text.find(secret[:MIN_PREFIX_CHARACTERS], max(len(text) - len(secret), 0))
         while start >= 0 and not secret.startswith(text[start:]):
             start = text.find(secret[:MIN_PREFIX_CHARACTERS], start + 1)
@@ -183,11 +181,14 @@ def _redact_field(name: str, value: Any) -> Any:
     return value
 
 
+def _list_secrets() -> set[str]:
+    with _store_keys_lock:
+        return _secrets.union(*_store_keys.values())
+
+
 def _find_secrets(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each range to mask. The ranges are unordered and may overlap."""
-    with _store_keys_lock:
-        secrets = _secrets.union(*_store_keys.values())
-    for secret in secrets:
+    for secret in _list_secrets():
         start = text.find(secret)
         while start >= 0:
             yield start, start + len(secret)

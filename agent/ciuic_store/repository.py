@@ -141,8 +141,14 @@ class CheckpointRepository:
         """Return the name under which this job stores a checkpoint or an attempt."""
         return f"{identifier}.{self._job_uid}"
 
-    def _shard_key(self, checkpoint: CheckpointId, rank: int) -> str:
-        return self._key("steps", self._name(checkpoint), f"rank-{rank:05d}")
+    def _shard_key(self, name: str, rank: int) -> str:
+        return self._key("steps", name, f"rank-{rank:05d}")
+
+    def _first_record_key(self, name: str) -> str:
+        return f"{self._shard_key(name, 0)}.json"
+
+    def _manifest_key(self, name: str) -> str:
+        return self._key("manifests", f"{name}.json")
 
     # --- Ownership ---
 
@@ -265,9 +271,8 @@ class CheckpointRepository:
         records = self._list_records("attempts")
         listed = [records[match[0]] for match in self._filter_by_owner(records)]
         fresh = [entry for entry in listed if self._attempts.get(entry.key, (None,))[0] != entry.etag]
-        for entry, link in zip(
-            fresh, self._map_concurrently(lambda info: self._read_attempt(info.key), fresh), strict=True
-        ):
+        fresh_links = self._map_concurrently(self._read_attempt, [entry.key for entry in fresh])
+        for entry, link in zip(fresh, fresh_links, strict=True):
             if link is not None:
                 self._attempts[entry.key] = (entry.etag, link)
         links = (self._attempts[entry.key][1] for entry in listed if entry.key in self._attempts)
@@ -319,7 +324,9 @@ class CheckpointRepository:
 
     def _is_inherited(self, checkpoint: CheckpointId) -> bool:
         """Return whether an earlier owner committed the checkpoint, so that this job must not write it again."""
-        committed = self._committed if self._committed is not None else self._list_committed()
+        committed = self._committed
+        if committed is None:
+            committed = self._list_committed()
         return committed.get(checkpoint) not in (None, self._name(checkpoint))
 
     def get_manifest(self, checkpoint: CheckpointId) -> Manifest:
@@ -327,7 +334,7 @@ class CheckpointRepository:
 
         Raises DamagedCheckpointError, ObjectNotFoundError, or StoreRejectedError if its version is unsupported.
         """
-        data, _ = self._store.get(self._key("manifests", f"{self._locate(checkpoint)}.json"))
+        data, _ = self._store.get(self._manifest_key(self._locate(checkpoint)))
         try:
             return read_manifest(data, checkpoint)
         except UnsupportedVersion as error:
@@ -352,7 +359,7 @@ class CheckpointRepository:
         """Upload a shard and then its record. This is idempotent, because the key identifies the checkpoint and rank."""
         if self._is_inherited(record.checkpoint):
             return
-        key = self._shard_key(record.checkpoint, record.rank)
+        key = self._shard_key(self._name(record.checkpoint), record.rank)
         reader = ChecksumReader(as_range_reader(body))
         try:
             self._store.upload(key, reader)
@@ -398,7 +405,9 @@ class CheckpointRepository:
         Raises WriteConflictError if the attempt already has a different record.
         """
         links = [link for link in trace_lineage(attempt, lineage) if link not in self._recorded]
-        stored = {link.attempt: link for link in self.list_attempts()} if links else {}
+        if not links:
+            return
+        stored = {link.attempt: link for link in self.list_attempts()}
         for link in links:
             if link.attempt not in stored:
                 self._put_once(self._key("attempts", f"{self._name(link.attempt)}.json"), link)
@@ -434,9 +443,8 @@ class CheckpointRepository:
             return []  # A deletion has removed the first record and was then called off.
         if missing:
             return missing
-        records = self._map_concurrently(
-            lambda rank: self._read_shard_record(checkpoint, rank, world_size), range(world_size)
-        )
+        read_record = partial(self._read_shard_record, checkpoint, world_size=world_size)
+        records = self._map_concurrently(read_record, range(world_size))
         self.record_lineage(checkpoint.attempt, lineage)
         manifest = Manifest(
             checkpoint=checkpoint,
@@ -444,11 +452,11 @@ class CheckpointRepository:
             compatibility_key=self._compatibility_key,
             shards=tuple(records),
         )
-        self._put_once(self._key("manifests", f"{self._name(checkpoint)}.json"), manifest)
+        self._put_once(self._manifest_key(self._name(checkpoint)), manifest)
         return []
 
     def _read_shard_record(self, checkpoint: CheckpointId, rank: int, world_size: int) -> ShardRecord:
-        key = f"{self._shard_key(checkpoint, rank)}.json"
+        key = f"{self._shard_key(self._name(checkpoint), rank)}.json"
         try:
             record = msgspec.json.decode(self._store.get(key)[0], type=ShardRecord)
         except msgspec.DecodeError as error:
@@ -475,14 +483,11 @@ class CheckpointRepository:
         key = self.pins.add(pin)
         try:
             self._store.get(self._first_record_key(name))
-            self._store.get(self._key("manifests", f"{name}.json"))
+            self._store.get(self._manifest_key(name))
         except ObjectNotFoundError:
             self.pins.remove(key)
             raise PinRefusedError(f"retention has already begun to delete checkpoint {checkpoint}") from None
         return key
-
-    def _first_record_key(self, name: str) -> str:
-        return self._key("steps", name, "rank-00000.json")
 
     def take_inventory(self, tip: int, lineage: Sequence[Attempt], old_before: datetime) -> Inventory:
         """List what retention needs to know. Checkpoints that were committed before `old_before` count as old."""
@@ -490,9 +495,11 @@ class CheckpointRepository:
         times = self.list_commit_times()
         known, traits = self._traits or {}, {}
         for checkpoint in times:
-            is_known = checkpoint in known and not known[checkpoint].is_damaged
-            with suppress(ObjectNotFoundError):
-                traits[checkpoint] = known[checkpoint] if is_known else self.read_traits(checkpoint)
+            if checkpoint in known and not known[checkpoint].is_damaged:
+                traits[checkpoint] = known[checkpoint]
+            else:
+                with suppress(ObjectNotFoundError):
+                    traits[checkpoint] = self.read_traits(checkpoint)
         self._traits = traits
         return Inventory(
             tip=tip,
@@ -516,17 +523,21 @@ class CheckpointRepository:
         self, causes: Mapping[CheckpointId, Cause], may_delete: Callable[[], bool]
     ) -> Iterator[CheckpointId]:
         """Delete checkpoints in order, one per iteration, until permission is denied. Pinned ones are skipped."""
-        names = self._list_uploaded() | self._list_committed() if causes else {}
-        for checkpoint in (checkpoint for checkpoint in causes if checkpoint in names):
-            name = names[checkpoint]
-            manifest_key = self._key("manifests", f"{name}.json")
-            if causes[checkpoint] is Cause.INCOMPLETE and self._store.list(manifest_key):
+        if not causes:
+            return
+        names = self._list_uploaded() | self._list_committed()
+        for checkpoint, cause in causes.items():
+            name = names.get(checkpoint)
+            if name is None:
+                continue
+            manifest_key = self._manifest_key(name)
+            if cause is Cause.INCOMPLETE and self._store.list(manifest_key):
                 continue  # It was committed after the inventory.
             if self._is_pinned(checkpoint):
                 continue
             if not may_delete():
                 return
-            self._store.delete(self._first_record_key(name))
+            self._store.delete(self._first_record_key(name))  # From now on, `pin` refuses the checkpoint.
             if self._is_pinned(checkpoint):
                 continue
             if not may_delete():
@@ -563,7 +574,9 @@ class CheckpointRepository:
     def delete_old_records(self, run: Inventory, now: datetime, may_delete: Callable[[], bool]) -> None:
         """Delete expired pins, and what old attempts have stored other than checkpoints."""
         unneeded = find_unneeded_attempts({*run.uploaded, *run.committed}, run.tip, run.attempts)
-        links = self._group_by_attempt("attempts", r"(\d{1,18})\.") if unneeded else {}
+        links = {}
+        if unneeded:
+            links = self._group_by_attempt("attempts", r"(\d{1,18})\.")
         # The outputs of other jobs are their results.
         outputs = self._group_by_attempt("outputs", r"a(\d{1,18})" + re.escape(f"{self._name('')}/"))
         groups = [
@@ -615,7 +628,7 @@ class CheckpointRepository:
 
     def open_reader(self, manifest: Manifest, is_needed: Callable[[], bool] = lambda: True) -> ShardReader:
         name = self._locate(manifest.checkpoint)
-        return ShardReader(self._store, manifest, lambda rank: self._key("steps", name, f"rank-{rank:05d}"), is_needed)
+        return ShardReader(self._store, manifest, partial(self._shard_key, name), is_needed)
 
     def _map_concurrently(self, call: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         if len(items) < 2:

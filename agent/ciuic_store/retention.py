@@ -85,19 +85,26 @@ def select_deletions(run: Inventory, keep: RetentionPolicy) -> dict[CheckpointId
     last_writer = max((checkpoint.attempt for checkpoint in intact), default=0)
     abandoned = [item for item in find_abandoned(run.old, tip, attempts) if run.run_start <= item.attempt < last_writer]
 
-    uncommitted = run.uploaded - run.committed.keys()
-    limit = max(filter(None, (oldest_recent, run.superseded_before)), default=None)
-    incomplete = [item for item in filter_by_lineage(uncommitted, tip, attempts) if limit and item < limit]
-    incomplete += find_abandoned(uncommitted, tip, attempts)
-
-    causes = dict.fromkeys(sorted(incomplete), Cause.INCOMPLETE)
+    causes = dict.fromkeys(_find_incomplete(run, oldest_recent), Cause.INCOMPLETE)
     causes |= dict.fromkeys(sorted(expired), Cause.EXPIRED) | dict.fromkeys(abandoned, Cause.ABANDONED)
     unneeded = causes.keys() - run.protected - _find_restored(intact, attempts, keep)
     unneeded -= _collect_required(run.committed.keys() - unneeded, run.committed)
+
     # A checkpoint goes before those that it requires. A pin that arrives in between then finds all of them or none.
-    last = unneeded & _collect_required(unneeded & run.committed.keys(), run.committed)
-    ordered = [*(item for item in causes if item in unneeded and item not in last), *sorted(last, reverse=True)]
+    required = unneeded & _collect_required(unneeded & run.committed.keys(), run.committed)
+    ordered = [checkpoint for checkpoint in causes if checkpoint in unneeded and checkpoint not in required]
+    ordered += sorted(required, reverse=True)
     return {checkpoint: causes[checkpoint] for checkpoint in ordered}
+
+
+def _find_incomplete(run: Inventory, oldest_recent: CheckpointId | None) -> list[CheckpointId]:
+    """Return the checkpoints that have shards and will never get a manifest, oldest first."""
+    uncommitted = run.uploaded - run.committed.keys()
+    incomplete = find_abandoned(uncommitted, run.tip, run.attempts)
+    limit = max(filter(None, (oldest_recent, run.superseded_before)), default=None)
+    if limit is not None:
+        incomplete += [item for item in filter_by_lineage(uncommitted, run.tip, run.attempts) if item < limit]
+    return sorted(incomplete)
 
 
 def find_expired(

@@ -126,7 +126,9 @@ class RunArchive:
     def list_earlier_jobs(self) -> set[str]:
         """Return the UIDs of the jobs that belong to completed runs before the current one."""
         start = self.read_run_start()
-        return {summary.uid for summary in self.list_summaries() if summary.attempt < start} if start else set()
+        if not start:
+            return set()
+        return {summary.uid for summary in self.list_summaries() if summary.attempt < start}
 
     # --- Summaries and curves ---
 
@@ -159,7 +161,9 @@ class RunArchive:
     def _read(self, key: str, model: type[T]) -> T | None:
         try:
             data, _ = self._store.get(key)
-            return msgspec.json.decode(_decompress(data) if key.endswith(".gz") else data, type=model)
+            if key.endswith(".gz"):
+                data = _decompress(data)
+            return msgspec.json.decode(data, type=model)
         except (ObjectNotFoundError, ValueError, zlib.error, msgspec.DecodeError, RecursionError):
             return None
 

@@ -7,7 +7,7 @@ import argparse
 import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from ciuic_api.wire.agent_config import StoreConfig
@@ -44,24 +44,30 @@ def add_destination_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("destination", metavar="DESTINATION", help="a path or a URI; it must not exist yet")
 
 
-@contextmanager
-def stage_export(options: argparse.Namespace) -> Iterator[Path]:
-    """Yield an empty directory, whose files appear at `options.destination` if the block succeeds. Raises ExportError."""
+def stage_export(options: argparse.Namespace) -> AbstractContextManager[Path]:
+    """Provide an empty directory, whose files appear at `options.destination` if the block succeeds. Raises ExportError."""
     if "://" in options.destination:
-        config = locate_url(options, options.destination)
-        store = open_store(config)
-        if store.list(f"{config.prefix}/"):
-            raise ExportError(f"{options.destination} is not empty; specify a new location")
-        with tempfile.TemporaryDirectory() as scratch:
-            yield Path(scratch)
-            # config.json comes last, so that an incomplete model cannot be loaded.
-            for path in filter(
-                Path.is_file, sorted(Path(scratch).rglob("*"), key=lambda path: path.name == "config.json")
-            ):
-                with path.open("rb") as file:
-                    store.upload(f"{config.prefix}/{path.relative_to(scratch)}", file)
-        return
-    directory = Path(options.destination)
+        return _stage_upload(options)
+    return _stage_directory(Path(options.destination))
+
+
+@contextmanager
+def _stage_upload(options: argparse.Namespace) -> Iterator[Path]:
+    config = locate_url(options, options.destination)
+    store = open_store(config)
+    if store.list(f"{config.prefix}/"):
+        raise ExportError(f"{options.destination} is not empty; specify a new location")
+    with tempfile.TemporaryDirectory() as scratch:
+        yield Path(scratch)
+        files = filter(Path.is_file, Path(scratch).rglob("*"))
+        # config.json comes last, so that an incomplete model cannot be loaded.
+        for path in sorted(files, key=lambda path: path.name == "config.json"):
+            with path.open("rb") as file:
+                store.upload(f"{config.prefix}/{path.relative_to(scratch)}", file)
+
+
+@contextmanager
+def _stage_directory(directory: Path) -> Iterator[Path]:
     if directory.exists():
         raise ExportError(f"{directory} already exists; specify a new directory")
     try:

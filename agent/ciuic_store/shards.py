@@ -75,10 +75,11 @@ class ShardReader:
     def read_range(self, rank: int, start: int, end: int) -> Iterator[memoryview]:
         """Stream the bytes of a shard from offset `start` up to `end` or the end of the shard."""
         record = self.manifest.shards[rank]
-        end, block_bytes = min(end, record.size_bytes), record.block_size_bytes
-        numbers = range(start // block_bytes, -(-end // block_bytes)) if start < end else ()
-        for block, data in self._read([_Block(rank, number) for number in numbers]):
-            offset = block.number * block_bytes
+        end = min(end, record.size_bytes)
+        if start >= end:
+            return
+        for block, data in self._read([_Block(rank, number) for number in record.find_blocks(start, end)]):
+            offset = block.number * record.block_size_bytes
             yield data[max(start - offset, 0) : end - offset]
 
     def copy_spans(self, spans: Iterable[Span]) -> None:
@@ -90,7 +91,7 @@ class ShardReader:
             record, end = self.manifest.shards[span.rank], span.offset + span.size_bytes
             if span.offset < 0 or end > record.size_bytes:
                 raise DamagedCheckpointError(f"rank-{span.rank:05d} in {self.place} is shorter than its files")
-            for number in range(span.offset // record.block_size_bytes, -(-end // record.block_size_bytes)):
+            for number in record.find_blocks(span.offset, end):
                 by_block.setdefault(_Block(span.rank, number), []).append(span)
         blocks = sorted(by_block)
 
@@ -163,11 +164,11 @@ class ShardReader:
                 yield cached_blocks[source][1][part]
 
     def _read(self, blocks: Sequence[_Block]) -> Iterator[tuple[_Block, memoryview]]:
+        """Download blocks concurrently, and yield each in order once its checksum has been verified."""
         ranges = [
             (self.key(block.source), self.manifest.shards[block.source].block_range(block.number)) for block in blocks
         ]
-        for block, part, first in zip(blocks, ranges, self.store.read_ranges(ranges, self.is_needed), strict=True):
-            data = first
+        for block, part, data in zip(blocks, ranges, self.store.read_ranges(ranges, self.is_needed), strict=True):
             if not self._is_valid(block, data):
                 # Rule out corruption in transit, because a checkpoint reported as damaged is never used again.
                 (data,) = self.store.read_ranges([part], self.is_needed)
@@ -195,10 +196,11 @@ def _locate_blocks(
     """Yield each block of the source shard that a byte range overlaps, with the overlapping slice of that block."""
     if piece.source is None:
         return
-    block_bytes = manifest.shards[piece.source].block_size_bytes
+    record = manifest.shards[piece.source]
+    block_bytes = record.block_size_bytes
     start = headers[piece.source].size_bytes + piece.start
     end = start + piece.size_bytes
-    for number in range(start // block_bytes, -(-end // block_bytes)):
+    for number in record.find_blocks(start, end):
         block_start = number * block_bytes
         yield _Block(piece.source, number), slice(max(start - block_start, 0), min(end - block_start, block_bytes))
 

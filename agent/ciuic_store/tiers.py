@@ -87,8 +87,10 @@ class TierLayout(Protocol):
 
 def list_snapshots(tiers: Tiers) -> tuple[CheckpointId, ...]:
     """Return the checkpoints of which every tier has its part, newest first."""
+    if not tiers:
+        return ()
     per_tier = [{header.checkpoint for header in tier.list_snapshots()} for tier in tiers.values()]
-    return tuple(sorted(set.intersection(*per_tier), reverse=True)) if per_tier else ()
+    return tuple(sorted(set.intersection(*per_tier), reverse=True))
 
 
 def list_missing(tiers: Tiers, checkpoint: CheckpointId) -> list[int]:

@@ -77,8 +77,9 @@ class IncompleteUpload:
 
 def compute_backoff_seconds(attempts: int) -> float | None:
     """Return the jittered backoff in seconds after `attempts` failed attempts, or None if no attempts remain."""
-    delay = random.uniform(0.5, 1.0) * backoff_seconds(attempts, *PART_BACKOFF_SECONDS)
-    return delay if attempts < PART_ATTEMPTS else None
+    if attempts >= PART_ATTEMPTS:
+        return None
+    return random.uniform(0.5, 1.0) * backoff_seconds(attempts, *PART_BACKOFF_SECONDS)
 
 
 def call_with_retries(call: Callable[[], Result], is_needed: Callable[[], bool] = lambda: True) -> Result:

@@ -235,7 +235,8 @@ class _AlibabaRole(_TemporaryKeys):
         endpoint = "sts.aliyuncs.com"
         if region := environ.get("ALIBABA_CLOUD_STS_REGION"):
             uses_vpc = environ.get("ALIBABA_CLOUD_VPC_ENDPOINT_ENABLED", "").lower() == "true"
-            endpoint = f"{'sts-vpc' if uses_vpc else 'sts'}.{region}.aliyuncs.com"
+            service = "sts-vpc" if uses_vpc else "sts"
+            endpoint = f"{service}.{region}.aliyuncs.com"
         endpoint = environ.get("ALIBABA_CLOUD_STS_ENDPOINT") or endpoint
         self._url = endpoint if "://" in endpoint else f"https://{endpoint}"
 

@@ -132,10 +132,11 @@ class DirectoryStore(Store):
             directory = _open_directory(self._root, None)
         except FileNotFoundError as error:  # A missing volume must not look like an empty one.
             raise self._translate_error(error, "") from error
+        open_child = _open_or_make_directory if create else _open_directory
         try:
             for depth, name in enumerate(names, 1):
                 try:
-                    child = _open_or_make_directory(name, directory) if create else _open_directory(name, directory)
+                    child = open_child(name, directory)
                 except OSError:
                     if _is_link(name, directory):
                         raise self._refuse_link("/".join(names[:depth])) from None
@@ -292,7 +293,9 @@ def _open_below(directory: int, name: str, flags: int) -> int:
 
 def _open_directory(name: str | Path, parent: int | None) -> int:
     """Open a directory. Without `parent`, it is the mount point, whose own path is trusted."""
-    flags = os.O_DIRECTORY | (0 if parent is None else os.O_NOFOLLOW)
+    flags = os.O_DIRECTORY
+    if parent is not None:
+        flags |= os.O_NOFOLLOW
     try:
         return os.open(name, flags | os.O_RDONLY, dir_fd=parent)
     except PermissionError:  # An ancestor of the run may be searchable without being readable.

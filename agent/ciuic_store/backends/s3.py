@@ -84,7 +84,9 @@ class S3Store(Store):
         super().__init__(config.concurrency)
         self.bucket = config.bucket
         self._field = field
-        self.location = f"bucket {config.bucket}" + (f" at {config.endpoint}" if config.endpoint else "")
+        self.location = f"bucket {config.bucket}"
+        if config.endpoint:
+            self.location += f" at {config.endpoint}"
         try:
             session, self._provider = create_session(keys, config.region)
         except (BotoCoreError, ValueError) as error:
@@ -127,9 +129,8 @@ class S3Store(Store):
     def get(self, key: str) -> tuple[bytes, str]:
         """Return the content and ETag of an object. Raises ObjectNotFoundError if it does not exist."""
         response = self._call("get_object", Key=key)
-        return self._read(response, key), str(
-            response.get("ETag", "")
-        )  # Files added outside the S3 API may have no ETag.
+        etag = str(response.get("ETag", ""))  # Files added outside the S3 API may have no ETag.
+        return self._read(response, key), etag
 
     def put(self, key: str, data: bytes, *, new: bool = False) -> None:
         self._call("put_object", Key=key, Body=data, ExtraHeaders=self._create_headers if new else {})
@@ -143,8 +144,8 @@ class S3Store(Store):
                     self._create_headers, self.has_create_if_absent = headers, True
                     return
             except StoreError as error:
-                response = error.__cause__.response if isinstance(error.__cause__, ClientError) else {}
-                if response.get("ResponseMetadata", {}).get("HTTPStatusCode") not in UNSUPPORTED_HEADER_STATUSES:
+                cause = error.__cause__
+                if not isinstance(cause, ClientError) or _get_status(cause) not in UNSUPPORTED_HEADER_STATUSES:
                     raise
 
     def list(self, prefix: str) -> list[ObjectInfo]:
@@ -207,11 +208,9 @@ class S3Store(Store):
                 return None
         if not isinstance(error, (ClientError, BotoCoreError, OSError)):
             return None
-        return (
-            compute_backoff_seconds(attempts)
-            if isinstance(self._translate_error(error, ""), StoreUnreachableError)
-            else None
-        )
+        if not isinstance(self._translate_error(error, ""), StoreUnreachableError):
+            return None
+        return compute_backoff_seconds(attempts)
 
     def list_incomplete_uploads(self, prefix: str) -> tuple[IncompleteUpload, ...]:
         """List incomplete multipart uploads. The result is empty if the store cannot list them or denies access."""
@@ -280,11 +279,15 @@ class S3Store(Store):
                 f"{self.location} is unreachable over HTTPS: {error}. If the store serves plain HTTP, its endpoint must"
                 " begin with http://"
             )
-        if not isinstance(error, ClientError):
-            return StoreUnreachableError(f"{self.location} is unreachable: {error}")
+        if isinstance(error, ClientError):
+            return self._translate_response(error, key)
+        return StoreUnreachableError(f"{self.location} is unreachable: {error}")
+
+    def _translate_response(self, error: ClientError, key: str) -> StoreError:
+        """Classify an error response. Only one that no rule explains is taken to be transient."""
         code = str(error.response.get("Error", {}).get("Code", ""))
         detail = redact(str(error.response.get("Error", {}).get("Message") or code))[:MAX_ERROR_CHARACTERS]
-        status = int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
+        status = _get_status(error)
         if code == "NoSuchBucket":
             return StoreRejectedError(
                 f"{self.location} does not exist: create it, or recreate the job with another {self._field}"
@@ -324,9 +327,14 @@ class S3Store(Store):
             return error_type(f"{self.location} rejected the credentials ({code or status}): {self._provider.advice}")
         if status == 501 or code == "NotImplemented":
             return StoreRejectedError(f"{self.location} lacks a required feature ({detail}): use another object store")
-        return StoreUnreachableError(
-            f"{self.location} returned {status} {code}" + (f": {detail}" if detail != code else "")
-        )
+        message = f"{self.location} returned {status} {code}"
+        if detail != code:
+            message += f": {detail}"
+        return StoreUnreachableError(message)
+
+
+def _get_status(error: ClientError) -> int:
+    return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
 
 
 def _extend_part_timeout(context: dict[str, Any], **_: object) -> None:

@@ -29,7 +29,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from ciuic.protocol.records import CheckpointId
@@ -118,9 +117,7 @@ class Buffer:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 
@@ -242,11 +239,12 @@ class MemoryTier:
         self._directory.mkdir(parents=True, exist_ok=True)
         buffer_bytes = HEADER_BYTES + payload_bytes + GROWTH_BYTES
         volume = os.statvfs(self._directory)
-        buffers = (
-            self._max_buffers if volume.f_blocks * volume.f_frsize >= BUFFERS * ranks * buffer_bytes else BUFFERS - 1
-        )
         if self.is_on_disk():
             buffers = len(self.list_buffer_files())
+        elif volume.f_blocks * volume.f_frsize >= BUFFERS * ranks * buffer_bytes:
+            buffers = self._max_buffers
+        else:
+            buffers = BUFFERS - 1
         for number in range(buffers):
             descriptor = os.open(self._paths[number], os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
@@ -280,10 +278,11 @@ class MemoryTier:
         newest = next(iter(self.list_snapshots()), None)
 
         def must_keep(header: SnapshotHeader | None) -> bool:
-            is_newest = header is not None and newest is not None and header.checkpoint == newest.checkpoint
-            return is_newest or (header is not None and header.pending and not persist)
+            if header is None:
+                return False
+            return (newest is not None and header.checkpoint == newest.checkpoint) or (header.pending and not persist)
 
-        candidates: list[tuple[tuple[bool, bool, CheckpointId], Reservation]] = []
+        locked: dict[Reservation, SnapshotHeader | None] = {}
         for path in self._paths:
             if must_keep(_peek_header(path)):
                 continue
@@ -291,18 +290,15 @@ class MemoryTier:
                 buffer = Reservation(path, fcntl.LOCK_EX)
             except (BlockingIOError, FileNotFoundError):
                 continue
-            header = buffer.read_header()
-            pending = header is not None and header.pending
+            header = buffer.read_header()  # It may have changed before the lock was taken.
             if must_keep(header):
                 buffer.close()
-                continue
-            candidates.append(
-                ((header is not None, pending, header.checkpoint if header else CheckpointId(0, 0)), buffer)
-            )
-        candidates.sort(key=lambda candidate: candidate[0])
-        for _, buffer in candidates[1:]:
+            else:
+                locked[buffer] = header
+        chosen = min(locked, key=lambda buffer: _rank_for_reuse(locked[buffer]), default=None)
+        for buffer in locked.keys() - {chosen}:
             buffer.close()
-        return candidates[0][1] if candidates else None
+        return chosen
 
     def write(self, checkpoint: CheckpointId, *, persist: bool, chunks: Iterable[memoryview], size_bytes: int) -> bool:
         """Write a snapshot without coordinating with other ranks. Returns False if no buffer is free."""
@@ -455,6 +451,13 @@ def delete_tiers(directory: Path) -> None:
         if path.is_symlink():
             path.resolve().unlink(missing_ok=True)
     shutil.rmtree(directory)
+
+
+def _rank_for_reuse(header: SnapshotHeader | None) -> tuple[object, ...]:
+    """Return a sort key that puts empty buffers first, then those that await no upload, and older snapshots first."""
+    if header is None:
+        return ()
+    return header.pending, header.checkpoint
 
 
 def _peek_header(path: Path) -> SnapshotHeader | None:
