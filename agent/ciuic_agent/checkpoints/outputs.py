@@ -15,7 +15,7 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,7 +24,7 @@ from pathlib import Path, PurePath
 from typing import Protocol
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
-from ciuic_agent.checkpoints.source import CheckpointSource, Ending
+from ciuic_agent.checkpoints.source import CheckpointSource, Ending, SourceOutputs
 from ciuic_agent.threads import MAX_THREADS, run_concurrently
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.repository import CheckpointRepository
@@ -109,16 +109,18 @@ class OutputUploader:
     def has_found_nothing(self) -> bool:
         """Whether the ranks have succeeded and have left no output."""
         attempt = self._attempt
-        is_listed = attempt is not None and attempt.ending is Ending.SUCCEEDED and attempt.pending == {}
-        return attempt is not None and is_listed and not attempt.uploaded and not attempt.skipped
+        if attempt is None or attempt.ending is not Ending.SUCCEEDED:
+            return False
+        return attempt.pending == {} and not attempt.uploaded and not attempt.skipped
 
     def list_unsaved(self) -> tuple[str, ...]:
         """Return the first few outputs of a successful attempt that are not in the store."""
         attempt = self._attempt
         if attempt is None or attempt.ending is not Ending.SUCCEEDED:
             return ()
-        pending = attempt.pending
-        waiting = self._source.get_outputs().files if pending is None else pending
+        waiting: Mapping[str, Path] | None = attempt.pending
+        if waiting is None:
+            waiting = self._source.get_outputs().files
         paths = [*attempt.skipped[:MAX_UNSAVED], *islice(waiting.values(), MAX_UNSAVED)]
         return tuple(map(str, paths[:MAX_UNSAVED]))
 
@@ -154,31 +156,43 @@ class OutputUploader:
                 if attempt.uploaded <= MAX_LOGGED_FILES:
                     logger.info("uploaded %s to %s", path, uri)
         except (OSError, UnicodeEncodeError) as error:
-            printable = Path(os.fsencode(path).decode(errors="replace"))
+            printable = _make_printable(path)
             logger.warning("cannot upload the output %s: %s", printable, error)
             attempt.skipped.append(printable)
 
     def _list_outputs(self, attempt: _Attempt) -> dict[str, Path]:
+        """Return the files to upload by object name, in the order of their upload."""
         found, workspace = self._source.get_outputs(), self.workspace
         outputs, elsewhere = {}, found.files
         if workspace is not None:
-            inside = [path for path in found.files.values() if path.is_relative_to(workspace.root)]
+            outputs = _list_workspace(workspace, found, attempt)
             elsewhere = {name: path for name, path in found.files.items() if not path.is_relative_to(workspace.root)}
-            with watch_volume(workspace.root):
-                # The source knows which files in its directories belong to checkpoints.
-                paths = [*inside, *walk_outputs(workspace.root, lambda path: path in found.directories)]
-                sizes = {path: size for path in paths if (size := _measure_output(workspace, path)) is not None}
-            ordered = sorted(sizes, key=lambda path: (len(path.parts), path))
-            if left_out := ordered[MAX_WORKSPACE_FILES:]:
-                logger.warning("%s outputs are not uploaded, since the limit is %s", len(left_out), MAX_WORKSPACE_FILES)
-                attempt.skipped += [Path(os.fsencode(path).decode(errors="replace")) for path in left_out[:MAX_UNSAVED]]
-            for path in sorted(ordered[:MAX_WORKSPACE_FILES], key=lambda path: sizes[path]):
-                outputs[str(path.relative_to(workspace.root))] = path
         if attempt.ending is Ending.SUCCEEDED:
             for name, path in elsewhere.items():
-                outputs[str(path).lstrip("/") if name in outputs else name] = path
+                if name in outputs:  # A file of the working directory keeps the short name.
+                    name = str(path).lstrip("/")
+                outputs[name] = path
         prefix = f"pod-{attempt.slot}/" if attempt.slot else ""
         return {f"{prefix}{name}": path for name, path in outputs.items()}
+
+
+def _list_workspace(workspace: Workspace, found: SourceOutputs, attempt: _Attempt) -> dict[str, Path]:
+    """Return the outputs in the working directory, smallest first. Those beyond the limit are recorded as skipped."""
+    inside = [path for path in found.files.values() if path.is_relative_to(workspace.root)]
+    with watch_volume(workspace.root):
+        # The source knows which files in its directories belong to checkpoints.
+        paths = [*inside, *walk_outputs(workspace.root, lambda path: path in found.directories)]
+        sizes = {path: size for path in paths if (size := _measure_output(workspace, path)) is not None}
+    shallowest_first = sorted(sizes, key=lambda path: (len(path.parts), path))
+    selected, left_out = shallowest_first[:MAX_WORKSPACE_FILES], shallowest_first[MAX_WORKSPACE_FILES:]
+    if left_out:
+        logger.warning("%s outputs are not uploaded, since the limit is %s", len(left_out), MAX_WORKSPACE_FILES)
+        attempt.skipped += map(_make_printable, left_out[:MAX_UNSAVED])
+    return {str(path.relative_to(workspace.root)): path for path in sorted(selected, key=lambda path: sizes[path])}
+
+
+def _make_printable(path: Path) -> Path:
+    return Path(os.fsencode(path).decode(errors="replace"))
 
 
 def _is_cache(directory: str) -> bool:
@@ -192,15 +206,18 @@ def walk_outputs(root: Path, is_skipped: Callable[[Path], bool]) -> Iterator[Pat
     for parent, directories, names in os.walk(root):
         children = (Path(parent, name) for name in directories if not _is_cache(name))
         directories[:] = [path.name for path in children if not is_skipped(path) and not os.path.ismount(path)]
-        yield from (path for name in names if not os.path.islink(path := Path(parent, name)))  # noqa: PTH114
+        for name in names:
+            path = Path(parent, name)
+            if not os.path.islink(path):  # noqa: PTH114
+                yield path
 
 
 def _measure_output(workspace: Workspace, path: Path) -> int | None:
     """Return the size in bytes of a file in the working directory, or None if it is not an output."""
     if any(map(_is_cache, path.relative_to(workspace.root).parent.parts)):
         return None
-    try:
+    with suppress(OSError):
         status = path.stat()
-        return status.st_size if stat.S_ISREG(status.st_mode) and not workspace.is_input(path) else None
-    except OSError:
-        return None
+        if stat.S_ISREG(status.st_mode) and not workspace.is_input(path):
+            return status.st_size
+    return None

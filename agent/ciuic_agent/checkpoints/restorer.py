@@ -1,4 +1,12 @@
-"""Background loading of the checkpoint that an attempt resumes from."""
+"""Runs the restore of the checkpoint that an attempt resumes from in a thread, and classifies its errors.
+
+A restore has two steps: the source's `prepare`, after which the ranks can start, and `complete_restore`, which runs while
+they initialize. An error has one of three meanings, because the operator must react differently:
+
+- A delay, such as an unreachable store. The step is retried, and the checkpoint stays selected.
+- A failure of the checkpoint. The operator selects an older one.
+- A failure of this pod, such as a volume that is too small. The checkpoint itself is valid.
+"""
 
 import asyncio
 import errno
@@ -42,7 +50,7 @@ class Restorer:
         """Set if the checkpoint is unusable, so that the operator must select another one."""
         self.pod_failure: AgentFailure | None = None
         """Set if the restore failed because of this pod and not because of the checkpoint."""
-        self._delay: tuple[float, str] | None = None
+        self._delayed_since, self._delay_message = math.inf, ""
         """The monotonic time of the first transient restore error, and the latest error message."""
         self._started_at = math.inf
 
@@ -52,8 +60,8 @@ class Restorer:
 
     def get_delay(self, now: float) -> RestoreWait | None:
         """Return how long and why the restore has been delayed, or None if it is not delayed."""
-        if self._delay is not None:
-            return RestoreWait(seconds=now - self._delay[0], message=self._delay[1])
+        if self._delay_message:
+            return RestoreWait(seconds=now - self._delayed_since, message=self._delay_message)
         if not self._has_failed and now - self._started_at > SLOW_RESTORE_SECONDS:
             message = f"the checkpoint is still being loaded after {SLOW_RESTORE_SECONDS / 60:.0f} minutes"
             return RestoreWait(seconds=now - self._started_at, message=message)
@@ -106,36 +114,42 @@ class Restorer:
         if not is_needed():
             return False
         if outcome is None:
-            self._delay, self._started_at = None, math.inf
-        elif isinstance(outcome, (StoreUnreachableError, StoreRejectedError, RestoreDelayedError)):
-            # A transient error must not disqualify a valid checkpoint.
-            subject = f"checkpoint {checkpoint.step}" if checkpoint is not None else "the checkpoint directory"
-            message = f"waiting for {subject}; last error: {outcome}"
-            if self._delay is None or self._delay[1] != message:
-                logger.warning(message)
-            since = self._delay[0] if self._delay is not None else time.monotonic()
-            self._delay = since, message
+            self._started_at = self._delayed_since = math.inf
+            self._delay_message = ""
+            return True
+        if isinstance(outcome, (StoreUnreachableError, StoreRejectedError, RestoreDelayedError)):
+            self._record_delay(checkpoint, outcome)  # A transient error must not disqualify a valid checkpoint.
             await asyncio.sleep(RETRY_SECONDS)
-        elif checkpoint is not None and isinstance(outcome, (DamagedCheckpointError, StoreError, MemoryTierError)):
-            is_local_copy = isinstance(outcome, ShardCorrupt)
-            self.record_failure(
-                RestoreFailure(checkpoint=checkpoint, message=str(outcome), is_local_copy=is_local_copy)
-            )
-        elif isinstance(outcome, InsufficientMemoryError):
-            self._record_pod_failure("MemoryTierFull", str(outcome))
-        elif isinstance(outcome, RestoreRefusedError):
-            self._record_pod_failure("RestoreBroken", str(outcome))
-        elif isinstance(outcome, OSError) and outcome.errno in (errno.EACCES, errno.EROFS):
+        elif isinstance(outcome, Exception):
+            self._record_error(checkpoint, outcome)
+        return False
+
+    def _record_delay(self, checkpoint: CheckpointId | None, error: Exception) -> None:
+        subject = f"checkpoint {checkpoint.step}" if checkpoint else "the checkpoint directory"
+        message = f"waiting for {subject}; last error: {error}"
+        if message != self._delay_message:
+            logger.warning(message)
+        self._delayed_since, self._delay_message = min(self._delayed_since, time.monotonic()), message
+
+    def _record_error(self, checkpoint: CheckpointId | None, error: Exception) -> None:
+        """Blame an error that a retry would repeat on the checkpoint or on this pod."""
+        if checkpoint is not None and isinstance(error, (DamagedCheckpointError, StoreError, MemoryTierError)):
+            is_local_copy = isinstance(error, ShardCorrupt)
+            self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(error), is_local_copy=is_local_copy))
+        elif isinstance(error, InsufficientMemoryError):
+            self._record_pod_failure("MemoryTierFull", str(error))
+        elif isinstance(error, RestoreRefusedError):
+            self._record_pod_failure("RestoreBroken", str(error))
+        elif isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EROFS):
             message = (
-                f"the agent cannot write to {outcome.filename}: {outcome.strerror}; mount a writable volume there with"
+                f"the agent cannot write to {error.filename}: {error.strerror}; mount a writable volume there with"
                 " podTemplate. If the path is in checkpoint.directory, you can also choose another directory"
             )
             self._record_pod_failure("RestoreBroken", message)
-        elif isinstance(outcome, Exception):
+        else:
             action = f"load checkpoint {checkpoint}" if checkpoint else "prepare checkpoint.directory"
-            message = f"the agent could not {action}: {type(outcome).__name__}: {outcome}"
-            self._record_pod_failure("RestoreBroken", message, bug=outcome)
-        return outcome is None
+            message = f"the agent could not {action}: {type(error).__name__}: {error}"
+            self._record_pod_failure("RestoreBroken", message, bug=error)
 
     def _record_pod_failure(self, reason: str, message: str, bug: Exception | None = None) -> None:
         logger.error("%s", message, exc_info=bug)

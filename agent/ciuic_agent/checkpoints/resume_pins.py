@@ -43,7 +43,9 @@ class ResumePins:
         if wanted or orders.verified is not None:
             self._remove_unneeded({orders.verified, *orders.abandoned})
         unpinned = {checkpoint for _, checkpoint in wanted - self._done}
-        return unpinned if orders.pending is None else unpinned | {orders.pending}
+        if orders.pending is not None:
+            unpinned.add(orders.pending)
+        return unpinned
 
     def pin_finite(self, step: int, is_on_lineage: Callable[[CheckpointId], bool]) -> None:
         """Pin the script's newest own checkpoint in the store that is not after `step`. Raises StoreError."""
@@ -66,6 +68,7 @@ class ResumePins:
         logger.info("pinned checkpoint %s because %s", checkpoint, REASONS[kind])
 
     def _remove_unneeded(self, judged: set[CheckpointId | None]) -> None:
+        """Remove the pins for resumes that have since been `judged`, and those beyond MAX_PINS."""
         pins = self._repository.pins.read()
         oldest_first = sorted(pins, key=lambda key: (pins[key].checkpoint.attempt, pins[key].checkpoint.step))
         unneeded = [key for key, pin in pins.items() if pin.kind is PinKind.UNVERIFIED and pin.checkpoint in judged]

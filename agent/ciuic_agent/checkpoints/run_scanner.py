@@ -53,6 +53,11 @@ class _PendingScan:
     commits: int
     since: float
 
+    def is_unanswered(self, last: RunState | None) -> bool:
+        """Return whether the response is overdue, and the `last` result does not belong to this attempt either."""
+        has_result = last is not None and last.scanned_attempt == self.attempt
+        return not has_result and time.monotonic() - self.since >= RESPONSE_TIMEOUT_SECONDS
+
 
 class RunScanner:
     """Tracks the owner and the checkpoints of the run in the store. Scans and claims block, so run them in a worker thread."""
@@ -69,8 +74,9 @@ class RunScanner:
         self._claimed_attempt = 0
         self._checked: dict[CheckpointId, _ManifestCheck] = {}
         self._checked_attempt = -1
-        self._run_start: tuple[str, int] | None = None
-        """The UID of an owner and the first attempt of its run, which is recorded before its claim."""
+        self._owner_uid: str | None = None
+        self._run_start = 0
+        """The first attempt of that owner's run, which is recorded before its claim."""
         self._claim_lock = threading.Lock()
         self._store_error = store_error
         self.directive: Directive | None = None
@@ -90,12 +96,7 @@ class RunScanner:
         An unresponsive store is reported while the scan is still running, so that the attempt can resume from memory.
         """
         result, commits, pending = self._run_state, self._commits_at_scan, self._pending_scan
-        scanned_attempt = result.scanned_attempt if result is not None else None
-        if (
-            pending is not None
-            and pending.attempt != scanned_attempt
-            and time.monotonic() - pending.since >= RESPONSE_TIMEOUT_SECONDS
-        ):
+        if pending is not None and pending.is_unanswered(result):
             message = f"no response for {RESPONSE_TIMEOUT_SECONDS} s"
             result = RunState(store=StoreState.UNREACHABLE, message=message, scanned_attempt=pending.attempt)
             commits = pending.commits
@@ -116,22 +117,23 @@ class RunScanner:
         if directive is None or store is None or not directive.claim:
             return False
         with self._claim_lock:
-            is_claimed = self._claimed_attempt >= directive.attempt
             if directive.run_start and not self._claimed_attempt:
                 # This precedes the claim, or the next job could take the completed run for this job's unfinished one.
                 store.archive.put_run_start(directive.run_start)
-            other = None if is_claimed else store.claim(self._build_owner(directive.attempt), directive.take_over)
-            if other is not None:
-                owner_name = "a later attempt of this job" if other.uid == self._config.job_uid else f"job {other.uid}"
-                raise RunNotOwnedError(
-                    f"the run belongs to {owner_name} ({other.namespace}/{other.name}, attempt {other.attempt})"
-                )
-            self._claimed_attempt = max(self._claimed_attempt, directive.attempt)
+            if self._claimed_attempt < directive.attempt:
+                other = store.claim(self._build_owner(directive.attempt), directive.take_over)
+                if other is not None:
+                    raise RunNotOwnedError(f"the run belongs to {self._describe_owner(other)}")
+                self._claimed_attempt = directive.attempt
             # Every commit claims first, so no checkpoint is newer than the fingerprint.
             if self.must_record_fingerprint:
                 store.put_fingerprint(self._config.fingerprint)
                 self._has_recorded_fingerprint = True
             return True
+
+    def _describe_owner(self, owner: Owner) -> str:
+        name = "a later attempt of this job" if owner.uid == self._config.job_uid else f"job {owner.uid}"
+        return f"{name} ({owner.namespace}/{owner.name}, attempt {owner.attempt})"
 
     @property
     def must_record_fingerprint(self) -> bool:
@@ -165,10 +167,8 @@ class RunScanner:
         except Exception as error:
             logger.exception("scanning the checkpoint store failed with an unexpected error")
             result = RunState(store=StoreState.REFUSED, message=f"internal error: {error!r}", scanned_attempt=attempt)
-        if self._run_state is None or (result.store, result.message) != (
-            self._run_state.store,
-            self._run_state.message,
-        ):
+        previous = self._run_state
+        if previous is None or (result.store, result.message) != (previous.store, previous.message):
             if result.message:
                 logger.warning("checkpoint store status is %s: %s", result.store, result.message)
             else:
@@ -177,6 +177,7 @@ class RunScanner:
         self._pending_scan = None
 
     def _read_run_state(self, attempt: int) -> RunState:
+        """Probe the store, claim the run, and list the checkpoints from which the operator selects. Raises StoreError."""
         store = self._store
         if store is None:
             raise StoreRejectedError(self._store_error)
@@ -191,9 +192,11 @@ class RunScanner:
             logger.warning("%s", error)
         owner = store.read_owner()
         owner_uid = owner.uid if owner is not None else ""
-        if self._run_start is None or self._run_start[0] != owner_uid:
-            self._run_start = owner_uid, store.archive.read_run_start()
-        run_start = max(self._run_start[1], self.directive.run_start if self.directive else 0)
+        if owner_uid != self._owner_uid:
+            self._owner_uid, self._run_start = owner_uid, store.archive.read_run_start()
+        run_start = self._run_start
+        if self.directive is not None:
+            run_start = max(run_start, self.directive.run_start)
         attempts = [link for link in store.list_attempts() if link.attempt >= run_start]
         valid, errors, compatibility_key = self._check_manifests(store, attempts, attempt, run_start)
         return RunState(
@@ -219,9 +222,9 @@ class RunScanner:
         """Return the valid checkpoints in restore order, the errors of invalid ones, and the first compatibility key."""
         if self._checked_attempt != attempt:  # the failure of the previous attempt may also have destroyed checkpoints
             self._checked, self._checked_attempt = {}, attempt
-        directive = self.directive
-        attempts = merge_attempts(recorded, directive.lineage if directive is not None else ())
-        tip = directive.parent if directive is not None else None
+        attempts, tip = recorded, None
+        if (directive := self.directive) is not None:
+            attempts, tip = merge_attempts(recorded, directive.lineage), directive.parent
         if tip is None:
             tip = max((link.attempt for link in attempts), default=0)
         checkpoints = {checkpoint for checkpoint in store.list_checkpoints() if checkpoint.attempt >= run_start}
@@ -262,5 +265,6 @@ class RunScanner:
 def _truncate_errors(messages: list[str]) -> list[str]:
     """Redact error messages and limit their number and length, so that they fit into a report."""
     reported = [redact(message)[:MAX_ERROR_CHARACTERS] for message in messages[:MAX_REPORTED_ERRORS]]
-    omitted = len(messages) - len(reported)
-    return [*reported, f"and {omitted} more"] if omitted else reported
+    if len(messages) > MAX_REPORTED_ERRORS:
+        reported.append(f"and {len(messages) - MAX_REPORTED_ERRORS} more")
+    return reported

@@ -55,6 +55,7 @@ class SnapshotSource(CheckpointSource):
             return self.list_local()
 
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
+        """Fetch the shards that the memory tier lacks. They are verified on the way, so the ranks need not do that again."""
         if directive.restore is None:
             return
         tiers, checkpoint = self._get_buffers(), directive.restore.checkpoint

@@ -214,9 +214,8 @@ class CheckpointSource(ABC):
         It does not need the ones off the lineage or, if the restored checkpoint is itself waiting for upload, any older one.
         """
         self._upload_tiers = self._get_tiers() if context.attempt else {}
-        uploaded = {
-            header.checkpoint for _, header in self._list_headers() if header.persist and header.upload_finished
-        }
+        headers = [header for _, header in self._list_headers()]
+        uploaded = {header.checkpoint for header in headers if header.persist and header.upload_finished}
         pending, restored = self._list_pending_parts(), context.restored
         is_restored_pending = any(upload.checkpoint == restored for upload in pending)
         for checkpoint, number in pending:

@@ -44,7 +44,7 @@ from ciuic_store.backends.base import StoreError, StoreFullError, WriteConflictE
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, select_deletions
+from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, Inventory, select_deletions
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 
 logger = logging.getLogger(__name__)
@@ -118,7 +118,7 @@ class Uploader:
         """The number of upload parts that the store had accepted at the time of the last failure."""
         self._waiting_since: float | None = None
         """The monotonic time since which uploads have been pending without any of them completing."""
-        self._progress = (0, clock())
+        self._parts_at_progress, self._progress_at = 0, clock()
         """The number of accepted parts, and the monotonic time at which this pod's uploads last advanced or were idle."""
         self._message = ""
         self._recorded_rollback_attempt = 0
@@ -198,28 +198,30 @@ class Uploader:
         with self._lock:
             pending = {upload.checkpoint for upload in self._list_pending(self._context)}
             waiting = set(self._uncommitted) | pending
-            since, now, parts = self._failing_since, self._clock(), self._repository.parts_uploaded
-            is_progressing, message = parts > self._parts_at_last_failure, self._message
-            if not pending or parts != self._progress[0]:
-                self._progress = (parts, now)
-            _, progress_at = self._progress
-            if blocked_volume is not None and now - progress_at > DEADLINE_SECONDS:
-                since = progress_at if since is None else min(since, progress_at)
-                is_progressing, message = False, f"the volume of {blocked_volume} is not responding"
+            now, parts = self._clock(), self._repository.parts_uploaded
+            if not pending or parts != self._parts_at_progress:
+                self._parts_at_progress, self._progress_at = parts, now
             if not waiting:
                 self._waiting_since = None
             elif self._waiting_since is None:
                 self._waiting_since = now
+
+            failing_seconds = _measure_seconds(self._failing_since, now)
+            is_progressing, message = parts > self._parts_at_last_failure, self._message
+            if blocked_volume is not None and now - self._progress_at > DEADLINE_SECONDS:
+                failing_seconds = max(failing_seconds, now - self._progress_at)
+                is_progressing, message = False, f"the volume of {blocked_volume} is not responding"
+            has_inventory = self._inventoried_attempt == self._context.attempt
             return UploadState(
                 committed=self._committed,
                 pending=len(waiting),
-                failing_seconds=now - since if since is not None else 0.0,
+                failing_seconds=failing_seconds,
                 progressing=is_progressing,
-                waiting_seconds=now - self._waiting_since if self._waiting_since is not None else 0.0,
+                waiting_seconds=_measure_seconds(self._waiting_since, now),
                 size_bytes=self._size_bytes,
                 bytes_per_second=self._bytes_per_second,
                 message=message,
-                stored=self._repository.stored if self._inventoried_attempt == self._context.attempt else None,
+                stored=self._repository.stored if has_inventory else None,
             )
 
     def is_done(self) -> bool:
@@ -266,36 +268,41 @@ class Uploader:
         )
 
     def _upload_until_stopped(self) -> None:
-        failures = idle = 0
+        """Repeat `work_once`. The pause grows while it fails, and while slot 0 waits for the shards of other pods."""
+        failures = idle_rounds = 0
         while not self._worker.stopping:
             try:
                 made_progress = self.work_once()
-            except StoreFullError as error:
+            except Exception as error:  # noqa: BLE001 - every failure is reported and retried
                 failures += 1
-                self._record_failure(f"{error}{self._free_space()}")
-            except (StoreError, DamagedCheckpointError) as error:
-                failures += 1
-                self._record_failure(str(error))
-            except OSError as error:
-                failures += 1
-                self._record_failure(f"the pod cannot read its own files: {error}; check the volume that holds them")
-            except Exception as error:
-                logger.exception("checkpoint upload failed with an unexpected error")
-                failures += 1
-                self._record_failure(f"internal error: {error!r}")
-            else:
-                failures = 0
-                self._record_success()
-                idle = 0 if made_progress else idle + 1
-                if not made_progress:
-                    self._worker.sleep(self._choose_idle_seconds(idle))
+                self._record_failure(self._handle_error(error))
+                self._worker.sleep(random.uniform(0.5, 1.0) * backoff_seconds(failures, *BACKOFF_SECONDS))
                 continue
-            self._worker.sleep(random.uniform(0.5, 1.0) * backoff_seconds(failures, *BACKOFF_SECONDS))
+            failures = 0
+            self._record_success()
+            if made_progress:
+                idle_rounds = 0
+            else:
+                idle_rounds += 1
+                self._worker.sleep(self._choose_idle_seconds(idle_rounds))
 
-    def _choose_idle_seconds(self, idle: int) -> float:
-        low, high = SHARD_POLL_SECONDS
+    def _handle_error(self, error: Exception) -> str:
+        """Return the message for a failure, after freeing what space can be freed in a full store."""
+        if isinstance(error, StoreFullError):
+            return f"{error}{self._free_space()}"
+        if isinstance(error, (StoreError, DamagedCheckpointError)):
+            return str(error)
+        if isinstance(error, OSError):
+            return f"the pod cannot read its own files: {error}; check the volume that holds them"
+        logger.error("checkpoint upload failed with an unexpected error", exc_info=error)
+        return f"internal error: {error!r}"
+
+    def _choose_idle_seconds(self, idle_rounds: int) -> float:
         with self._lock:
-            return min(high, low * 1.5 ** min(idle, 10)) if self._uncommitted else IDLE_SECONDS
+            if not self._uncommitted:
+                return IDLE_SECONDS
+        shortest, longest = SHARD_POLL_SECONDS
+        return min(longest, shortest * 1.5 ** min(idle_rounds, 10))
 
     def _record_failure(self, message: str) -> None:
         with self._lock:
@@ -312,9 +319,8 @@ class Uploader:
             since, self._failing_since, self._message = self._failing_since, None, ""
             if since is not None:  # other pods could not upload during the outage either, so restart their timeout
                 now = self._clock()
-                self._uncommitted = {
-                    candidate: replace(waiting, since=now) for candidate, waiting in self._uncommitted.items()
-                }
+                for checkpoint, waiting in self._uncommitted.items():
+                    self._uncommitted[checkpoint] = replace(waiting, since=now)
         if since is not None:
             logger.info("checkpoint uploads recovered after %.0f s", self._clock() - since)
 
@@ -336,9 +342,12 @@ class Uploader:
         self._recorded_rollback_attempt = context.attempt
 
     def _get_step_to_pin(self) -> int | None:
+        """Return the last step before training diverged, if slot 0 has yet to pin a checkpoint for it."""
         context = self._context
         step = context.keep.pins.finite_step
-        return step if context.commits and step != self._pinned_step else None
+        if not context.commits or step == self._pinned_step:
+            return None
+        return step
 
     def _pin_finite_checkpoint(self) -> None:
         if (step := self._get_step_to_pin()) is not None:
@@ -386,12 +395,15 @@ class Uploader:
     def _record_throughput(self, size_bytes: int, started_at: float) -> None:
         seconds = self._clock() - started_at
         with self._lock:
-            self._size_bytes, self._bytes_per_second = size_bytes, size_bytes / seconds if seconds > 0 else 0.0
+            self._size_bytes = size_bytes
+            self._bytes_per_second = size_bytes / seconds if seconds > 0 else 0.0
 
     def _queue_commit(self, checkpoint: CheckpointId, origin: UploadContext) -> None:
+        """Note that a shard is in the store. On slot 0, its checkpoint now waits for the other shards."""
         with self._lock:
             self._waiting_since = None
-            self._progress = (self._repository.parts_uploaded, self._clock())  # A small shard has no parts.
+            self._parts_at_progress = self._repository.parts_uploaded
+            self._progress_at = self._clock()  # A small shard has no parts.
             if self._context.commits and self._is_wanted(checkpoint, origin) and checkpoint not in self._abandoned:
                 self._uncommitted[checkpoint] = _PendingCommit(self._clock())
 
@@ -438,9 +450,11 @@ class Uploader:
                 return False
             if self._committed is not None and checkpoint < self._committed:
                 return True  # Other pods may have skipped it in favor of the newer one.
-            if pending.missing is None or missing < pending.missing:
-                since = pending.since if pending.missing is None else self._clock()
-                self._uncommitted[checkpoint] = pending = _PendingCommit(since, missing)
+            if pending.missing is None:
+                pending = _PendingCommit(pending.since, missing)
+            elif missing < pending.missing:  # Each shard that arrives restarts the timeout.
+                pending = _PendingCommit(self._clock(), missing)
+            self._uncommitted[checkpoint] = pending
             timeout_seconds = max(SHARD_TIMEOUT_SECONDS, SHARD_TIMEOUT_FACTOR * self._slowest_shard_seconds)
             return self._failing_since is None and self._clock() - pending.since > timeout_seconds
 
@@ -485,9 +499,10 @@ class Uploader:
         is_new = self._inventoried_attempt != context.attempt
         is_unapplied = has_committed and self._applied_policy != (context.attempt, context.keep)
         interval_seconds = short_seconds if is_waiting or is_new or is_unapplied else long_seconds
+        is_due = self._clock() - self._retention_at >= interval_seconds
         orders = context.keep.pins
         needs_pin = orders != self._seen_orders and bool(orders.unverified or orders.abandoned)
-        if not context.commits or (self._clock() - self._retention_at < interval_seconds and not needs_pin):
+        if not context.commits or not (is_due or needs_pin):
             return False
         self._deletions = self._apply_retention(context, has_committed=has_committed, needs_space=is_waiting)
         return self._delete_next()
@@ -523,6 +538,7 @@ class Uploader:
     def _delete_unneeded(
         self, context: UploadContext, has_committed: bool, needs_space: bool
     ) -> Iterator[CheckpointId]:
+        """Pin, list the run, and delete what the policy does not retain. Each deletion needs a fresh permission."""
         keep, now = self._context.keep, datetime.now(UTC)
 
         def is_confirmed() -> bool:
@@ -539,15 +555,7 @@ class Uploader:
         unpinned = self._pins.apply(keep.pins)
         run = self._repository.take_inventory(context.attempt, context.lineage, now - MIN_ABANDONED_AGE)
         self._inventoried_attempt = context.attempt
-        local = set(filter(context.is_on_lineage, self._source.list_local()))
-        with self._lock:
-            in_use = {*local, *self._uncommitted, *(upload.checkpoint for upload in self._list_pending(context))}
-        run = replace(run, protected=run.protected | unpinned | (in_use - run.committed.keys()))
-        if needs_space and context.slot == 0:
-            # An automatic save supersedes nothing, because an older save of the script may be found after it.
-            run = replace(
-                run, superseded_before=max(local.difference(self._source.list_automatic_saves()), default=None)
-            )
+        run = self._add_local_knowledge(run, context, unpinned, needs_space=needs_space)
         causes = select_deletions(run, keep)
         applies_policy = has_committed or needs_space
         if not applies_policy:
@@ -558,9 +566,28 @@ class Uploader:
             yield checkpoint
         if applies_policy and deleted == len(causes):
             self._applied_policy = context.attempt, keep
+
         is_gc_due = self._clock() - self._last_gc_at > GC_INTERVAL_SECONDS
         if is_gc_due:
             self._last_gc_at = self._clock()
             self._repository.delete_old_records(run, now, may_delete)
         if is_gc_due or needs_space:
             self._repository.abort_stale_uploads(run, now, may_delete)
+
+    def _add_local_knowledge(
+        self, run: Inventory, context: UploadContext, unpinned: set[CheckpointId], *, needs_space: bool
+    ) -> Inventory:
+        """Protect the checkpoints that this pod may still pin or commit. If space is needed, give up the older ones."""
+        local = set(filter(context.is_on_lineage, self._source.list_local()))
+        with self._lock:
+            in_use = {*local, *self._uncommitted, *(upload.checkpoint for upload in self._list_pending(context))}
+        run = replace(run, protected=run.protected | unpinned | (in_use - run.committed.keys()))
+        if needs_space and context.slot == 0:
+            # An automatic save supersedes nothing, because an older save of the script may be found after it.
+            own_saves = local.difference(self._source.list_automatic_saves())
+            run = replace(run, superseded_before=max(own_saves, default=None))
+        return run
+
+
+def _measure_seconds(since: float | None, now: float) -> float:
+    return 0.0 if since is None else now - since

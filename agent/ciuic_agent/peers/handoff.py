@@ -71,8 +71,10 @@ class HandoffReceiver:
     async def _copy(self, handoff: Handoff, token: str) -> None:
         def is_needed() -> bool:
             directive = self._directive
-            if directive is None or directive.handoff is not None:
-                return directive is not None and directive.handoff == handoff
+            if directive is None:
+                return False
+            if directive.handoff is not None:
+                return directive.handoff == handoff
             # Another copy has ended the drain. This pod would have to fetch the same bytes again after its promotion.
             return not self._is_obsolete(directive) and not directive.run and not directive.finish
 

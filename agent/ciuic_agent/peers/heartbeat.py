@@ -13,7 +13,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -72,6 +72,9 @@ class _MonitoredPeer:
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     """Setting this event sends the next heartbeat immediately."""
 
+    def is_same_as(self, listed: Peer) -> bool:
+        return listed.incarnation == self.peer.incarnation and listed.listener in (None, self.peer.listener)
+
 
 class PeerMonitor:
     """Serves heartbeat and shard requests from peer agents, and tracks whether those peers respond."""
@@ -111,8 +114,7 @@ class PeerMonitor:
         new_peers = {peer.slot: peer for peer in peers}
         for slot, monitored in list(self._monitored.items()):
             current = new_peers.get(slot)
-            is_same_pod = current is not None and current.incarnation == monitored.peer.incarnation
-            if is_same_pod and current is not None and current.listener in (None, monitored.peer.listener):
+            if current is not None and monitored.is_same_as(current):
                 del new_peers[slot]
             else:
                 monitored.ping_task.cancel()
@@ -155,12 +157,8 @@ class PeerMonitor:
         listener = self.get_listener(own_slot - 1)
         if listener is None or self._session is None:
             return False
-        pin = aiohttp.Fingerprint(bytes.fromhex(listener.certificate))
-        url, query = build_url(listener, FILE_PATH), {"slot": str(own_slot - 1), "path": path}
         with suppress(aiohttp.ClientError, OSError, TimeoutError):
-            async with self._session.get(
-                url, params=query, ssl=pin, headers=self._replicator.authorization
-            ) as response:
+            async with self._get(listener, FILE_PATH, {"slot": str(own_slot - 1), "path": path}) as response:
                 return response.status == 200
         return False
 
@@ -208,16 +206,22 @@ class PeerMonitor:
 
     async def _ping(self, slot: int, listener: Listener) -> int | None:
         """Send one heartbeat and return the HTTP status, or None. Any response with the expected certificate shows life."""
-        assert self._session is not None
-        pin = aiohttp.Fingerprint(bytes.fromhex(listener.certificate))
         with suppress(aiohttp.ClientError, OSError, TimeoutError):
-            async with self._session.get(
-                build_url(listener), ssl=pin, headers=self._replicator.authorization
-            ) as response:
+            async with self._get(listener, PATH) as response:
                 if response.status == 200:
                     self._replicator.handle_offer(slot, listener, await response.read())
                 return response.status
         return None
+
+    def _get(
+        self, listener: Listener, path: str, query: dict[str, str] | None = None
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        """Send a request with the attempt's token to a peer that has the expected certificate."""
+        assert self._session is not None
+        pin = aiohttp.Fingerprint(bytes.fromhex(listener.certificate))
+        return self._session.get(
+            build_url(listener, path), params=query, ssl=pin, headers=self._replicator.authorization
+        )
 
 
 def build_url(listener: Listener, path: str = PATH) -> str:

@@ -86,7 +86,9 @@ class Replicator:
 
     def get_failing_seconds(self, now: float) -> float:
         """Return how long transfers have failed to produce a complete replica, or 0 if the last one succeeded."""
-        return 0.0 if self._failing_since is None else max(0.0, now - self._failing_since)
+        if self._failing_since is None:
+            return 0.0
+        return max(0.0, now - self._failing_since)
 
     def list_replicas(self) -> tuple[CheckpointId, ...]:
         """Return the checkpoints for which this pod holds a replica of every shard of the previous slot."""
@@ -111,8 +113,9 @@ class Replicator:
 
     def encode_offer(self) -> bytes:
         """Return a JSON list with the ID of the newest snapshot that a peer can replicate, or an empty list."""
-        offered = list_snapshots(self._local_tiers) if self._attempt is not None and self._may_offer() else ()
-        return msgspec.json.encode(offered[:1])
+        if self._attempt is None or not self._may_offer():
+            return b"[]"
+        return msgspec.json.encode(list_snapshots(self._local_tiers)[:1])
 
     def find_tier(self, rank: int) -> PartTier | None:
         """Return the memory tier with a rank's snapshots or replicas, or None if this pod has neither."""
@@ -123,12 +126,8 @@ class Replicator:
     def handle_offer(self, slot: int, listener: Listener, offer: bytes) -> None:
         """Start replicating a new snapshot that the previous slot has announced, unless a transfer is already running."""
         attempt = self._attempt
-        if (
-            attempt is None
-            or self._is_paused()
-            or slot != self._get_source_slot(attempt)
-            or (self._transfer is not None and not self._transfer.done())
-        ):
+        is_busy = self._transfer is not None and not self._transfer.done()
+        if attempt is None or is_busy or self._is_paused() or slot != self._get_source_slot(attempt):
             return
         for checkpoint in msgspec.json.decode(offer, type=tuple[CheckpointId, ...]):
             if checkpoint not in self.list_replicas() and is_on_lineage(checkpoint, attempt.attempt, attempt.lineage):
