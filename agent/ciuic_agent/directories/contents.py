@@ -93,7 +93,9 @@ def _classify(path: str, start: bytes) -> Kind:
     has_one_object_per_line = re.match(r"\{.*\}\r?\n\{", text) is not None
     if path.endswith(".json") and not has_one_object_per_line:
         return Kind.JSON
-    return Kind.LINES if "\n" in text or "\r" in text else Kind.VALUE
+    if "\n" in text or "\r" in text:
+        return Kind.LINES
+    return Kind.VALUE
 
 
 def _check_end(path: str, file: BinaryIO) -> bool | None:
@@ -106,8 +108,10 @@ def _check_end(path: str, file: BinaryIO) -> bool | None:
         return _check_array_end(start, size_bytes)
     if start[8:10] == b'{"' and int.from_bytes(start[:8], "little") <= _MAX_HEADER_BYTES:
         return _check_safetensors_end(file, size_bytes)
-    if _PICKLE_START.match(start):  # Raw data can follow a pickle, so another end proves nothing.
-        return True if _PICKLE_END.fullmatch(end[-2:]) else None
+    if _PICKLE_START.match(start):
+        if _PICKLE_END.fullmatch(end[-2:]):
+            return True
+        return None  # Raw data can follow a pickle, so another end proves nothing.
     if _classify(path, start) is Kind.JSON and start[:1] in b"{[":
         return end.rstrip().endswith((b"}", b"]"))
     return None
@@ -130,6 +134,6 @@ def _check_safetensors_end(file: BinaryIO, size_bytes: int) -> bool | None:
     try:
         tensors = json.loads(file.read(header_bytes))
         ends = [tensor["data_offsets"][1] for tensor in tensors.values() if "data_offsets" in tensor]
-        return bool(size_bytes >= 8 + header_bytes + max(ends)) if ends else None
-    except (ValueError, TypeError, LookupError):
+        return bool(size_bytes >= 8 + header_bytes + max(ends))
+    except (ValueError, TypeError, LookupError):  # The header is invalid or lists no tensor.
         return None

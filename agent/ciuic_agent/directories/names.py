@@ -13,7 +13,8 @@ def find_match(relative_path: str, patterns: Iterable[str]) -> str | None:
     for pattern in patterns:
         for depth, component in enumerate(components, 1):
             prefix = "/".join(components[:depth])
-            if fnmatchcase(prefix if "/" in pattern else component, pattern):
+            subject = prefix if "/" in pattern else component
+            if fnmatchcase(subject, pattern):
                 return prefix
     return None
 

@@ -309,7 +309,9 @@ def _choose_root(config: AgentConfig, saved_root: str, first: Part) -> str:
     if not config.checkpoint_directory or first.has_discovered_root:
         return saved_root
     directory = str(Path(config.checkpoint_directory).resolve())
-    return saved_root if is_within(saved_root, directory) else directory
+    if is_within(saved_root, directory):
+        return saved_root
+    return directory
 
 
 def plan_automatic_save(

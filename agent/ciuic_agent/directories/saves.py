@@ -327,7 +327,9 @@ class SaveDetector:
         return self._infer(scan)
 
     def _get_new_report(self, activity: Activity) -> Save | None:
-        return activity.save if activity.save != self._last_report else None
+        if activity.save == self._last_report:
+            return None
+        return activity.save
 
     def _take_report(self, scan: Scan) -> CompleteSave | None:
         """Take the checkpoint that an adapter has reported, unless the next save has already replaced one of its files."""
@@ -572,8 +574,10 @@ class SaveDetector:
         if not all(self._matches(path, announced) for path in state & selected):
             return None
 
-        last_number = self._last_save.summary.number if self._last_save else None
-        is_amendment = announced.number is not None and announced.number == last_number
+        previous = self._last_save
+        is_amendment = (
+            previous is not None and announced.number is not None and announced.number == previous.summary.number
+        )
         shape = Shape.SAME if is_amendment else tracker.compare_shape(selected)
         if not announced.is_confirmed and not self._is_at_rest(scan, selected):
             return None
@@ -674,7 +678,12 @@ class SaveDetector:
     ) -> SaveSummary:
         """Give a save the step of its ID, and collect the facts by which other volumes recognize their part of it."""
         tracker = self._tracker
-        id_step = max(self.newest_step + 1, 1 if step is None else step)
+        scope = None
+        if report is not None and (step or 0) > self.newest_step:
+            scope = report.scope
+        if step is None:
+            step = 1  # The IDs then count the saves.
+        id_step = max(self.newest_step + 1, step)
         if self._is_step_taken(id_step):
             id_step += 1
         times = [version.modified_ns for version in saved.values() if not version.link] or [0]
@@ -685,7 +694,7 @@ class SaveDetector:
         return SaveSummary(
             step=id_step,
             number=max((tracker.parse(path).number for path in main if tracker.is_numbered(path)), default=None),
-            scope=report.scope if report is not None and (step or 0) > self.newest_step else None,
+            scope=scope,
             is_confirmed=is_confirmed,
             written_ns=(min(times), max(times)),
             skew_ns=skew_ns,
@@ -696,9 +705,9 @@ class SaveDetector:
     ) -> CompleteSave:
         """Describe the checkpoint of a complete save: its files, its step and the path that the script must load."""
         tracker, report = self._tracker, self._get_new_report(scan.activity)
-        amended = self._last_save if is_amendment and not _is_checkpoint(report) else None
-        saved = frozenset(selected)
-        if amended is not None:
+        saved, amended = frozenset(selected), None
+        if is_amendment and self._last_save is not None and not _is_checkpoint(report):
+            amended = self._last_save
             saved |= tracker.saved & scan.listing.keys()
         saved_files = {path: scan.listing[path] for path in saved}
         main = tracker.select_main(omit_files(saved_files, set(filter(self._is_marker, saved))))

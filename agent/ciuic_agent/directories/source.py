@@ -298,12 +298,13 @@ class DirectoryCheckpoints:
             self._serve_ranges(plan, downloader, automatic)
             if plan is not None:
                 self._protect_restored_files(plan.part.checkpoint)
+            loaded = automatic.build_on(plan) if automatic else plan
             self._watcher = AttemptWatcher(
                 self._config,
                 directive,
                 self._volumes,
                 plan,
-                loaded=automatic.build_on(plan) if automatic else plan,
+                loaded=loaded,
                 inventory=self._inventory,
                 announcer=self._announcer,
                 has_automatic_save=self._has_automatic_save,

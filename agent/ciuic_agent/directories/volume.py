@@ -87,7 +87,10 @@ class Volume:
         root.mkdir(parents=True, exist_ok=True)
         self.root = root = root.resolve()
         self.state = find_state_dir(root, config.job_uid)
-        self._run = f"{config.store.bucket}/{config.store.prefix}@{run_start}" if config.store else config.job_uid
+        self._run = config.job_uid
+        """Identifies the run. A job that is created again owns the files of the earlier jobs of its run."""
+        if config.store:
+            self._run = f"{config.store.bucket}/{config.store.prefix}@{run_start}"
         own_directory = config.checkpoint_directory and str(Path(config.checkpoint_directory).resolve())
         self.is_discovered = not (own_directory and is_within(str(root), own_directory))
         self._excluded = config.excluded_paths

@@ -362,7 +362,6 @@ class AttemptWatcher:
 
     def _lead(self, round_: _Round) -> LeaderRecord:
         """Scan the directories, stage a save that has become complete, and return the state for the volume's other pods."""
-        tracker = self._tracker
         self.volumes[-1].record_heartbeat()
 
         # The pods' records are read before and after the listing, to be sure that they describe it.
@@ -371,7 +370,7 @@ class AttemptWatcher:
         listing: dict[str, FileVersion] = {}
         for volume in self.volumes:
             listing |= volume.list_files()
-        is_changing = bool(self._leader_record.probe) or listing != tracker.listing
+        is_changing = bool(self._leader_record.probe) or listing != self._tracker.listing
         self._pod_record = self._describe_pod(round_, probe=int(is_changing))
         pods = self._read_pods(round_.slots, self._pod_record)
         if any(pod.has_finished_since(before[slot]) for slot, pod in pods.items()):
@@ -389,19 +388,25 @@ class AttemptWatcher:
         for volume in self.volumes:
             volume.record_unfinished(scan.activity.open_saves)
 
+        return self._describe_leader(round_, scan, pods, has_found_save=save is not None)
+
+    def _describe_leader(
+        self, round_: _Round, scan: Scan, pods: dict[int, PodRecord], *, has_found_save: bool
+    ) -> LeaderRecord:
+        """Tell the volume's pods whether to look for open files, whether their ranks may save again, and whether this is all."""
+        tracker = self._tracker
         if not tracker.is_settled:
             self._probes += 1
-        needs_probe = bool(tracker.list_state()) and not scan.activity.reports_saves
+        probe = 0
+        if tracker.list_state() and not scan.activity.reports_saves:  # Only an inferred save depends on open files.
+            probe = max(1, self._probes)
         served = self._leader_record.served
         if not self._detector.has_pending_save(scan.activity):
             served = {slot: pod.requests for slot, pod in pods.items()}
         have_all_exited = all(pod.ending is not None for pod in pods.values())
-        may_follow_more = 0 not in round_.slots and save is not None
-        return LeaderRecord(
-            probe=max(1, self._probes) if needs_probe else 0,
-            served=served,
-            is_final=(have_all_exited or round_.is_overdue) and not may_follow_more,
-        )
+        may_follow_more = 0 not in round_.slots and has_found_save
+        is_final = (have_all_exited or round_.is_overdue) and not may_follow_more
+        return LeaderRecord(probe=probe, served=served, is_final=is_final)
 
     def _find_complete_save(self, round_: _Round, scan: Scan) -> CompleteSave | None:
         """Decide on the volume of slot 0 whether a save is complete. Other volumes follow its announcements."""
@@ -461,7 +466,9 @@ class AttemptWatcher:
             if pod.stages and (pod.is_stage_running or self._detector.has_new_report(pod.activity)):
                 current = pod.stages[-1].identity
         self._stages = dict(sorted(self._stages.items(), key=lambda item: item[1].offset)[-MAX_STAGES:])
-        return self._stages.get(current) if current is not None else None
+        if current is None:
+            return None
+        return self._stages.get(current)
 
     def _stage(self, round_: _Round, save: CompleteSave, running_stage: TrainingStage | None) -> bool:
         """Protect a complete save from the script, and offer it for upload. Returns False if its files changed meanwhile."""
