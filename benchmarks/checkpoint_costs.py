@@ -44,6 +44,7 @@ from tests.support.builders import agent_config
 from tests.support.processes import ranks
 from tests.support.processes.runs import PREFIX
 from tests.support.processes.s3_server import S3Server
+from tests.support.shards import open_verified
 
 ROUNDS = 6
 """With six samples, the range from minimum to maximum is a 97% confidence interval for the median."""
@@ -150,7 +151,7 @@ def measure_transfers(job: ranks.Job, directory: Path, checkpoint: CheckpointId)
     os.environ |= s3.environment()
     run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="", job_uid="job")
     raw = boto3.client("s3", endpoint_url=s3.endpoint, region_name="us-east-1")
-    pinned, payload = job.tier(0).open_verified(checkpoint)
+    pinned, payload = open_verified(job.tier(0), checkpoint)
     with pinned:
         data = bytes(payload)
         payload.release()

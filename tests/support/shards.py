@@ -1,5 +1,6 @@
 """Checkpoint shards of a small synthetic model for any world size, built without PyTorch."""
 
+import zlib
 from collections.abc import Mapping
 from typing import Any
 
@@ -7,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.snapshots.memory_tier import MemoryTier, PinnedBuffer, ShardCorrupt
 from ciuic_store.snapshots.resharding import PARTITIONED
 from ciuic_store.snapshots.shard_format import ShardIdentity, TensorSpec, build_layout
 
@@ -55,3 +57,13 @@ def _part(parameter: Array, rank: int, world_size: int) -> Array:
     size = -(-parameter.size // world_size)
     part = parameter.reshape(-1)[rank * size : (rank + 1) * size]
     return np.concatenate([part, np.full(size - part.size, PADDING, np.float32)])
+
+
+def open_verified(tier: MemoryTier, checkpoint: CheckpointId) -> tuple[PinnedBuffer, memoryview]:
+    """Return the pinned buffer of a snapshot, which the caller must close, and its payload. Raises ShardCorrupt."""
+    pinned, header = tier.pin(checkpoint)
+    payload = pinned.payload()
+    if zlib.crc32(payload) != header.crc32:
+        pinned.close()
+        raise ShardCorrupt(f"the in-memory snapshot {checkpoint} of rank {header.rank} fails its checksum")
+    return pinned, payload

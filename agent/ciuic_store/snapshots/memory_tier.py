@@ -76,7 +76,7 @@ class ShardCorrupt(MemoryTierError):
 
 @dataclass(frozen=True)
 class SnapshotHeader:
-    """Describes the snapshot in a complete buffer. The payload's checksum is only verified by `verify` and `open_verified`."""
+    """Describes the snapshot in a complete buffer. The payload's checksum is only verified by `verify`."""
 
     checkpoint: CheckpointId
     rank: int
@@ -372,18 +372,6 @@ class MemoryTier:
                     part = range(header.size_bytes)[part.start : part.stop]
                     return memoryview(os.pread(file.fileno(), len(part), HEADER_BYTES + part.start))
         raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
-
-    def open_verified(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, memoryview]:
-        """Verify a snapshot and return its pinned buffer, which the caller must close, and its payload.
-
-        Raises SnapshotNotFoundError if the snapshot is not in memory, or ShardCorrupt if its checksum is wrong.
-        """
-        pinned, header = self.pin(checkpoint)
-        payload = pinned.payload()
-        if compute_crc32(payload) != header.crc32:
-            pinned.close()
-            raise self._describe_corruption(checkpoint)
-        return pinned, payload
 
     def verify(self, checkpoint: CheckpointId, attempt: int) -> None:
         """Verify the snapshot that an attempt restores, unless another process has done so or is doing so for that attempt.

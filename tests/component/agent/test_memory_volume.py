@@ -22,6 +22,7 @@ from ciuic_store.snapshots.memory_tier import (
 )
 from ciuic_store.tiers import list_snapshots
 from tests.support.processes.volumes import small_volume
+from tests.support.shards import open_verified
 
 SHARD_BYTES = 1024**2
 PAGE_BYTES = 4096
@@ -95,7 +96,7 @@ def test_previous_snapshot_survives_a_kill_during_any_write(volume: Path) -> Non
         stored = list_snapshots({0: rank_tier})
         assert stored[0].step == newer, f"killed at point {point}"
         for checkpoint in stored:
-            rank_tier.open_verified(checkpoint)[0].close()
+            open_verified(rank_tier, checkpoint)[0].close()
     assert point == 2 * (2 + CHUNKS + 2), "each chunk is a write, with two before them and two after them"
     assert [checkpoint.step for checkpoint in list_snapshots({0: rank_tier})] == [torn, newer]
 

@@ -15,6 +15,7 @@ from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support import corpus, simulated_gpus
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.ranks import single_rank_env
+from tests.support.shards import open_verified
 from tests.support.simulated_gpus.attempts import PROBLEMS
 
 pytestmark = pytest.mark.suite("frameworks")
@@ -62,7 +63,7 @@ def test_restored_trainer_matches_an_uninterrupted_one_without_races(tmp_path: P
         output = result.stdout + result.stderr
         assert result.returncode == 0 and not any(problem in output for problem in PROBLEMS), output
         assert restore is not None or "pinned: True" in output, output
-        pinned, payload = MemoryTier(env.memory_tier_dir, 0, 1).open_verified(CheckpointId(2, attempt))
+        pinned, payload = open_verified(MemoryTier(env.memory_tier_dir, 0, 1), CheckpointId(2, attempt))
         with pinned:
             digests.append(parse_shard(payload).state["digests"])
     assert digests[0] == digests[1]

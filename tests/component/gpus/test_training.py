@@ -18,6 +18,7 @@ from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support import corpus, simulated_gpus
 from tests.support.processes.api_server import free_ports
 from tests.support.processes.ranks import single_rank_env
+from tests.support.shards import open_verified
 from tests.support.simulated_gpus.attempts import PROBLEMS
 from tests.support.simulated_gpus.frameworks import SCRIPTS
 
@@ -75,7 +76,7 @@ def train(directory: Path, attempt: int, fields: dict[str, Any], restore: Checkp
     assert [line for line in "".join(outputs).splitlines() if any(problem in line for problem in PROBLEMS)] == []
     for rank in range(RANKS):
         tier = MemoryTier(directory / f"memory-{rank}", rank, RANKS)
-        pinned, payload = tier.open_verified(CheckpointId(STEPS, attempt))
+        pinned, payload = open_verified(tier, CheckpointId(STEPS, attempt))
         with pinned:
             digests.append(parse_shard(payload).state["digests"])
     return Run(outputs, digests)

@@ -15,6 +15,7 @@ from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support.processes.ranks import Job
+from tests.support.shards import open_verified
 
 FULL_STEPS = 40
 WORLD_SIZE = 2
@@ -43,7 +44,7 @@ def install_shards(running: Job, checkpoint: CheckpointId, payloads: list[bytear
 
 
 def shard_bytes(running: Job, rank: int, tensor: str) -> bytes:
-    pinned, payload = running.tier(rank).open_verified(running.newest())
+    pinned, payload = open_verified(running.tier(rank), running.newest())
     with pinned:
         return bytes(parse_shard(payload).data(tensor))
 
@@ -73,7 +74,7 @@ def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> 
     key = build_compatibility_key(running.training)
     run = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key, job_uid="job")
     for rank in (0, 1):
-        pinned, payload = running.tier(rank).open_verified(checkpoint)
+        pinned, payload = open_verified(running.tier(rank), checkpoint)
         with pinned:
             record = ShardRecord(rank=rank, world_size=2, checkpoint=checkpoint, size_bytes=payload.nbytes, crc32s=())
             run.put_shard(record, MemoryReader(payload))

@@ -22,6 +22,7 @@ from ciuic_store.snapshots.memory_tier import HEADER_BYTES
 from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support.processes.agents import start_directive
 from tests.support.processes.ranks import STALL_TIMEOUT_SECONDS, call, single_rank_env
+from tests.support.shards import open_verified
 
 ELEMENTS = 1 << 22
 
@@ -88,7 +89,7 @@ def train_during_commit(directory: Path) -> None:
 def test_training_continues_during_the_checksum(context: ForkServerContext, tmp_path: Path) -> None:
     call(context, train_during_commit, tmp_path)
     for step in (1, 2):
-        pinned, payload = tier(tmp_path).open_verified(CheckpointId(step, 1))
+        pinned, payload = open_verified(tier(tmp_path), CheckpointId(step, 1))
         with pinned:
             assert set(memoryview(parse_shard(payload).data("weights")).cast("f")) == {float(step)}
 
@@ -110,7 +111,7 @@ def train_while_buffers_are_mapped(directory: Path) -> None:
 def test_snapshots_do_not_wait_for_the_mapping_of_their_buffers(context: ForkServerContext, tmp_path: Path) -> None:
     call(context, train_while_buffers_are_mapped, tmp_path)
     for step in (1, 2):
-        pinned, payload = tier(tmp_path).open_verified(CheckpointId(step, 1))
+        pinned, payload = open_verified(tier(tmp_path), CheckpointId(step, 1))
         with pinned:
             assert set(parse_shard(payload).data("weights").cast("f")) == {float(step)}
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import job
+from tests.support.shards import open_verified
 
 
 def with_free_disk(free_bytes: int) -> None:
@@ -39,4 +40,4 @@ def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContex
         assert "uses 3 snapshot buffers on disk" in later.records("warning")[0]["message"]
         assert [path.resolve().parent.name for path in tier.list_buffer_files()] == ["disk"] * 3
         assert later.losses() == {step: first.losses()[step] for step in (3, 4)}
-        tier.open_verified(CheckpointId(4, 3))[0].close()
+        open_verified(tier, CheckpointId(4, 3))[0].close()

@@ -34,6 +34,7 @@ from tests.support.golden_checkpoint import (
 )
 from tests.support.processes.ranks import call, job
 from tests.support.processes.s3_server import S3Server
+from tests.support.shards import open_verified
 from tests.support.workloads.injections import print_cursors
 
 PREFIX = "runs/team/golden"
@@ -54,7 +55,7 @@ def test_write_golden_run(context: ForkServerContext, tmp_path: Path, monkeypatc
     run = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key, job_uid=JOB_UID)
     assert run.claim(Owner(uid=JOB_UID, cluster="cluster-uid", namespace="team", name="golden", attempt=1), "") is None
     for rank in (0, 1):
-        pinned, payload = running.tier(rank).open_verified(CHECKPOINT)
+        pinned, payload = open_verified(running.tier(rank), CHECKPOINT)
         with pinned:
             record = ShardRecord(
                 rank=rank,

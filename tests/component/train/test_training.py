@@ -29,6 +29,7 @@ from tests.component.train.jobs import (
     training,
 )
 from tests.support.processes.ranks import Attempt, Job, call, job
+from tests.support.shards import open_verified
 from tests.support.waiting import until
 from tests.support.workloads.injections import inject_at_steps
 
@@ -107,7 +108,7 @@ def test_tracker_files_are_written(clean: tuple[Job, Attempt]) -> None:
 
 def test_best_checkpoint_is_recorded(clean: tuple[Job, Attempt]) -> None:
     """The best checkpoint is the uploaded one with the lowest evaluation loss."""
-    pinned, payload = clean[0].tier(0).open_verified(clean[0].newest())
+    pinned, payload = open_verified(clean[0].tier(0), clean[0].newest())
     with pinned:
         assert parse_shard(payload).state["train"]["best_checkpoint"] == {"step": FULL_STEPS, "attempt": 1}
 
@@ -303,7 +304,7 @@ def simulate_download(running: Job, checkpoint: CheckpointId) -> None:
 def read_shards(running: Job, checkpoint: CheckpointId) -> list[bytearray]:
     results = []
     for rank in range(WORLD_SIZE):
-        pinned, payload = running.tier(rank).open_verified(checkpoint)
+        pinned, payload = open_verified(running.tier(rank), checkpoint)
         with pinned:
             results.append(bytearray(payload))
     return results

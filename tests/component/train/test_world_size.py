@@ -19,6 +19,7 @@ from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.ranks import Attempt, Job, job
 from tests.support.processes.s3_server import S3Server
+from tests.support.shards import open_verified
 
 STEPS = 9
 EVERY = 3
@@ -77,7 +78,7 @@ class Run:
     def upload(self, running: Job, checkpoint: CheckpointId) -> CheckpointId:
         run = self.store()
         for rank in range(running.world_size):
-            pinned, payload = running.tier(rank).open_verified(checkpoint)
+            pinned, payload = open_verified(running.tier(rank), checkpoint)
             with pinned:
                 record = ShardRecord(
                     rank=rank,

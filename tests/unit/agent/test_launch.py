@@ -19,6 +19,7 @@ from ciuic_api.wire.messages import Directive
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from tests.support.builders import agent_config
 from tests.support.processes.ranks import single_rank_env
+from tests.support.shards import open_verified
 
 SHARD = b"shard" * 2**16
 CONTAINER_ENV = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "eu-1", "MINE": "1"}
@@ -190,7 +191,7 @@ def test_replicas_follow_the_snapshots_to_the_disk_and_a_resize_frees_it(tmp_pat
     replica.prepare(len(SHARD), 1)
     restarted = create_trainer_launcher(tmp_path)
     for tier in (own, replica):
-        pinned, payload = tier.open_verified(CheckpointId(1, 1))
+        pinned, payload = open_verified(tier, CheckpointId(1, 1))
         with pinned:
             assert tier.is_on_disk() and payload == SHARD
     restarted.resize(1)
@@ -206,7 +207,7 @@ def test_interrupted_move_keeps_the_snapshot_and_leaves_no_extra_file(tmp_path: 
     download(tier)
     with pytest.raises(InterruptedError):
         tier.move_to_disk(disk, interrupt)
-    tier.open_verified(CheckpointId(1, 1))[0].close()
+    open_verified(tier, CheckpointId(1, 1))[0].close()
     tier.move_to_disk(disk)
-    tier.open_verified(CheckpointId(1, 1))[0].close()
+    open_verified(tier, CheckpointId(1, 1))[0].close()
     assert len(list(disk.iterdir())) == 2
