@@ -569,7 +569,8 @@ class SaveDetector:
         consumed = omit_files(tracker.superseded | tracker.list_finished(), newer)
         selected, state = tracker.select_save(consumed), tracker.list_state() - newer
         is_open = any(is_within_any(path, scan.activity.open_saves) for path in selected)
-        if is_open or not state <= consumed.keys():
+        is_deleted = not selected <= scan.listing.keys()  # A superseded save is remembered until it is announced.
+        if is_open or is_deleted or not state <= consumed.keys():
             return None
         if not all(self._matches(path, announced) for path in state & selected):
             return None

@@ -16,7 +16,7 @@ from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.directories.changes import ChangeTracker
 from ciuic_agent.directories.contents import Content, FileReader, Kind
-from ciuic_agent.directories.saves import FIRST_QUIET_SECONDS, Activity, CompleteSave, SaveDetector, Scan
+from ciuic_agent.directories.saves import FIRST_QUIET_SECONDS, Activity, CompleteSave, SaveDetector, SaveSummary, Scan
 from ciuic_store.archive import FileVersion
 
 ROOT = "/output"
@@ -454,6 +454,17 @@ def test_restored_copies_of_another_pod_are_not_part_of_its_next_save() -> None:
     script.detector.observe(scan)
     save = script.detector.follow(None, scan)
     assert save is not None and not save.files
+
+
+def test_announced_save_that_the_script_has_deleted_before_a_kill_is_skipped() -> None:
+    """A pod on another volume than slot 0 is still waiting for the first save when the second one replaces it."""
+    script, first, second = Script(), f"{ROOT}/step-10.pt", f"{ROOT}/step-20.pt"
+    for now, paths in ((0, [first]), (5, [first]), (10, [first, second])):
+        script.detector.observe(Scan(now=now, listing=dict.fromkeys(paths, FileVersion(100, 1)), activity=Activity()))
+    assert first in script.tracker.superseded
+    scan = Scan(now=11, listing={second: FileVersion(100, 1)}, activity=Activity(), exited_at=11, ending=Ending.KILLED)
+    script.detector.observe(scan)
+    assert script.detector.follow(SaveSummary(step=10, number=10), scan) is None
 
 
 def test_model_that_is_saved_after_a_stage_is_no_checkpoint() -> None:
