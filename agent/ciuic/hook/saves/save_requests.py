@@ -219,8 +219,8 @@ class SaveRequests:
 
         Args:
             saver: The functions that save the current step.
-            limitation: A cause and a remedy for the job's status, if only some steps can be saved.
-            automatic_obstacle: A cause and a remedy for the job's status, if a setting rules out automatic saves.
+            limitation: A tuple of two sentences for the job's status, a cause and a remedy, if only some steps can be saved.
+            automatic_obstacle: The same, if a setting rules out automatic saves.
         """
         automatic_obstacle = automatic_obstacle or checkpoints.resume_obstacle  # Only the hook can load such a save.
         if automatic_obstacle is not None:
