@@ -31,13 +31,7 @@ from deepseekjob.cluster.store import check_run_name
 from deepseekjob.cluster.store_pod import STORE_COMMAND, read_published, run_in_pod
 from deepseekjob.errors import ClientError
 
-from .options import (
-    ClusterOptions,
-    JobName,
-    Output,
-    RunOptions,
-    format_options,
-)
+from .options import ClusterOptions, JobName, Output, RunOptions, format_options
 
 MODEL_EXPORT_COMMAND = ("ciuic-export",)
 EXPORT_MOUNT_PATH = "/ciuic-export"

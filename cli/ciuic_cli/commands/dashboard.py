@@ -16,13 +16,7 @@ from deepseekjob.cluster import kube
 from deepseekjob.cluster.store import build_store_settings
 from deepseekjob.errors import NotFoundError
 
-from .options import (
-    AllNamespaces,
-    ClusterOptions,
-    StoreEndpoint,
-    StorePath,
-    StoreSecret,
-)
+from .options import AllNamespaces, ClusterOptions, StoreEndpoint, StorePath, StoreSecret
 
 
 def serve_dashboard(

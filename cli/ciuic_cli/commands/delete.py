@@ -31,15 +31,7 @@ from deepseekjob.cluster.store_pod import read_published
 from deepseekjob.errors import ClientError
 
 from .lifecycle import describe_saved
-from .options import (
-    ClusterOptions,
-    JobNames,
-    RunOptions,
-    Selector,
-    apply_to_jobs,
-    format_options,
-    select_jobs,
-)
+from .options import ClusterOptions, JobNames, RunOptions, Selector, apply_to_jobs, format_options, select_jobs
 
 POLL_SECONDS = 0.5
 EXIT_TIMEOUT_SECONDS = 1800

@@ -166,6 +166,12 @@ def render_diagnostics(diagnostics: Diagnostics, nodes: int) -> Group:
     for entry in evidence.output:
         head = Text.assemble("\n", (f"rank {entry.rank}", "bold"), f"  {exits.get(entry.rank, '')}its last lines:")
         parts += [head, _render_indented(entry.lines or ["(none)"])]
+    return Group(*parts, *_render_pods(slots))
+
+
+def _render_pods(slots: Sequence[Json]) -> list[Any]:
+    """Render the resources and RDMA ports of the pods, and the errors of their collection."""
+    parts: list[Any] = []
     facts = list(filter(None, map(_render_pod, slots)))
     if facts:
         parts += ["", *facts[:MAX_PODS]]
@@ -173,7 +179,7 @@ def render_diagnostics(diagnostics: Diagnostics, nodes: int) -> Group:
         parts.append(Text(f"and {len(facts) - MAX_PODS} more pods", "dim"))
     parts += render_rdma_ports(slots)
     parts += [Text(f"pod {slot.get('slot')}: {slot['error']}", "yellow") for slot in slots if "error" in slot]
-    return Group(*parts)
+    return parts
 
 
 def _render_stack_group(group: StackGroup, *, suspect: int | None = None, of_children: bool = False) -> list[Any]:

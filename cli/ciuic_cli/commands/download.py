@@ -11,11 +11,7 @@ from ciuic_api.plurals import format_count
 from ciuic_cli.common.console import err, print_result
 from deepseekjob import Job
 
-from .options import (
-    ClusterOptions,
-    JobName,
-    RunOptions,
-)
+from .options import ClusterOptions, JobName, RunOptions
 
 
 def download_results(

@@ -15,11 +15,7 @@ from deepseekjob import Job
 from deepseekjob.cluster.job_summary import JobSummary
 from deepseekjob.errors import NotFoundError
 
-from .options import (
-    ClusterOptions,
-    JobName,
-    RunOptions,
-)
+from .options import ClusterOptions, JobName, RunOptions
 
 RANK_COLORS = ("cyan", "green", "magenta", "yellow", "blue", "red")
 ERASE_LINE = "\r\x1b[2K"

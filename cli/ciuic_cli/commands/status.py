@@ -24,14 +24,7 @@ from deepseekjob.cluster.records import read_ranks
 from deepseekjob.cluster.usage import find_unusual_idle_seconds
 from deepseekjob.errors import ApiUnreachableError, ClientError
 
-from .options import (
-    AllNamespaces,
-    ClusterOptions,
-    JobNames,
-    Output,
-    Selector,
-    describe_scope,
-)
+from .options import AllNamespaces, ClusterOptions, JobNames, Output, Selector, describe_scope
 from .usage import SortKey, show_usage
 
 POLL_SECONDS = 1.0

@@ -3,8 +3,8 @@
 The results contain no part of the job's pod template, because its environment variables can hold secrets.
 """
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 
 import msgspec
@@ -17,7 +17,7 @@ from ciuic_store.backends.base import StoreError
 from ciuic_store.run_archive import RunArchive, RunSummary, list_runs
 from deepseekjob.cluster import records
 from deepseekjob.cluster.diagnostics import read_incidents
-from deepseekjob.cluster.job_log import JobLog, LogFilter, read_archived_log
+from deepseekjob.cluster.job_log import JobLog, LogFilter, build_archive_opener, read_archived_log
 from deepseekjob.cluster.job_summary import JobSummary, read_preflight, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
@@ -36,12 +36,8 @@ MAX_LOG_LINES, MAX_LOG_LINE_CHARACTERS = 500, 2000
 LINES_PER_PAGE = 2000
 
 
-def list_jobs(cluster: Cluster) -> Json:
-    return {"jobs": [_serialize_listed_job(job) for job in cluster.list_jobs()]}
-
-
-def list_all_jobs(cluster: Cluster) -> Json:
-    return {"jobs": [_serialize_listed_job(job) for job in cluster.list_jobs(all_namespaces=True)]}
+def list_jobs(cluster: Cluster, all_namespaces: bool = False) -> Json:
+    return {"jobs": [_serialize_listed_job(job) for job in cluster.list_jobs(all_namespaces)]}
 
 
 def describe_job(cluster: Cluster, name: str) -> Json:
@@ -109,16 +105,9 @@ def read_log(cluster: Cluster, name: str, rank: str) -> Json:
 def read_complete_log(stores: Stores, cluster: Cluster, name: str, rank: str, page: str) -> Json:
     """Return a page of the log of all attempts of a job that exists, from its pods and its store."""
     job = cluster.get_job(name)
-    location = RunLocation.from_job(job)
-
-    @contextmanager
-    def open_archive() -> Iterator[RunArchive]:
-        assert location is not None
-        with stores.open(cluster, location) as store:
-            yield RunArchive(store, location.prefix)
-
+    open_archive = build_archive_opener(cluster, RunLocation.from_job(job), stores.open)
     selection = LogFilter.of_rank(int(rank), summarize_job(job).ranks_per_node, agent=True)
-    return _select_page(JobLog(cluster, job, selection, open_archive if location else None).read(), page)
+    return _select_page(JobLog(cluster, job, selection, open_archive).read(), page)
 
 
 def list_deleted_jobs(stores: Stores, cluster: Cluster) -> Json:

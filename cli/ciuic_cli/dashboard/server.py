@@ -86,7 +86,7 @@ class Dashboard:
         routes: dict[str, Callable[..., object]] = {
             "/api/session": lambda _: {"namespace": self._default_namespace},
             "/api/operator": check_operator,
-            "/api/jobs": queries.list_all_jobs,
+            "/api/jobs": partial(queries.list_jobs, all_namespaces=True),
             f"/api/jobs/{NAMESPACE}": queries.list_jobs,
             JOB: queries.describe_job,
             f"{JOB}/history": queries.get_history,

@@ -32,10 +32,7 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
         for container in pod.get("containers", ()):
             if container.get("name") == CONTAINER:
                 container.pop("image", None)
-    same_node = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {LABEL_JOB: name}}}
-    anti_affinity = pod.setdefault("affinity", {}).setdefault("podAntiAffinity", {})
-    preferences = anti_affinity.setdefault("preferredDuringSchedulingIgnoredDuringExecution", [])
-    preferences.append({"weight": 100, "podAffinityTerm": same_node})
+    _spread_over_nodes(pod, name)
     store = _select(source.get("checkpoint", {}), INHERITED_STORE_FIELDS)
     if ANNOTATION_CHECKPOINT_PATH in annotations:
         store.setdefault("path", annotations[ANNOTATION_CHECKPOINT_PATH])
@@ -65,6 +62,14 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
     }
     metadata = {"name": name, "annotations": _select(annotations, (ANNOTATION_AVOID,))}
     return {"apiVersion": API_VERSION, "kind": KIND, "metadata": metadata, "spec": spec}
+
+
+def _spread_over_nodes(pod: Json, name: str) -> None:
+    """Prefer a separate node for each pod of the job `name`, so that the test uses the network."""
+    same_node = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {LABEL_JOB: name}}}
+    anti_affinity = pod.setdefault("affinity", {}).setdefault("podAntiAffinity", {})
+    preferences = anti_affinity.setdefault("preferredDuringSchedulingIgnoredDuringExecution", [])
+    preferences.append({"weight": 100, "podAffinityTerm": same_node})
 
 
 def _select(fields: Json, names: tuple[str, ...]) -> Json:

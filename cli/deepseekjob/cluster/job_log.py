@@ -26,13 +26,13 @@ from itertools import groupby
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_api.pod_log import LINES_PER_MARKER, LogLine, Position, has_position, parse_line, parse_marker
 from ciuic_api.status.job import State
+from ciuic_store.backends.base import Store
 from ciuic_store.run_archive import RunArchive, Segment
 from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
 
 from .job_summary import JobSummary, Pod, has_ended, summarize_job
 from .kube import Cluster, Json
 from .location import RunLocation
-from .store import open_run_store
 
 POLL_SECONDS = 2.0
 FAST_POLL_SECONDS = 0.25
@@ -43,6 +43,7 @@ TAIL_FACTOR = 50
 MAX_QUEUED_LINES = 10_000
 MAX_INCARNATIONS = 1_000_000
 
+StoreOpener = Callable[[Cluster, RunLocation], AbstractContextManager[Store]]
 ArchiveOpener = Callable[[], AbstractContextManager[RunArchive]]
 _Arrivals = queue.Queue[tuple[int, LogLine | ClientError | None]]
 """Carries the lines of each pod with its incarnation, and then the error that has ended the stream, or None."""
@@ -99,13 +100,15 @@ def make_notice(text: str) -> LogLine:
     return LogLine(time.time(), None, None, None, text, is_notice=True)
 
 
-def build_archive_opener(cluster: Cluster, location: RunLocation | None) -> ArchiveOpener | None:
+def build_archive_opener(
+    cluster: Cluster, location: RunLocation | None, open_store: StoreOpener
+) -> ArchiveOpener | None:
     if location is None:
         return None
 
     @contextmanager
     def open_archive() -> Iterator[RunArchive]:
-        with open_run_store(cluster, location) as store:
+        with open_store(cluster, location) as store:
             yield RunArchive(store, location.prefix)
 
     return open_archive
@@ -236,7 +239,11 @@ class JobLog:
     def follow(
         self, tail: int | None = None, on_poll: Callable[[JobSummary], None] = lambda job: None
     ) -> Iterator[LogLine]:
-        """Yield existing and new lines until the job has finished, or was stopped or deleted. Raises ClientError."""
+        """Yield existing and new lines until the job has finished, or was stopped or deleted. Raises ClientError.
+
+        `run` and `logs --follow` spend their time here. One thread for each pod puts its lines into a queue. This loop yields
+        them, and reads the job every few seconds to learn of new pods and to call `on_poll`.
+        """
         arrived: _Arrivals = queue.Queue(MAX_QUEUED_LINES)
         streams: set[int] = set()
         retry_at: dict[int, float] = {}
@@ -248,15 +255,12 @@ class JobLog:
         while not self._has_ended():
             if deleted := self._list_replaced() - streams:
                 yield from self._catch_up((), deleted)
-            for pod in self._list_pods():
-                is_due = pod.incarnation not in streams and time.monotonic() >= retry_at.get(pod.incarnation, 0.0)
-                if is_due and (pod.running or not self._get_cursor(pod.incarnation).is_complete):
-                    streams.add(pod.incarnation)
-                    retry_at[pod.incarnation] = time.monotonic() + POLL_SECONDS
-                    threading.Thread(target=self._stream, args=(pod, arrived), daemon=True).start()
-            fast_polls += not streams
-            is_fast = not streams and fast_polls <= FAST_POLLS
-            yield from self._receive(arrived, streams, FAST_POLL_SECONDS if is_fast else POLL_SECONDS)
+            self._start_streams(arrived, streams, retry_at)
+            seconds = POLL_SECONDS
+            if not streams and fast_polls < FAST_POLLS:
+                fast_polls += 1
+                seconds = FAST_POLL_SECONDS
+            yield from self._receive(arrived, streams, seconds)
             with suppress(ApiUnreachableError):
                 self._poll()
                 on_poll(self._last)
@@ -266,6 +270,15 @@ class JobLog:
             yield from self._receive(arrived, streams, remaining_seconds)
         self._wait_for_pod_status()
         yield from self._catch_up(self._list_pods(), self._list_deleted(self._last.next_incarnation), tail)
+
+    def _start_streams(self, arrived: _Arrivals, streams: set[int], retry_at: dict[int, float]) -> None:
+        """Start a thread for each pod that may have more lines, unless it has one or its last one has just failed."""
+        for pod in self._list_pods():
+            is_due = pod.incarnation not in streams and time.monotonic() >= retry_at.get(pod.incarnation, 0.0)
+            if is_due and (pod.running or not self._get_cursor(pod.incarnation).is_complete):
+                streams.add(pod.incarnation)
+                retry_at[pod.incarnation] = time.monotonic() + POLL_SECONDS
+                threading.Thread(target=self._stream, args=(pod, arrived), daemon=True).start()
 
     def _stream(self, pod: Pod, arrived: _Arrivals) -> None:
         """Pass on a pod's lines until its container exits. The stream starts at the beginning, which has a position."""

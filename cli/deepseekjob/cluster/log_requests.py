@@ -56,7 +56,7 @@ def read_log(
         if request.attempt is None and not request.follow and failure.attempt:
             attempts.insert(0, failure.attempt)  # A pod that failed before its ranks started has no such lines.
 
-    open_archive = build_archive_opener(cluster, RunLocation.from_job(body))
+    open_archive = build_archive_opener(cluster, RunLocation.from_job(body), open_run_store)
     for attempt in attempts:
         log = JobLog(cluster, body, replace(selection, attempt=attempt, records=request.records), open_archive)
         if request.follow:

@@ -68,19 +68,7 @@ def build_pod(
         raise ClientError(error)
     class_spec, job_spec = class_template.get("spec", {}), job_template.get("spec", {})
     class_trainer, job_trainer = find_trainer_container(class_template), find_trainer_container(job_template)
-
-    volumes = _Volumes()
-    for mount, source in _list_mounts(class_template):
-        if converts_model or source.keys() & {"configMap", "secret", "projected"}:
-            volumes.mount(mount, source)
-    path_variables = _mount_job_files(volumes, job_template, converts_model)
-    if "/tmp" not in volumes.mounts:
-        volumes.mount({"mountPath": "/tmp"}, {"emptyDir": {}})
-    claims = dict(claims or {})
-    if location.config.directory:
-        claims[location.config.directory] = location.config.bucket
-    for path, claim in claims.items():
-        volumes.mount({"mountPath": path}, {CLAIM: {"claimName": claim}})
+    volumes, path_variables = _select_volumes(location, job_template, claims or {}, with_data=converts_model)
 
     user = user or _pick(get_security_context(job_template), USER_FIELDS)
     if user.get("runAsUser") == 0 and not may_run_as_root(location):
@@ -178,6 +166,25 @@ class _Volumes:
         used = {mount["name"] for mount in self.mounts.values()}
         volumes = (source | {"name": f"volume-{index}"} for index, source in enumerate(self._sources))
         return [volume for volume in volumes if volume["name"] in used]
+
+
+def _select_volumes(
+    location: RunLocation, job_template: Json, claims: Mapping[str, str], *, with_data: bool
+) -> tuple[_Volumes, list[Json]]:
+    """Return the volumes of the class, the job and the store, and the variables that point into those of the job."""
+    volumes = _Volumes()
+    for mount, source in _list_mounts(location.class_template):
+        if with_data or source.keys() & {"configMap", "secret", "projected"}:
+            volumes.mount(mount, source)
+    path_variables = _mount_job_files(volumes, job_template, with_data)
+    if "/tmp" not in volumes.mounts:
+        volumes.mount({"mountPath": "/tmp"}, {"emptyDir": {}})
+    claims = dict(claims)
+    if location.config.directory:
+        claims[location.config.directory] = location.config.bucket
+    for path, claim in claims.items():
+        volumes.mount({"mountPath": path}, {CLAIM: {"claimName": claim}})
+    return volumes, path_variables
 
 
 def _list_mounts(template: Json) -> list[tuple[Json, Json]]:

@@ -26,12 +26,7 @@ from ciuic_api.schema import (
 )
 from ciuic_api.spec.job import Accelerator, JobSpec
 from ciuic_api.spec.loader import load_documents
-from ciuic_api.spec.validation import (
-    find_pod_errors,
-    find_setting_errors,
-    find_size_error,
-    limit_metadata,
-)
+from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error, limit_metadata
 from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
 from ciuic_api.training.spec import Training

@@ -39,13 +39,7 @@ from .continuation import Continuation, copy_checkpoint, plan_continuation
 from .datasets import DatasetPlan, check_buckets, plan_datasets, upload_datasets
 from .manifest import apply_task, build_project_job, find_task_class, generate_name
 from .packages import apply_packages
-from .snapshot import (
-    ProjectFiles,
-    report_local_checkpoints,
-    report_omissions,
-    select_files,
-    write_snapshot,
-)
+from .snapshot import ProjectFiles, report_local_checkpoints, report_omissions, select_files, write_snapshot
 from .task import Task
 from .values import check_values, find_package_option
 from .variables import JobSecret, plan_secret, protect_tokens, provide_secret

@@ -71,13 +71,18 @@ def plan_secret(cluster: Cluster, job: Json, values: Mapping[str, str], *, may_e
     given = _list_references(job)
     if lost := sorted(given.keys() - current.keys() - values.keys()):
         raise ClientError(f"the job file takes {lost[0]} from the Secret of another job; add --secret {lost[0]}")
+
+    # Start from the references of the existing job. A plain variable replaces one with its name.
     others = [entry for entry in spec.get("env") or () if entry.get("name") not in {*given, *values}]
     references = dict(current)
     for entry in others:
         references.pop(entry.get("name"), None)
     if kept := sorted(references.keys() - values.keys()):
         report_hint(f"Job {name} keeps its secret variables {', '.join(kept)}.")
-    secret_name, changed = f"{name}-run-secret-{secrets.token_hex(4)}", {}
+
+    # Only new and changed values go into the new Secret.
+    secret_name = f"{name}-run-secret-{secrets.token_hex(4)}"
+    changed = {}
     for variable, value in values.items():
         if variable not in current or _read_value(cluster, current[variable], variable) != value:
             references[variable], changed[variable] = secret_name, value
