@@ -459,6 +459,7 @@ class Uploader:
             return self._failing_since is None and self._clock() - pending.since > timeout_seconds
 
     def _record_commit(self, checkpoint: CheckpointId) -> None:
+        """Report a commit, and stop waiting for the older checkpoints that it supersedes."""
         self._on_commit()
         self._recorded_rollback_attempt = 0  # The store now has a checkpoint, so a rollback may need a record after all
         with self._lock:

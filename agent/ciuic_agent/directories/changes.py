@@ -141,6 +141,7 @@ class ChangeTracker:
         """The main files of that save."""
 
     def add_root(self, root: str) -> None:
+        """Add a watched directory. The names in it are interpreted relative to it."""
         self._roots.append(root)
 
     def add_existing(self, files: Listing) -> None:
@@ -194,6 +195,7 @@ class ChangeTracker:
         return (history is not None and history.is_rewritten) or self.is_numbered(path)
 
     def list_patterns(self, paths: Iterable[str]) -> set[str]:
+        """Return the names of files without their step, which are the same in each save."""
         return {self.parse(path).pattern for path in paths}
 
     def repeats_main(self, paths: Iterable[str]) -> bool:

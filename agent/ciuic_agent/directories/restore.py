@@ -84,6 +84,7 @@ class DirectoryPreparer:
                 self._follow_preparer(volume)
 
     def _prepare_for_all_pods(self, volume: Volume) -> None:
+        """Do the work of the elected pod, and then let the ranks of all pods on the volume start."""
         attempt = self.directive.attempt
         restored_step = self.plan.part.checkpoint.step if self.plan else -1
         with suppress(OSError):  # This comes first, because the previous attempt may have failed on a full volume.
@@ -163,6 +164,7 @@ class DirectoryPreparer:
         volume.remove_empty_directories(lambda path: is_within_any(path, leftovers.new_saves), leftovers.unfinished)
 
     def _return_to_checkpoint(self, volume: Volume, plan: RestorePlan, leftovers: _Leftovers) -> None:
+        """Move unfinished saves aside, and newer ones if necessary. Then write the checkpoint's missing and outdated files."""
         newer = _NewerSaves(volume, plan, leftovers.others)
         is_rewound = _must_rewind(plan, volume, leftovers, newer)
         self._move_unfinished(volume, leftovers)

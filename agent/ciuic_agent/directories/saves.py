@@ -327,6 +327,7 @@ class SaveDetector:
         return self._infer(scan)
 
     def _get_new_report(self, activity: Activity) -> Save | None:
+        """Return the newest reported save, unless it has been taken or dismissed."""
         if activity.save == self._last_report:
             return None
         return activity.save
@@ -546,6 +547,7 @@ class SaveDetector:
         return True
 
     def _has_truncated_file(self, paths: Set[str]) -> bool:
+        """Return whether one of the files was emptied for a write, or lacks the end that its format needs."""
         present = paths & self._tracker.listing.keys()
         return any(self._tracker.is_emptied(path) or self._check_end(path) is False for path in present)
 
@@ -564,6 +566,7 @@ class SaveDetector:
         return self._take_announced(announced, scan)
 
     def _take_announced(self, announced: SaveSummary, scan: Scan) -> CompleteSave | None:
+        """Take the local files of an announced save, once they are closed and no more are expected."""
         tracker = self._tracker
         newer = tracker.list_newer(announced.number)
         consumed = omit_files(tracker.superseded | tracker.list_finished(), newer)

@@ -10,6 +10,9 @@ connects them to the volume and to the other pods. Each call of `poll`:
 4. Lets processes continue that wait for one of these steps.
 5. After the ranks have exited, takes the last save and lists the outputs.
 
+A save that nothing has reported is complete only if no pod has one of its files open. Looking for open files is costly, so the
+leader asks for it with a *probe*: a number that each pod copies into its record once it has looked.
+
 Invariants:
 
 - A part is recorded only if its files had the same versions before and after they were staged.
@@ -50,7 +53,7 @@ from ciuic_store.archive import FileVersion, Part, SeriesEvidence, read_version
 logger = logging.getLogger(__name__)
 
 PEER_WAIT_SECONDS = 3.0
-"""After a kill, a pod waits this long for the last word of other pods, which may be gone."""
+"""After a kill, a pod waits this long for the final records of other pods, which may be gone."""
 UNSHARED_VOLUME = Finding(
     cause="Checkpoints cannot be restored, because the pods do not share their directory and there is no checkpoint.path.",
     remedy="Set checkpoint.path, or put the directory on a volume that all pods mount.",
@@ -99,7 +102,7 @@ class _Round(NamedTuple):
     announcement: Announcement
     exit: Exit | None
     is_overdue: bool
-    """Whether this pod has stopped waiting for the last word of other pods."""
+    """Whether this pod has stopped waiting for the final records of other pods."""
 
 
 class AttemptWatcher:
@@ -278,8 +281,8 @@ class AttemptWatcher:
         processes.acknowledge(except_savers=may_have_unstaged_save)
         self._inventory.refresh(self.volumes, self.slot)
 
-        has_last_word = leader.is_final and (round_.announcement.is_final or not is_following)
-        is_final = exit_ is not None and (has_last_word or is_overdue)
+        have_others_finished = leader.is_final and (round_.announcement.is_final or not is_following)
+        is_final = exit_ is not None and (have_others_finished or is_overdue)
         if self.slot == 0:
             self._announce(is_final=is_final)
         if is_final and not self.is_final and (self.succeeded or self._config.working_directory is not None):
@@ -338,7 +341,7 @@ class AttemptWatcher:
         self._pod_record = record
 
     def _describe_pod(self, round_: _Round, probe: int) -> PodRecord:
-        """Read the state of this pod's processes again. Open files are looked for only during a probe, which is costly."""
+        """Read the state of this pod's processes again. Open files are looked for only during a probe."""
         processes, exit_ = round_.processes, round_.exit
         open_files: frozenset[str] = frozenset()
         if probe and exit_ is None:
@@ -387,13 +390,12 @@ class AttemptWatcher:
         self._inventory.make_room()
         for volume in self.volumes:
             volume.record_unfinished(scan.activity.open_saves)
-
         return self._describe_leader(round_, scan, pods, has_found_save=save is not None)
 
     def _describe_leader(
         self, round_: _Round, scan: Scan, pods: dict[int, PodRecord], *, has_found_save: bool
     ) -> LeaderRecord:
-        """Tell the volume's pods whether to look for open files, whether their ranks may save again, and whether this is all."""
+        """Tell the volume's pods whether to look for open files, whether they may save again, and whether more can follow."""
         tracker = self._tracker
         if not tracker.is_settled:
             self._probes += 1
