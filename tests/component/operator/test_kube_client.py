@@ -15,8 +15,9 @@ from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_operator.runtime.errors import LeaseLost, NotFound
 from ciuic_operator.runtime.kube import client
-from ciuic_operator.runtime.kube.client import NODES, PODS, RULES, Kube
+from ciuic_operator.runtime.kube.client import NODES, PODS, Kube
 from ciuic_operator.runtime.kube.transport import CALL_SECONDS, Query
+from tests.support.operator_permissions import RULES
 
 POD = {"metadata": {"name": "p", "uid": "u", "resourceVersion": "1"}}
 ANSWER = POD | {"metadata": POD["metadata"] | {"continue": ""}, "items": None, "status": {"authenticated": False}}

@@ -16,8 +16,8 @@ from typing import Any
 
 from ciuic_api.names import LEASE_NAMESPACE
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
-from ciuic_operator.runtime.kube.client import RULES
 from tests.support.node_signals import encode_presets
+from tests.support.operator_permissions import RULES
 from tests.support.plugins.time_scale import add_time_scale
 from tests.support.processes import launcher
 from tests.support.processes.api_server import ApiServer, free_ports

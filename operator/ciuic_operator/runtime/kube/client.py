@@ -1,26 +1,24 @@
-"""The operator's Kubernetes API calls, and the RBAC rules that they require.
+"""The operator's Kubernetes API calls.
 
 Invariants:
 
 - Each write first checks that this process still holds the leader Lease, so a replaced leader changes nothing.
-- Failures are raised as the errors of `core.errors`, never as those of the client library.
+- Failures are raised as the errors of `runtime.errors`, never as those of the client library.
 - Objects are decoded by the caller, which reads only the fields that it needs. The watches of pods and groups are limited to
   objects with a job's label.
 - Every response is limited in bytes. A tenant chooses the size of its objects, so the pages of a list shrink to fit.
-- RULES lists every permission. Tests compare it with the calls in this module and with the chart's roles.
+- A new call needs a rule in tests/support/operator_permissions.py, which tests compare with these calls and the chart's roles.
 """
 
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
-from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
 import msgspec
 
 from ciuic_api import GROUP, PLURAL, VERSION
-from ciuic_api.device_claims import CLAIM_TEMPLATES, CLAIMS, DEVICE_CLASSES
 from ciuic_api.names import LABEL_JOB, LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE, Resource
 from ciuic_api.records import RECORD_PLURAL
 from ciuic_api.runtime.token_bucket import TokenBucket
@@ -60,64 +58,6 @@ GROUPS = tuple(scheduler.resource for scheduler in SCHEDULERS.values())
 LARGE_JOB_BYTES = LARGE_JOB_BYTES_PER_SECOND = 256 * 1024
 """The responses with large jobs of one namespace are decoded at this rate, because one can take 0.1 s."""
 LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
-
-
-@dataclass(frozen=True, kw_only=True)
-class Rule:
-    """The chart must grant this RBAC rule to the operator."""
-
-    group: str
-    resource: str
-    verbs: tuple[str, ...]
-    scope: Literal["cluster", "release", "lease"] = "cluster"
-    """The scope selects a ClusterRole, a Role in the release namespace, or a Role in the Lease's namespace."""
-    names: tuple[str, ...] = ()
-    """The rule is limited to these resourceNames. `<release>` stands for the name prefix that the chart sets."""
-    optional: bool = False
-    """Whether the chart grants the rule only if a feature that is off by default is turned on."""
-
-
-RULES = (
-    Rule(group=GROUP, resource=PLURAL, verbs=("get", "list", "watch", "delete")),
-    Rule(group=GROUP, resource=CLASSES.plural, verbs=("list",)),
-    Rule(group=GROUP, resource=f"{PLURAL}/status", verbs=("patch",)),
-    Rule(group=GROUP, resource=RECORD_PLURAL, verbs=("get", "create", "patch")),
-    Rule(group=GROUP, resource=NODE_RECORDS.plural, verbs=("create",)),
-    Rule(group=GROUP, resource=NODE_RECORDS.plural, verbs=("get", "update"), names=(NODE_RECORD_NAME,)),
-    Rule(group="", resource="pods", verbs=("get", "list", "watch", "create", "patch", "delete")),
-    Rule(group="", resource="nodes", verbs=("list", "watch")),
-    *(Rule(group=r.group, resource=r.plural, verbs=("list", "watch", "create", "patch", "delete")) for r in GROUPS),
-    *(
-        Rule(group=scheduler.resource.group, resource=f"{scheduler.resource.plural}/status", verbs=("patch",))
-        for scheduler in SCHEDULERS.values()
-        if scheduler.has_quota
-    ),
-    *(
-        Rule(group=resource.group, resource=resource.plural, verbs=("list",))
-        for scheduler in SCHEDULERS.values()
-        for resource in scheduler.listed_resources
-    ),
-    *(Rule(group=r.group, resource=r.plural, verbs=("get",)) for r in (CLAIMS, CLAIM_TEMPLATES, DEVICE_CLASSES)),
-    Rule(group="", resource="events", verbs=("create", "list")),
-    Rule(group="", resource="namespaces", verbs=("get",), names=("kube-system",)),
-    Rule(group="authentication.k8s.io", resource="tokenreviews", verbs=("create",)),
-    Rule(group=WEBHOOKS.group, resource=WEBHOOKS.plural, verbs=("get", "patch"), names=(LABEL_WEBHOOK_NAME,)),
-    # RBAC cannot restrict create by name, because the name is not known at authorization time.
-    Rule(group="coordination.k8s.io", resource="leases", verbs=("create",), scope="lease"),
-    Rule(group="coordination.k8s.io", resource="leases", verbs=("get", "update"), scope="lease", names=(LEASE_NAME,)),
-    Rule(group=NETWORK_POLICIES.group, resource=NETWORK_POLICIES.plural, verbs=("create",), optional=True),
-    # The ConfigMaps of Ascend's device plugin are in the Lease's namespace.
-    Rule(group="", resource=CONFIG_MAPS.plural, verbs=("list", "watch"), scope="lease", optional=True),
-    Rule(group="", resource="pods", verbs=("get", "list", "patch"), scope="release"),
-    Rule(group="", resource="secrets", verbs=("create",), scope="release"),
-    Rule(
-        group="",
-        resource="secrets",
-        verbs=("get", "update"),
-        scope="release",
-        names=("<release>-agent-server-ca", "<release>-agent-server-ca-state", "<release>-path-key"),
-    ),
-)
 
 
 class HttpTransport(Protocol):
