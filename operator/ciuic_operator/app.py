@@ -26,7 +26,8 @@ from ciuic_operator.outputs.metrics import GpuSeries, Metrics, UnmanagedSeries, 
 from ciuic_operator.outputs.probes import STALL_TIMEOUT_SECONDS, Check, make_progress_check
 from ciuic_operator.outputs.records.recorder import Recorder
 from ciuic_operator.outputs.records.verdict_publisher import VerdictPublisher
-from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.pods.agent import Platform
+from ciuic_operator.pods.builder import build_rank_pod
 from ciuic_operator.runtime.agent_server.auth import Authenticator, Claim
 from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
 from ciuic_operator.runtime.agent_server.server import AgentServer

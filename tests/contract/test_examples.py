@@ -15,7 +15,8 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.settings import HugePages, RdmaMode
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.model.world import Job
-from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.pods.agent import Platform
+from ciuic_operator.pods.builder import build_rank_pod
 from tests.support import ROOT
 
 FILES = sorted((ROOT / "deploy/examples").rglob("*.yaml"))

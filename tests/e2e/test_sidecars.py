@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS
+from ciuic_operator.pods.sizing import TERMINATION_GRACE_SECONDS
 from tests.e2e.conftest import Operator
 from tests.support.cluster.commands import Command
 from tests.support.cluster.governance import governed_namespace

@@ -33,7 +33,7 @@ from ciuic_operator.model.status import seconds_since
 from ciuic_operator.model.world import Job, Node, Pod, World
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
-from ciuic_operator.pods.builder import termination_grace_seconds
+from ciuic_operator.pods.sizing import termination_grace_seconds
 from ciuic_operator.runtime.agent_server.server import SPEED_CHECK_SECONDS
 from tests.sim.clock import EPOCH, Clock
 from tests.sim.invariants import Cause, InvariantChecker, Violation, identity

@@ -10,7 +10,7 @@ from ciuic_operator.model.finished_job import FinishedJob
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner import JobPhase, determine_phase
 from ciuic_operator.planner.lifecycle.startup import needs_run_grant
-from ciuic_operator.pods.builder import store_config
+from ciuic_operator.pods.agent import build_store_config
 
 
 class RunGrants:
@@ -47,7 +47,7 @@ class RunGrants:
 
 
 def locate_run(job: Job) -> tuple[str, str, str] | None:
-    config = store_config(job.namespace, job.name, job.spec.checkpoint)
+    config = build_store_config(job)
     if config is None:
         return None
     return config.directory or (config.endpoint or "").rstrip("/"), config.bucket, config.prefix

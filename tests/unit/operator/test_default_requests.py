@@ -7,7 +7,8 @@ import pytest
 
 from ciuic_api.wire import agent_config
 from ciuic_operator.model.world import Job
-from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.pods.agent import Platform
+from ciuic_operator.pods.builder import build_rank_pod
 from ciuic_operator.pods.default_requests import ANNOTATION, estimate_parameters, remove_default_requests
 from tests.support.builders import job
 

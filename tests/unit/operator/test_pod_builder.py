@@ -17,7 +17,9 @@ from ciuic_api.spec.pod.security import build_restricted_context
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire import agent_config
 from ciuic_operator.model.world import Job
-from ciuic_operator.pods.builder import Platform, build_rank_pod, find_memory_tier_error, memory_tier_bytes
+from ciuic_operator.pods.agent import Platform
+from ciuic_operator.pods.builder import build_rank_pod
+from ciuic_operator.pods.sizing import find_memory_tier_error, memory_tier_bytes
 from tests.support.builders import UID, job, status
 
 GOLDEN = Path(__file__).parent / "golden"

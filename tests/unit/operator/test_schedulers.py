@@ -22,7 +22,8 @@ from ciuic_api.schedulers.volcano import HYPER_NODES, VOLCANO
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.placement.quota import covers_new_pods
-from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.pods.agent import Platform
+from ciuic_operator.pods.builder import build_rank_pod
 from tests.support import builders
 
 PLATFORM = Platform(server_url="wss://operator", server_ca_pem="", cluster="here")

@@ -12,7 +12,8 @@ from ciuic_api.spec.validation import find_missing_store_error, find_pod_errors
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.fingerprint import describe_differences
 from ciuic_operator.model.revision import compute_revision, list_changed_fields
-from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.pods.agent import Platform
+from ciuic_operator.pods.builder import build_rank_pod
 from tests.support.builders import job
 
 Json = dict[str, Any]

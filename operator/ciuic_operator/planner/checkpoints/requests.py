@@ -16,7 +16,7 @@ from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import Finding, Report, SaveReport, StopSave
 from ciuic_operator.model.status import seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World
-from ciuic_operator.pods.builder import termination_grace_seconds
+from ciuic_operator.pods.sizing import termination_grace_seconds
 
 from .snapshots import find_uploadable_snapshot, list_pods_to_move, uses_snapshots
 

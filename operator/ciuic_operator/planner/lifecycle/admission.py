@@ -30,7 +30,7 @@ from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.placement.quota import find_api_error, is_admitted, is_outdated, list_quota_holders
 from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS, StopResult, assess_checkpoint
-from ciuic_operator.pods.builder import termination_grace_seconds
+from ciuic_operator.pods.sizing import termination_grace_seconds
 
 from .suspension import must_defer_change, release_pods
 from .validation import find_spec_error

@@ -12,7 +12,7 @@ from ciuic_operator.model.plan import Notice, Plan, make_wait_plan
 from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job, World
-from ciuic_operator.pods.builder import find_memory_tier_error
+from ciuic_operator.pods.sizing import find_memory_tier_error
 
 
 def reject_invalid_spec(world: World) -> Plan | None:

@@ -34,7 +34,7 @@ from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import list_pods_to_move
-from ciuic_operator.pods.builder import GRACE_SECONDS, assume_upload_seconds
+from ciuic_operator.pods.sizing import GRACE_SECONDS, assume_upload_seconds
 
 from .flagged_nodes import is_flagged, must_stay
 from .node_exclusion import list_recent_exclusions

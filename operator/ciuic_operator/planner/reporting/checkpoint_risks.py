@@ -19,7 +19,7 @@ from ciuic_operator.model.status import find_warning, is_overdue, join_sentences
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, get_save_cost_milliseconds, saves_on_request
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
-from ciuic_operator.pods.builder import TERMINATION_GRACE_SECONDS, termination_grace_seconds
+from ciuic_operator.pods.sizing import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
 EARLY_NOTICE_SECONDS, STARTUP_SECONDS = 10.0, 600.0
 """The status shows that nothing is saved yet after the first time. Without a step, the script may be loading or compiling

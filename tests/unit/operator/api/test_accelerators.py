@@ -12,7 +12,8 @@ from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Interface
-from ciuic_operator.pods.builder import Platform, build_rank_pod
+from ciuic_operator.pods.agent import Platform
+from ciuic_operator.pods.builder import build_rank_pod
 from tests.support.builders import job
 
 PLATFORM = Platform(server_url="wss://agent-server.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")

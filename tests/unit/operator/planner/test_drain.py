@@ -14,7 +14,7 @@ from ciuic_api.wire.messages import Metrics, RankState, Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.plan import CreatePod, DeletePod
 from ciuic_operator.model.world import Agent, Node, Pod, World
-from ciuic_operator.pods.builder import grace_seconds, termination_grace_seconds
+from ciuic_operator.pods.sizing import grace_seconds, termination_grace_seconds
 from tests.support.builders import (
     PATH,
     PODS,

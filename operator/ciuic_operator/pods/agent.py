@@ -1,0 +1,240 @@
+"""Puts the agent into a rank pod, and writes its configuration.
+
+An init container copies the agent from its own image into a volume, so the job's image needs nothing. The agent becomes the
+trainer container's command, and reads its `AgentConfig` from one environment variable.
+"""
+
+import itertools
+import zlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace
+
+from ciuic_api import names
+from ciuic_api.launchers import LaunchMode
+from ciuic_api.schema import quantity_bytes
+from ciuic_api.spec.checkpoint import PVC_SCHEME, AutomaticSaveMode, Checkpoint
+from ciuic_api.spec.datasets import parse_dataset
+from ciuic_api.spec.fingerprint import build_archived_spec, build_fingerprint
+from ciuic_api.spec.job import JobSpec, Prefork, StartupHook
+from ciuic_api.spec.pod.merge import merge_template
+from ciuic_api.spec.pod.security import build_restricted_context
+from ciuic_api.spec.pod.settings import HugePages, NumaBinding, RdmaMode
+from ciuic_api.spec.pod.validation import find_trainer_container
+from ciuic_api.spec.resume_args import build_resume_args
+from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.wire.agent_config import (
+    STORE_KEYS,
+    STORE_VOLUME_PATH,
+    AgentConfig,
+    ArchivedJob,
+    StoreConfig,
+    get_datasets_prefix,
+)
+from ciuic_operator.model.revision import compute_revision
+from ciuic_operator.model.world import Job
+
+from . import sizing
+
+AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_agent")
+COPY_TARGET = "/target"
+INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
+DISK_VOLUME = "ciuic-disk"
+"""This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once the script
+runs. The agent uses only the space that the job leaves free."""
+POD_LOCAL_VOLUMES = frozenset(("emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Platform:
+    """These operator and cluster settings are passed to every rank pod."""
+
+    server_url: str
+    server_ca_pem: str = ""
+    cluster: str
+    chaos: bool = False
+
+
+def inject_agent(pod_spec: dict[str, Any], trainer: dict[str, Any], image: str) -> dict[str, Any]:
+    """Return a copy of a pod spec with the agent's volume and init container. Entries of the same name override them."""
+    volumes = [{"name": names.AGENT_INIT_CONTAINER, "emptyDir": {}}]
+    mounts = [{"name": names.AGENT_INIT_CONTAINER, "mountPath": names.AGENT_PATH, "readOnly": True}]
+    additions = {
+        "initContainers": [_build_init_container(pod_spec, trainer, image)],
+        "containers": [{"name": names.CONTAINER, "command": list(AGENT_COMMAND), "volumeMounts": mounts}],
+        "volumes": volumes,
+    }
+    return merge_template(additions, pod_spec)
+
+
+def _build_init_container(pod_spec: dict[str, Any], trainer: dict[str, Any], image: str) -> dict[str, Any]:
+    return {
+        "name": names.AGENT_INIT_CONTAINER,
+        "image": image,
+        "imagePullPolicy": "IfNotPresent",
+        "args": [COPY_TARGET],
+        "volumeMounts": [{"name": names.AGENT_INIT_CONTAINER, "mountPath": COPY_TARGET}],
+        "resources": _inherit_resources(trainer),
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        # The user ID comes from the pod or the image, because some clusters assign a range to each namespace.
+        "securityContext": {
+            **build_restricted_context(read_only=True),
+            "runAsNonRoot": pod_spec.get("securityContext", {}).get("runAsUser") != 0,
+        },
+    }
+
+
+def _inherit_resources(trainer: dict[str, Any]) -> dict[str, Any]:
+    """Copy the trainer's resources, which satisfies the same quotas and keeps the pod's total requests and QoS class."""
+    return {
+        kind: {name: amount for name, amount in amounts.items() if name in INHERITED_RESOURCES}
+        for kind, amounts in trainer["resources"].items()
+        if kind in ("requests", "limits")
+    }
+
+
+# ---- The configuration
+
+
+def build_agent_config(
+    job: Job, incarnation: int, platform: Platform, pod_spec: dict[str, Any], trainer: dict[str, Any]
+) -> AgentConfig:
+    """Return everything that the agent must know about its job and that stays true for the life of its pod."""
+    spec = job.spec
+    config = AgentConfig(
+        namespace=job.namespace,
+        job=job.name,
+        job_uid=job.uid,
+        cluster=platform.cluster,
+        incarnation=incarnation,
+        nodes=spec.nodes,
+        min_nodes=spec.elastic.min_nodes if spec.elastic else 0,
+        ranks_per_node=spec.ranks_per_node,
+        accelerator=spec.serialized_accelerator,
+        server_url=platform.server_url,
+        command=spec.full_command,
+        datasets=tuple(map(parse_dataset, spec.datasets or ())),
+        program_checksum=_compute_program_checksum(spec),
+        memory_limit_bytes=sizing.read_limit_bytes(pod_spec, "memory"),
+        disk_limit_bytes=sizing.read_limit_bytes(trainer, "ephemeral-storage"),
+        volume_limits=_find_volume_limits(pod_spec, trainer),
+        interface=spec.network.interface,
+        prefork=spec.prefork is Prefork.AUTO and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
+        startup_hook=spec.startup_hook is StartupHook.ENABLED,
+        disabled_adapters=spec.disabled_adapters or (),
+        disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.NEVER,
+        numa_binding=spec.memory.numa_binding is NumaBinding.AUTO and spec.vendor.device == "cuda",
+        rdma=spec.network.rdma.mode is not RdmaMode.NONE,
+        require_rdma=spec.network.rdma.require,
+        writes_shared_volume=bool(spec.command) and _can_write_shared_volume(pod_spec, trainer),
+        grace_seconds=sizing.grace_seconds(job),
+        chaos=platform.chaos,
+    )
+    if spec.training is not None:
+        config = replace(
+            config, training=spec.training.to_json(), compatibility_key=build_compatibility_key(spec.training)
+        )
+    if spec.code is not None:
+        config = replace(
+            config,
+            code_digest=spec.code.digest,
+            requirements=spec.code.requirements,
+            working_directory=names.WORKSPACE_PATH,
+        )
+    if spec.cache is not None and spec.cache.size:
+        config = replace(config, cache_bytes=quantity_bytes(spec.cache.size))
+    if spec.checkpoint is not None:
+        config = _add_checkpoint_settings(config, job, spec.checkpoint)
+        config = _add_store_settings(config, job, spec.checkpoint)
+    return config
+
+
+def _add_checkpoint_settings(config: AgentConfig, job: Job, checkpoint: Checkpoint) -> AgentConfig:
+    if job.capabilities.has_checkpoint_directory:
+        config = replace(
+            config,
+            checkpoint_directory=checkpoint.directory or "",
+            save_overhead_fraction=checkpoint.save_overhead_fraction,
+        )
+    return replace(
+        config,
+        runs_user_hooks=checkpoint.automatic_save_mode is AutomaticSaveMode.ALWAYS,
+        completion_marker=checkpoint.completion_marker,
+        checkpoint_pattern=checkpoint.pattern,
+        excluded_paths=checkpoint.exclude or (),
+        resume_args=build_resume_args(job.spec),
+        checkpoint_every_steps=checkpoint.every_steps,
+        memory_every_steps=checkpoint.memory.every_steps,
+        memory_tier_bytes=sizing.memory_tier_bytes(job),
+        memory_peers=sizing.memory_peers(job),
+    )
+
+
+def _add_store_settings(config: AgentConfig, job: Job, checkpoint: Checkpoint) -> AgentConfig:
+    spec = job.spec
+    if checkpoint.secret_name is not None:
+        # A script may need the user's own keys to read its data.
+        own = {entry.get("name") for entry in find_trainer_container(spec.effective_template).get("env", ())}
+        config = replace(config, hidden_variables=tuple(name for name in STORE_KEYS if name not in own))
+    if checkpoint.path is None:
+        return config
+    if spec.datasets:
+        config = replace(config, datasets_prefix=get_datasets_prefix(checkpoint.path, job.namespace))
+    chosen_image = spec.image if job.has_explicit_image else None
+    return replace(
+        config,
+        store=build_store_config(job),
+        fingerprint=dict(build_fingerprint(spec, chosen_image)),
+        archived_job=ArchivedJob(created=job.created_at.timestamp(), owner=job.owner, spec=build_archived_spec(spec)),
+    )
+
+
+def build_store_config(job: Job) -> StoreConfig | None:
+    """Return the location of the job's run, or None if it has no store."""
+    checkpoint = job.spec.checkpoint
+    if checkpoint is None or checkpoint.path is None:
+        return None
+    bucket, _, prefix = checkpoint.path.partition("://")[2].partition("/")
+    run = checkpoint.run or names.default_run(job.namespace, job.name)
+    return StoreConfig(
+        bucket=bucket,
+        prefix="/".join(part for part in (prefix.strip("/"), run) if part),
+        endpoint=checkpoint.s3.endpoint,
+        region=checkpoint.s3.region,
+        path_style=checkpoint.s3.path_style,
+        directory=STORE_VOLUME_PATH if checkpoint.path.startswith(PVC_SCHEME) else None,
+        concurrency=checkpoint.transfer_concurrency,
+    )
+
+
+def _compute_program_checksum(spec: JobSpec) -> int:
+    fields = ("image", "command", "args", "code", "datasets", "env", "podTemplate")
+    hashes = [item for item in compute_revision(spec, 0).hashes if item.startswith(fields)]
+    return zlib.crc32(" ".join(hashes).encode())
+
+
+def _find_volume_limits(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> dict[str, int]:
+    """Return the size above which the kubelet evicts the pod, by mount point. The agent cannot read this in its container."""
+    disk_limit_bytes = sizing.read_limit_bytes(trainer, "ephemeral-storage")
+    limits = {}
+    for path, size_limit_bytes in (("/", 0), *_list_disk_mounts(pod_spec, trainer)):
+        if size_limit_bytes or disk_limit_bytes:
+            limits[path] = min(filter(None, (size_limit_bytes, disk_limit_bytes)))
+    return limits
+
+
+def _list_disk_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iterator[tuple[str, int]]:
+    """Yield the mount point and size limit of the other emptyDir volumes on disk. The API server rejects malformed ones."""
+    for volume, mount in itertools.product(pod_spec["volumes"], trainer["volumeMounts"]):
+        match volume, mount:
+            case {"name": name, "emptyDir": dict(source)}, {"name": mounted, "mountPath": str(path)}:
+                if name == mounted != DISK_VOLUME and not source.get("medium"):
+                    yield path, sizing.parse_bytes(source.get("sizeLimit", 0))
+
+
+def _can_write_shared_volume(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> bool:
+    """Return whether the trainer may write to a volume that outlives the pod. A host path may be a network file system."""
+    shared = {volume["name"] for volume in pod_spec["volumes"] if POD_LOCAL_VOLUMES.isdisjoint(volume)}
+    return any(mount["name"] in shared and not mount.get("readOnly") for mount in trainer["volumeMounts"])
