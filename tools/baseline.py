@@ -20,7 +20,6 @@ import msgspec
 
 from ciuic_agent.directories.announcements import Announcement
 from ciuic_api import records
-from ciuic_api.codegen.crd import model_schema
 from ciuic_api.schema import Schema
 from ciuic_api.spec.fingerprint import build_fingerprint
 from ciuic_api.spec.job import JobSpec
@@ -35,6 +34,7 @@ from ciuic_api.wire.lineage import Attempt
 from ciuic_store.archive import Index
 from ciuic_store.manifest import Manifest, RunMetadata
 from ciuic_store.pins import Pin
+from tools.crd import model_schema
 
 Facts = dict[str, Any]
 Description = dict[str, Facts]

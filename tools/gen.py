@@ -29,18 +29,18 @@ import matplotlib.style
 import yaml
 from matplotlib.figure import Figure
 
-from ciuic_api.codegen.crd import (
+from ciuic_api.reasons import Reason, Text
+from ciuic_api.training.learning_rate import Schedule
+from ciuic_api.training.spec import Training
+from ciuic_cli.views.lr_chart import Chart, build_chart
+from tools.api_reference import api_markdown, reasons_markdown, signatures_markdown
+from tools.cli_reference import render_cli_reference
+from tools.crd import (
     class_resource_definition,
     custom_resource_definition,
     node_record_resource_definition,
     record_resource_definition,
 )
-from ciuic_api.codegen.docs import api_markdown, reasons_markdown, signatures_markdown
-from ciuic_api.reasons import Reason, Text
-from ciuic_api.training.learning_rate import Schedule
-from ciuic_api.training.spec import Training
-from ciuic_cli.views.lr_chart import Chart, build_chart
-from tools.cli_reference import render_cli_reference
 from tools.grafana_dashboard import render_dashboard
 from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_directory

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import yaml
 
-from ciuic_api.codegen.crd import custom_resource_definition
-from ciuic_api.codegen.docs import api_markdown, reasons_markdown
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.mutability import IMMUTABLE, REPLACES_PODS
 from tests.support import ROOT
+from tools.api_reference import api_markdown, reasons_markdown
+from tools.crd import custom_resource_definition
 
 SCHEMA: dict[str, Any] = custom_resource_definition()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
 

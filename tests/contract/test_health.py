@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import yaml
 
-from ciuic_api.codegen.crd import UNOBSERVED_STATUS
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_operator.model.status import set_state
 from tests.support.builders import NOW
+from tools.crd import UNOBSERVED_STATUS
 
 HEALTH_CHECK = Path(__file__).parents[2] / "deploy/argocd-health.yaml"
 EXPECTED = {

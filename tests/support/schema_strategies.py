@@ -8,9 +8,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from ciuic_api.codegen.crd import INT_OR_STRING
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.pod.fields import POD_TYPES
+from tools.crd import INT_OR_STRING
 
 Json = dict[str, Any]
 Strategy = st.SearchStrategy[Any]

@@ -44,7 +44,7 @@ NEXT_FIELDS = (
 )
 PRINT_CRDS = """
 import json
-from ciuic_api.codegen import crd
+from tools import crd
 items = [crd.custom_resource_definition(), crd.record_resource_definition(), crd.node_record_resource_definition()]
 print(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
 """
@@ -73,7 +73,7 @@ class Release:
 
 
 def copy_working_tree(directory: Path) -> Release:
-    for name in SOURCES:
+    for name in (*SOURCES, "tools"):
         shutil.copytree(ROOT / name, directory / name)
     return Release(directory)
 
@@ -83,7 +83,7 @@ def check_out_baseline(directory: Path) -> Release:
     if not commit and not BASELINE_FILE.exists():
         return copy_working_tree(directory)
     commit = commit or read_baseline()[0]
-    archive = subprocess.run(["git", "archive", commit, *SOURCES], cwd=ROOT, capture_output=True)
+    archive = subprocess.run(["git", "archive", commit, *SOURCES, "tools"], cwd=ROOT, capture_output=True)
     assert archive.returncode == 0, f"the baseline commit {commit} is not in this clone; run `git fetch --unshallow`"
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)

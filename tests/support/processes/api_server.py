@@ -22,13 +22,13 @@ from typing import Any, BinaryIO, NamedTuple
 
 import pytest
 
-from ciuic_api.codegen.crd import (
+from tests.support.waiting import GUARD_SECONDS, until
+from tools.crd import (
     class_resource_definition,
     custom_resource_definition,
     node_record_resource_definition,
     record_resource_definition,
 )
-from tests.support.waiting import GUARD_SECONDS, until
 from tools.localcluster.binaries import install_api_server
 from tools.localcluster.layout import Layout
 from tools.python_environment import cache_directory

@@ -16,7 +16,6 @@ from hypothesis import HealthCheck, assume, example, given, settings
 from hypothesis import strategies as st
 
 from ciuic_api import names
-from ciuic_api.codegen.crd import model_schema
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus
 from ciuic_api.training.model import REQUIRED_CONFIG_FIELDS
@@ -38,6 +37,7 @@ from tests.unit.operator.alerts.test_formats import build_request
 from tests.unit.operator.planner.test_planner import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
 from tests.unit.operator.test_pod_builder import PLATFORM
+from tools.crd import model_schema
 
 SETTINGS = settings(
     max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", 50)),

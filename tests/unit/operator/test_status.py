@@ -7,7 +7,6 @@ import msgspec
 import pytest
 from pydantic import ValidationError
 
-from ciuic_api.codegen.crd import model_schema
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Quarantined, RestartCounts
 from ciuic_api.status.resume import MAX_QUARANTINED
@@ -34,6 +33,7 @@ from tests.support.builders import (
 )
 from tests.unit.operator.planner.test_planner import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
+from tools.crd import model_schema
 
 
 def rename_reasons(original: JobStatus) -> JobStatus:

@@ -3,9 +3,9 @@
 import pytest
 from pydantic import ValidationError
 
-from ciuic_api.codegen.crd import custom_resource_definition
 from ciuic_api.status.job import Failure, JobStatus
 from ciuic_api.wire.lineage import CheckpointId
+from tools.crd import custom_resource_definition
 
 VERSION = custom_resource_definition()["spec"]["versions"][0]
 SCHEMA = VERSION["schema"]["openAPIV3Schema"]

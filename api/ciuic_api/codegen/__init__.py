@@ -1,1 +1,0 @@
-"""Generators of the CRD and the reference documentation."""
