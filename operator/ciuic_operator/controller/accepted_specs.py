@@ -19,7 +19,6 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Protocol
 
 from ciuic_api import records
 from ciuic_api.records import AcceptedSpec, Part
@@ -28,7 +27,7 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job
 from ciuic_operator.runtime.errors import Conflict, KubeError, NotFound, Unavailable
-from ciuic_operator.runtime.kube.client import JsonObject
+from ciuic_operator.runtime.kube.client import JsonObject, Kube
 
 from .job_cache import JobCache
 from .parse_job import ParsedJob, Refusal
@@ -39,18 +38,10 @@ CLASS_RETRY_SECONDS = 10.0
 """A job that cannot get its class asks again after this time."""
 
 
-class SpecClient(Protocol):
-    async def get_job(self, namespace: str, name: str) -> JsonObject: ...
-    async def list_classes(self) -> list[JsonObject]: ...
-    async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject: ...
-    async def get_record(self, namespace: str, name: str) -> JsonObject: ...
-    async def apply_record(self, body: JsonObject) -> None: ...
-
-
 class AcceptedSpecs:
     def __init__(
         self,
-        kube: SpecClient,
+        kube: Kube,
         jobs: JobCache,
         dry_run: Callable[[Job], Awaitable[str | None]],
         clock: Callable[[], float] = time.monotonic,

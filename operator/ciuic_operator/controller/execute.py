@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from ciuic_api.names import LABEL_INCARNATION, LABEL_SLOT, SPARE, pod_name, slot_label
 from ciuic_api.status.job import TERMINAL, JobStatus, State
@@ -43,7 +43,7 @@ from ciuic_operator.runtime.errors import (
     RequestTimeout,
     Unavailable,
 )
-from ciuic_operator.runtime.kube.client import JsonObject
+from ciuic_operator.runtime.kube.client import Kube
 from ciuic_operator.runtime.kube.events import EventRecorder
 from ciuic_operator.runtime.kube.flow_control import FairSemaphore
 from ciuic_operator.runtime.kube.informer import Store
@@ -51,6 +51,7 @@ from ciuic_operator.runtime.kube.objects import PodRecord
 
 from .job_cache import JobCache
 from .observe import CreationErrors
+from .scheduling import GroupController
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -104,29 +105,6 @@ class StatusRejectedError(Exception):
     """The status does not fit the installed CRD. Unlike other API errors, this does not end by itself."""
 
 
-class ExecutorClient(Protocol):
-    """The executor needs this subset of the Kubernetes client."""
-
-    async def get_job(self, namespace: str, name: str) -> JsonObject: ...
-    async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject: ...
-    async def delete_job(self, namespace: str, name: str, uid: str) -> None: ...
-    async def get_pod(self, namespace: str, name: str) -> PodRecord: ...
-    async def create_pod(self, namespace: str, body: PodBody, wait_for_admission: bool) -> PodRecord: ...
-    async def dry_run_pod(self, namespace: str, body: PodBody) -> None: ...
-    async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord: ...
-    async def create_network_policy(self, namespace: str, body: JsonObject) -> None: ...
-    async def stop_pod(self, namespace: str, name: str, uid: str) -> PodRecord: ...
-    async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None: ...
-
-
-class GroupClient(Protocol):
-    """The executor needs this subset of the group controller."""
-
-    async def add_pod(self, job: Job, action: CreatePod, pod: PodBody) -> PodBody: ...
-    async def add_dry_run_pod(self, job: Job, pod: PodBody) -> PodBody: ...
-    async def apply(self, job: Job, action: ChangeGroup) -> None: ...
-
-
 @dataclass
 class _CreationBatch:
     """The pods that one reconcile pass still has to create, and the outcome so far."""
@@ -144,11 +122,11 @@ class Executor:
     def __init__(
         self,
         *,
-        kube: ExecutorClient,
+        kube: Kube,
         jobs: JobCache,
         pods: Store[PodRecord],
         render: Callable[[Job, int, int], PodBody],
-        groups: GroupClient,
+        groups: GroupController,
         publish: Callable[[str, Mapping[str, Directive]], None],
         creation_errors: CreationErrors,
         events: EventRecorder,

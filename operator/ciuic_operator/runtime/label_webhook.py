@@ -17,7 +17,7 @@ from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
 from ciuic_api.runtime.listener import Limits, Listener
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.runtime.errors import OperatorError
-from ciuic_operator.runtime.kube.client import LABEL_WEBHOOK_NAME, JsonObject, Kube
+from ciuic_operator.runtime.kube.client import LABEL_WEBHOOK_NAME, JsonObject, Kube, format_label_pointer
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ def admit_job(job_json: bytes) -> JsonObject:
         # Either the update removes the label, or the job is malformed and schema validation will name the field.
         return {"allowed": True}
     path, checkpoint = job.metadata.labels.checkpoint_path, job.spec.checkpoint
-    patch: list[JsonObject] = [{"op": "remove", "path": f"/metadata/labels/{LABEL.replace('/', '~1')}"}]
+    patch: list[JsonObject] = [{"op": "remove", "path": format_label_pointer(LABEL)}]
     if checkpoint is None:
         patch.append({"op": "add", "path": "/spec/checkpoint", "value": {"path": path}})
     elif checkpoint.path is None:

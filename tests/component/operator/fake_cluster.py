@@ -19,6 +19,7 @@ from ciuic_operator.model.plan import Action, Plan
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.runtime.errors import AlreadyExists, Conflict, NotFound
+from ciuic_operator.runtime.kube.client import Kube
 from ciuic_operator.runtime.kube.events import EventRecorder
 from ciuic_operator.runtime.kube.informer import Store
 from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
@@ -29,7 +30,7 @@ DIRECTIVE = Directive(attempt=1, run=True, slot=0)
 
 
 @dataclass
-class Cluster:
+class Cluster(Kube):
     """This fake cluster has one job and records the executor's calls in order."""
 
     body: dict[str, Any] = field(default_factory=lambda: job_body("u", 5, status={"state": "Pending"}))

@@ -21,6 +21,7 @@ from ciuic_operator.model.status import update_last_failure, update_status
 from ciuic_operator.model.world import SchedulerState
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
 from ciuic_operator.runtime.errors import Forbidden, NotFound, Unavailable
+from ciuic_operator.runtime.kube.client import Kube
 from tests.support import builders
 from tests.support.builders import PODS, get_warning_text, world
 from tests.support.kube_objects import job_body
@@ -33,7 +34,7 @@ UNUSABLE_EDITS = pytest.mark.parametrize(
 
 
 @dataclass
-class Cluster:
+class Cluster(Kube):
     """One running job, its record, and the part of an operator that reads and writes them."""
 
     body: dict[str, Any] = field(default_factory=lambda: job_body(args=["--lr", "1"], image="own"))

@@ -16,7 +16,7 @@ from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_operator.runtime.errors import LeaseLost, NotFound
 from ciuic_operator.runtime.kube import client
 from ciuic_operator.runtime.kube.client import NODES, PODS, Kube
-from ciuic_operator.runtime.kube.transport import CALL_SECONDS, Query
+from ciuic_operator.runtime.kube.transport import CALL_SECONDS, Query, Transport
 from tests.support.operator_permissions import RULES
 
 POD = {"metadata": {"name": "p", "uid": "u", "resourceVersion": "1"}}
@@ -28,7 +28,7 @@ PATH = re.compile(
 
 
 @dataclass
-class Recorder:
+class Recorder(Transport):
     """This fake transport records each request and returns a fixed response."""
 
     calls: list[tuple[str, str, Any]] = field(default_factory=list)

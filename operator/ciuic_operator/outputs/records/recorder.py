@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -22,7 +22,7 @@ from ciuic_api.wire.messages import Report
 from ciuic_operator.model.status import parse_time
 from ciuic_operator.model.world import Agent, World, get_counting_origin
 from ciuic_operator.runtime.errors import Invalid, KubeError, LeaseLost, NotFound
-from ciuic_operator.runtime.kube.client import JsonObject
+from ciuic_operator.runtime.kube.client import Kube
 
 from . import incidents
 from .ranks import build_rank_table
@@ -44,11 +44,6 @@ RECORDED_PARTS = (Part.RANKS, Part.HISTORY, Part.FAILURES)
 IDLE_STATES = (*TERMINAL, State.SUSPENDED)
 
 T = TypeVar("T")
-
-
-class RecordClient(Protocol):
-    async def get_record(self, namespace: str, name: str) -> JsonObject: ...
-    async def apply_record(self, body: JsonObject) -> None: ...
 
 
 @dataclass
@@ -90,9 +85,7 @@ class _Buffer:
 
 
 class Recorder:
-    def __init__(
-        self, kube: RecordClient, agents: Callable[[str], Mapping[str, Agent]], now: Callable[[], datetime]
-    ) -> None:
+    def __init__(self, kube: Kube, agents: Callable[[str], Mapping[str, Agent]], now: Callable[[], datetime]) -> None:
         self._kube = kube
         self._agents = agents
         self._now = now

@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from datetime import datetime
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -28,7 +28,7 @@ from ciuic_api.verdicts import NODE_RECORD_NAME, NODE_RECORDS
 from ciuic_operator.runtime.errors import Forbidden, LeaseLost, NotFound, ResponseTooLarge
 
 from .objects import ASCEND_LABEL, STOP_DEADLINE_SECONDS, PodRecord, parse_pod
-from .transport import CALL_SECONDS, MAX_OBJECT_BYTES, Query, Transport
+from .transport import MAX_OBJECT_BYTES, Query, Transport
 
 JsonObject = dict[str, Any]
 PAGE_SIZE, JOB_PAGE_SIZE = 500, 100
@@ -58,25 +58,6 @@ GROUPS = tuple(scheduler.resource for scheduler in SCHEDULERS.values())
 LARGE_JOB_BYTES = LARGE_JOB_BYTES_PER_SECOND = 256 * 1024
 """The responses with large jobs of one namespace are decoded at this rate, because one can take 0.1 s."""
 LABEL_WEBHOOK_NAME = "deepseekjob-checkpoint-label"
-
-
-class HttpTransport(Protocol):
-    """The Kubernetes client needs this subset of the HTTP transport."""
-
-    async def call(
-        self,
-        method: str,
-        path: str,
-        query: Query = (),
-        body: Any = None,
-        content_type: str = "application/json",
-        accept: str = "application/json",
-        seconds: float = CALL_SECONDS,
-        allow: Callable[[], None] = lambda: None,
-        max_bytes: int = MAX_OBJECT_BYTES,
-    ) -> bytes: ...
-
-    def lines(self, path: str, query: Query, idle_timeout_seconds: float) -> AsyncGenerator[bytes]: ...
 
 
 class ListMeta(msgspec.Struct, frozen=True, rename="camel"):
@@ -148,9 +129,11 @@ _decode_review = msgspec.json.Decoder(_Review).decode
 
 
 class Kube:
+    """The API calls of the operator. Reads need no leadership, and writes raise LeaseLost without it."""
+
     def __init__(
         self,
-        transport: Transport | HttpTransport,
+        transport: Transport,
         may_write: Callable[[], bool],
         write_seconds: float,
         namespaces: tuple[str, ...] = (),
@@ -162,6 +145,9 @@ class Kube:
         self._may_write = may_write
         self._write_seconds = write_seconds
         """Writes other than pod creation time out after this long, so that none is in flight when a new leader takes over."""
+
+    async def _get(self, path: str) -> JsonObject:
+        return _decode_object(await self._transport.call("GET", path))
 
     async def _write(
         self,
@@ -181,6 +167,10 @@ class Kube:
             seconds=seconds or self._write_seconds,
             allow=self._require_leadership,
         )
+
+    async def _patch(self, path: str, *operations: JsonObject) -> bytes:
+        """Send a JSON patch."""
+        return await self._write("PATCH", path, list(operations), "application/json-patch+json")
 
     def _require_leadership(self) -> None:
         if not self._may_write():
@@ -216,12 +206,11 @@ class Kube:
     async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject:
         """Replace a job's status. Raises Conflict if the job no longer has the given resourceVersion."""
         # A merge patch would keep removed fields. Including the resourceVersion makes it a precondition.
-        patch: list[JsonObject] = [
+        content = await self._patch(
+            JOBS.path(namespace, name, "status"),
             {"op": "replace", "path": "/metadata/resourceVersion", "value": version},
             {"op": "add", "path": "/status", "value": status},
-        ]
-        path = JOBS.path(namespace, name, "status")
-        content = await self._write("PATCH", path, patch, content_type="application/json-patch+json")
+        )
         return await self._decode_job(namespace, content)
 
     async def _decode_job(self, namespace: str, content: bytes) -> JsonObject:
@@ -233,7 +222,7 @@ class Kube:
 
     async def list_classes(self) -> list[JsonObject]:
         try:
-            return list(_decode_object(await self._transport.call("GET", CLASSES.path()))["items"] or ())
+            return list((await self._get(CLASSES.path()))["items"] or ())
         except NotFound:  # The CRD is not installed.
             return []
 
@@ -241,25 +230,24 @@ class Kube:
         await self._write("DELETE", JOBS.path(namespace, name), _delete_options(uid))
 
     async def get_record(self, namespace: str, name: str) -> JsonObject:
-        return _decode_object(await self._transport.call("GET", RECORDS.path(namespace, name)))
+        return await self._get(RECORDS.path(namespace, name))
 
     async def apply_record(self, body: JsonObject) -> None:
         """Replace the data and the owner of a DeepSeekJobRecord, or create it."""
         metadata = body["metadata"]
-        patch: list[JsonObject] = [
-            {"op": "add", "path": "/metadata/ownerReferences", "value": metadata["ownerReferences"]},
-            {"op": "add", "path": "/data", "value": body["data"]},
-        ]
-        path = RECORDS.path(metadata["namespace"], metadata["name"])
         try:
-            await self._write("PATCH", path, patch, content_type="application/json-patch+json")
+            await self._patch(
+                RECORDS.path(metadata["namespace"], metadata["name"]),
+                {"op": "add", "path": "/metadata/ownerReferences", "value": metadata["ownerReferences"]},
+                {"op": "add", "path": "/data", "value": body["data"]},
+            )
         except NotFound:
             await self._write("POST", RECORDS.path(metadata["namespace"]), body)
 
     async def get_node_record(self) -> JsonObject:
         """Return the cluster's DeepSeekNodeRecord, or an empty object if there is none."""
         try:
-            return _decode_object(await self._transport.call("GET", NODE_RECORDS.path(name=NODE_RECORD_NAME)))
+            return await self._get(NODE_RECORDS.path(name=NODE_RECORD_NAME))
         except NotFound:
             return {}
 
@@ -320,7 +308,7 @@ class Kube:
         return self._transport.lines(resource.path(namespace), query, idle_timeout_seconds)
 
     async def get_object(self, resource: Resource, namespace: str | None, name: str) -> JsonObject:
-        return _decode_object(await self._transport.call("GET", resource.path(namespace, name)))
+        return await self._get(resource.path(namespace, name))
 
     async def get_pod(self, namespace: str, name: str) -> PodRecord:
         return parse_pod(await self._transport.call("GET", PODS.path(namespace, name)))
@@ -349,13 +337,10 @@ class Kube:
 
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord:
         """Update existing labels of a pod. Raises Invalid if the pod with this name has a different UID."""
-        patch: list[JsonObject] = [{"op": "test", "path": "/metadata/uid", "value": uid}]
-        patch += [
-            {"op": "replace", "path": f"/metadata/labels/{label.replace('/', '~1')}", "value": value}
-            for label, value in labels.items()
+        changes = [
+            {"op": "replace", "path": format_label_pointer(key), "value": value} for key, value in labels.items()
         ]
-        path, kind = PODS.path(namespace, name), "application/json-patch+json"
-        return parse_pod(await self._write("PATCH", path, patch, content_type=kind))
+        return parse_pod(await self._patch(PODS.path(namespace, name), _require_uid(uid), *changes))
 
     async def annotate_pod(self, namespace: str, name: str, uid: str, annotations: Mapping[str, str]) -> None:
         """Set annotations of a pod. Raises KubeError if the pod with this name has a different UID."""
@@ -364,12 +349,8 @@ class Kube:
 
     async def stop_pod(self, namespace: str, name: str, uid: str) -> PodRecord:
         """Make the kubelet stop a pod's containers. Raises Invalid if the pod with this name has a different UID."""
-        patch: list[JsonObject] = [
-            {"op": "test", "path": "/metadata/uid", "value": uid},
-            {"op": "add", "path": "/spec/activeDeadlineSeconds", "value": STOP_DEADLINE_SECONDS},
-        ]
-        path, kind = PODS.path(namespace, name), "application/json-patch+json"
-        return parse_pod(await self._write("PATCH", path, patch, content_type=kind))
+        change = {"op": "add", "path": "/spec/activeDeadlineSeconds", "value": STOP_DEADLINE_SECONDS}
+        return parse_pod(await self._patch(PODS.path(namespace, name), _require_uid(uid), change))
 
     async def delete_pod(self, namespace: str, name: str, uid: str, grace_seconds: int | None) -> None:
         """Delete a pod. Raises Conflict if the pod with this name has a different UID."""
@@ -411,20 +392,16 @@ class Kube:
 
     async def label_leader(self, namespace: str, name: str) -> None:
         """Move the leader label to the operator's pod with this name, which routes the Service to it."""
-        label, kind = f"/metadata/labels/{LABEL_LEADER.replace('/', '~1')}", "application/json-patch+json"
-        await self._write("PATCH", PODS.path(namespace, name), [{"op": "add", "path": label, "value": "true"}], kind)
+        label = format_label_pointer(LABEL_LEADER)
+        await self._patch(PODS.path(namespace, name), {"op": "add", "path": label, "value": "true"})
         query = [("labelSelector", LABEL_LEADER), ("fieldSelector", f"metadata.name!={name}")]
-        others = _decode_metadata_list(
-            await self._transport.call("GET", PODS.path(namespace), query, accept=METADATA_LIST)
-        )
-        for other in others.items or ():
+        content = await self._transport.call("GET", PODS.path(namespace), query, accept=METADATA_LIST)
+        for other in _decode_metadata_list(content).items or ():
             with contextlib.suppress(NotFound):
-                await self._write(
-                    "PATCH", PODS.path(namespace, other.metadata.name), [{"op": "remove", "path": label}], kind
-                )
+                await self._patch(PODS.path(namespace, other.metadata.name), {"op": "remove", "path": label})
 
     async def cluster_uid(self) -> str:
-        body = _decode_object(await self._transport.call("GET", NAMESPACES.path(name="kube-system")))
+        body = await self._get(NAMESPACES.path(name="kube-system"))
         return str(body["metadata"]["uid"])
 
     async def review_token(self, token: str, audience: str) -> dict[str, tuple[str, ...]] | None:
@@ -442,7 +419,7 @@ class Kube:
 
     async def get_secret(self, namespace: str, name: str) -> JsonObject | None:
         try:
-            return _decode_object(await self._transport.call("GET", SECRETS.path(namespace, name)))
+            return await self._get(SECRETS.path(namespace, name))
         except NotFound:
             return None
 
@@ -456,14 +433,14 @@ class Kube:
     async def ensure_webhook_ca_bundle(self, ca_bundle: str) -> None:
         """Set the label webhook's CA bundle (base64-encoded PEM) if it differs. Raises NotFound if it is not installed."""
         path = WEBHOOKS.path(name=LABEL_WEBHOOK_NAME)
-        configuration = _decode_object(await self._transport.call("GET", path))
+        configuration = await self._get(path)
         patch: list[JsonObject] = [
             {"op": "add", "path": f"/webhooks/{index}/clientConfig/caBundle", "value": ca_bundle}
             for index, webhook in enumerate(configuration.get("webhooks", ()))
             if webhook["clientConfig"].get("caBundle") != ca_bundle
         ]
         if patch:
-            await self._write("PATCH", path, patch, content_type="application/json-patch+json")
+            await self._patch(path, *patch)
 
     # ---- Lease calls, which do not require leadership
 
@@ -487,6 +464,15 @@ def _selector(resource: Resource) -> list[tuple[str, str]]:
     if resource == CONFIG_MAPS:
         return [("labelSelector", ASCEND_LABEL)]
     return [("labelSelector", LABEL_JOB)] if resource in (PODS, *GROUPS) else []
+
+
+def format_label_pointer(key: str) -> str:
+    """Return the path of a label in a JSON patch."""
+    return f"/metadata/labels/{key.replace('/', '~1')}"
+
+
+def _require_uid(uid: str) -> JsonObject:
+    return {"op": "test", "path": "/metadata/uid", "value": uid}
 
 
 def _delete_options(uid: str) -> JsonObject:

@@ -30,14 +30,14 @@ import time
 import traceback
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_operator.runtime.clock import system_time
 from ciuic_operator.runtime.errors import AlreadyExists, Conflict, KubeError, LeaseRefused, NotFound
 
-from .client import JsonObject
+from .client import JsonObject, Kube
 
 log = logging.getLogger(__name__)
 
@@ -47,15 +47,6 @@ ANNOTATION_POD = "ciuic.io/pod"
 HELD_FRACTION = 2 / 3
 HEARTBEAT_SECONDS = 1.0
 T = TypeVar("T")
-
-
-class LeaseClient(Protocol):
-    """Leader election needs this subset of the Kubernetes client."""
-
-    async def get_lease(self, seconds: float) -> JsonObject | None: ...
-    async def create_lease(self, body: JsonObject, seconds: float) -> JsonObject: ...
-    async def update_lease(self, body: JsonObject, seconds: float) -> JsonObject: ...
-    async def is_pod_gone(self, namespace: str, name: str, uid: str) -> bool: ...
 
 
 def uptime() -> float:
@@ -106,7 +97,7 @@ class Lease:
 
     def __init__(
         self,
-        client: LeaseClient,
+        client: Kube,
         *,
         release: str,
         pod_name: str,

@@ -40,6 +40,7 @@ READ_BUFFER_BYTES = 64 * 1024
 """The client's default of 2 MiB lets each connection buffer several times that much of a large response."""
 MAX_OBJECT_BYTES = 32 * 1024**2
 """No single object is larger: the API server accepts 3 MiB, and JSON escapes a character as at most six bytes."""
+ERRORS_BY_STATUS = {400: Invalid, 401: Forbidden, 403: Forbidden, 404: NotFound, 409: Conflict, 410: Gone, 422: Invalid}
 Query = Sequence[tuple[str, str]]
 
 
@@ -197,18 +198,6 @@ def _build_response_error(method: str, path: str, response: aiohttp.ClientRespon
     if response.status == 429 or response.status >= 500:
         after = response.headers.get("Retry-After", "")
         return Unavailable(message, server_message, float(after) if after.isdecimal() else 0.0)
-    if response.status == 409:
-        return (
-            AlreadyExists(message, server_message)
-            if status.reason == "AlreadyExists"
-            else Conflict(message, server_message)
-        )
-    kinds: dict[int, type[KubeError]] = {
-        400: Invalid,
-        401: Forbidden,
-        403: Forbidden,
-        404: NotFound,
-        410: Gone,
-        422: Invalid,
-    }
-    return kinds.get(response.status, KubeError)(message, server_message)
+    if response.status == 409 and status.reason == "AlreadyExists":
+        return AlreadyExists(message, server_message)
+    return ERRORS_BY_STATUS.get(response.status, KubeError)(message, server_message)
