@@ -298,9 +298,9 @@ class Operator:
         self.reconciler = Reconciler(
             limits=limits,
             jobs=self.jobs,
-            observe=cast(Observer, self.observe),
+            observer=cast(Observer, self),
             plan=planner.plan,
-            execute=cast(Executor, self.execute),
+            executor=cast(Executor, self),
             specs=cast(AcceptedSpecs, UnsavedSpecs()),
             metrics=Metrics(),
             read_job=Mock(),

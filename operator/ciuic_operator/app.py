@@ -242,9 +242,9 @@ def build_components(
     )
     reconciler = Reconciler(
         jobs=jobs,
-        observe=observer,
+        observer=observer,
         plan=planner.plan,
-        execute=executor,
+        executor=executor,
         specs=AcceptedSpecs(kube, jobs, executor.dry_run_pods),
         metrics=metrics,
         read_job=kube.get_job,

@@ -12,6 +12,7 @@ A loop that dies of a bug therefore leaves a process that looks healthy and no l
 import asyncio
 import logging
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -74,6 +75,13 @@ def describe_failure() -> str | None:
 async def wait_for_failure() -> None:
     """Wait until a critical task has failed in the running event loop."""
     await _get_supervision().failed.wait()
+
+
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
+    """Wait until an event is set or the time has passed. With None, there is no time limit."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
 
 
 async def race(*work: Coroutine[Any, Any, Result]) -> Result:

@@ -72,12 +72,12 @@ class AcceptedSpecs:
         if not awaits_class(body):
             self._jobs.update(body)
             return
-        unassigned = pin_class(body, JobClass())["status"]
         try:
             job_class = select_class(self._classes, job.namespace, body["spec"].get("className"))
             status = pin_class(body, job_class)["status"]
         except ClassError as error:
-            status = unassigned | {"internal": unassigned["internal"] | {"classError": f"{error!s:.1024}"}}
+            status = pin_class(body, JobClass())["status"]
+            status["internal"]["classError"] = f"{error!s:.1024}"
         is_unchanged = status["internal"].get("classError") == job.status.class_error and "className" not in status
         if not is_unchanged:
             version = body["metadata"]["resourceVersion"]
@@ -91,7 +91,8 @@ class AcceptedSpecs:
         job = parsed.job
         try:
             record = await self._kube.get_record(job.namespace, records.record_name(job.name, Part.SPEC))
-            if (accepted := records.parse_record(record, uid, AcceptedSpec)) is not None:
+            accepted = records.parse_record(record, uid, AcceptedSpec)
+            if accepted is not None:
                 self._jobs.restore(uid, await self._kube.get_job(job.namespace, job.name), accepted)
         except NotFound:
             pass

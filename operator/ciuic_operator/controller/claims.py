@@ -48,9 +48,9 @@ class ClaimCache:
         has_claims = not job.pod_error and ((job.spec.pod_template or {}).get("spec") or {}).get("resourceClaims")
         if not has_claims or job.spec.vendor.resource is None or job.deleting or job.status.state in TERMINAL:
             return NO_CLAIMS
-        entry = self._entries.get(job.uid)
-        known = entry.claims if entry is not None and entry.revision == job.revision else None
-        if entry is not None and known is not None:
+        entry, known = self._entries.get(job.uid), None
+        if entry is not None and entry.revision == job.revision:
+            known = entry.claims
             is_due = self._clock() - entry.read_at >= REFRESH_SECONDS
             if not is_due or not (lacks_pods or known.error):
                 return known
@@ -71,7 +71,7 @@ class ClaimCache:
 
 @dataclass
 class _Reader:
-    """One reading of a job's claims."""
+    """Reads the claims of one job once."""
 
     job: Job
     resource: str

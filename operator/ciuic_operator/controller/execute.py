@@ -118,81 +118,81 @@ class _CreationBatch:
     errors: list[KubeError] = field(default_factory=list)
 
 
+@dataclass(kw_only=True, eq=False)
 class Executor:
-    def __init__(
-        self,
-        *,
-        kube: Kube,
-        jobs: JobCache,
-        pods: Store[PodRecord],
-        render: Callable[[Job, int, int], PodBody],
-        groups: GroupController,
-        publish: Callable[[str, Mapping[str, Directive]], None],
-        creation_errors: CreationErrors,
-        events: EventRecorder,
-        metrics: Metrics,
-        persisted: Callable[[Job], None],
-        network_policies: bool = False,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._network_policies = network_policies
-        self._kube = kube
-        self._jobs = jobs
-        self._pods = pods
-        self._render = render
-        """This callback builds a pod manifest from a job, a slot and an incarnation."""
-        self._groups = groups
-        self._publish = publish
-        self._creation_errors = creation_errors
-        self._events = events
-        self._metrics = metrics
-        self._persisted = persisted
-        """This callback receives each job with its persisted status, possibly more than once."""
-        self._clock = clock
+    """Applies the plans of all jobs, and shares the rate of status writes and pod creations between them."""
+
+    kube: Kube
+    jobs: JobCache
+    pods: Store[PodRecord]
+    render: Callable[[Job, int, int], PodBody]
+    """This callback builds a pod manifest from a job, a slot and an incarnation."""
+    groups: GroupController
+    publish: Callable[[str, Mapping[str, Directive]], None]
+    """This callback replaces the directives of a job's agents."""
+    creation_errors: CreationErrors
+    events: EventRecorder
+    metrics: Metrics
+    persisted: Callable[[Job], None]
+    """This callback receives each job with its persisted status, possibly more than once."""
+    network_policies: bool = False
+    """Whether each job gets a NetworkPolicy."""
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
         self._creating = FairSemaphore(MAX_CONCURRENT_CREATIONS)
         self._running: set[str] = set()
         """The jobs with these UIDs are neither finished nor suspended."""
         self._written_at: dict[str, float] = {}
-        self._started_at = clock()
+        self._started_at = self.clock()
 
-    async def __call__(self, world: World, version: str, plan: Plan) -> float:
-        """Apply a plan and return the seconds until the next reconcile. Raises Conflict if the job changed since planning."""
+    async def execute(self, world: World, version: str, plan: Plan) -> float:
+        """Apply a plan and return the seconds until the next pass.
+
+        The reconciler calls this at the end of each pass, with the resourceVersion of the job that was planned. It raises
+        Conflict if the job has changed since, and otherwise the first error of an action after all actions have run.
+        """
         job = world.job
         # This also covers an earlier write that succeeded although its response was lost.
-        self._persisted(job)
+        self.persisted(job)
         if plan.status.state in (*TERMINAL, State.SUSPENDED):
             self._running.discard(job.uid)
         else:
             self._running.add(job.uid)
-        due_in = self._seconds_until_write(job, plan)
-        changed = plan.status != job.status
-        write = changed and due_in <= 0
-        if write:
-            await self._write(job, version, plan.status)
+
+        # 1. Persist the status. A change that no action depends on may be left to a later pass.
+        write_delay_seconds = self._seconds_until_write(job, plan)
+        has_changed = plan.status != job.status
+        if has_changed and write_delay_seconds <= 0:
+            await self._write_status(job, version, plan.status)
         elif any(isinstance(action, CreatePod) for action in plan.actions):
             await self._confirm_job_exists(job)
-        # Publish first, so that stopping old ranks does not wait for thousands of pods to be created.
-        self._publish(job.uid, plan.directives)
-        errors = await self._run_actions(job, plan.actions)
-        if errors:
-            raise errors[0]
-        if changed and not write:
-            return min(plan.recheck_after, due_in)
-        active = plan.status.state not in TERMINAL and any(agent.connected for agent in world.agents.values())
-        return min(plan.recheck_after, self._progress_seconds()) if active else plan.recheck_after
+
+        # 2. Send the directives, so that stopping old ranks does not wait for thousands of pods to be created.
+        self.publish(job.uid, plan.directives)
+
+        # 3. Create, change and delete pods and groups.
+        await self._run_actions(job, plan.actions)
+
+        if has_changed and write_delay_seconds > 0:
+            return min(plan.recheck_after, write_delay_seconds)
+        if plan.status.state not in TERMINAL and any(agent.connected for agent in world.agents.values()):
+            return min(plan.recheck_after, self._progress_seconds())  # Progress causes no pass, so it is polled.
+        return plan.recheck_after
 
     async def dry_run_pods(self, job: Job) -> str | None:
         """Return why a new rank pod or spare would be rejected, or None. Raises Unavailable if the API server fails."""
         incarnation = job.status.next_incarnation
-        for slot in (0, SPARE) if job.watchdog_config.spares else (0,):
+        slots = (0, SPARE) if job.watchdog_config.spares else (0,)
+        for slot in slots:
             try:
                 body = self._build_pod(job, slot, incarnation)
             except Invalid as error:
                 return error.server_message[:MAX_REFUSAL_CHARACTERS]
             try:
                 if job.schedulers:
-                    body = await self._groups.add_dry_run_pod(job, body)
-                await _submit_pod(partial(self._kube.dry_run_pod, job.namespace), body)
+                    body = await self.groups.add_dry_run_pod(job, body)
+                await _submit_pod(partial(self.kube.dry_run_pod, job.namespace), body)
             except Unavailable:
                 raise
             except KubeError as error:
@@ -220,31 +220,31 @@ class Executor:
             return 0.0  # Deleting a pod also discards its agent's last report.
         interval = TRANSITION_SECONDS if is_transition(job.status, plan.status) else self._progress_seconds()
         # Count from startup, or all jobs would be written at the same time, before their agents have reconnected.
-        return self._written_at.get(job.uid, self._started_at) + interval - self._clock()
+        return self._written_at.get(job.uid, self._started_at) + interval - self.clock()
 
-    async def _write(self, job: Job, version: str, status: JobStatus) -> None:
+    async def _write_status(self, job: Job, version: str, status: JobStatus) -> None:
         # The cached job has this version, or else the write is about to conflict.
-        parsed = self._jobs.get(job.uid)
+        parsed = self.jobs.get(job.uid)
         content = parsed.stored.build_update(status) if parsed is not None else status.to_json()
         try:
-            body = await self._kube.write_job_status(job.namespace, job.name, version, content)
+            body = await self.kube.write_job_status(job.namespace, job.name, version, content)
         except NotFound as error:
             raise Conflict(str(error)) from error
         except Invalid as error:
             raise StatusRejectedError(error.server_message or str(error)) from error
         finally:
             # Failed writes count too. The reconcile loop retries them with its own backoff.
-            self._written_at[job.uid] = self._clock()
-        self._jobs.update(body)
-        self._metrics.record_status_write(job.status, status)
-        self._persisted(replace(job, status=status))
+            self._written_at[job.uid] = self.clock()
+        self.jobs.update(body)
+        self.metrics.record_status_write(job.status, status)
+        self.persisted(replace(job, status=status))
         if "deletionTimestamp" in body["metadata"] and not job.deleting:
             raise Conflict(f"job {job.namespace}/{job.name} is being deleted")
 
     async def _confirm_job_exists(self, job: Job) -> None:
         """Raise Conflict if the job was deleted or recreated. This guards pod creation when no status write precedes it."""
         try:
-            body = await self._kube.get_job(job.namespace, job.name)
+            body = await self.kube.get_job(job.namespace, job.name)
         except NotFound as error:
             raise Conflict(str(error)) from error
         meta = body["metadata"]
@@ -253,21 +253,21 @@ class Executor:
 
     # ---- act
 
-    async def _run_actions(self, job: Job, actions: tuple[Action, ...]) -> list[KubeError]:
-        """Run the actions concurrently and return the API errors of those that failed."""
+    async def _run_actions(self, job: Job, actions: tuple[Action, ...]) -> None:
+        """Run the actions concurrently. When all have ended, raise the first error. A bug comes before an API error."""
         creations = deque(action for action in actions if isinstance(action, CreatePod))
-        batch = _CreationBatch(creations, deadline=self._clock() + CREATION_BUDGET_SECONDS)
+        batch = _CreationBatch(creations, deadline=self.clock() + CREATION_BUDGET_SECONDS)
         # Each worker queues one pod at a time, so the jobs of one namespace also take turns.
         workers = [self._create_pods(job, batch) for _ in range(min(len(creations), MAX_CONCURRENT_CREATIONS))]
         others = [self._run_action(job, action) for action in actions if not isinstance(action, CreatePod)]
         results = await asyncio.gather(*workers, *others, return_exceptions=True)
-        errors = batch.errors
         for result in results:
             if isinstance(result, KubeError):
-                errors.append(result)
+                batch.errors.append(result)
             elif isinstance(result, BaseException):
                 raise result
-        return errors
+        if batch.errors:
+            raise batch.errors[0]
 
     async def _run_action(
         self, job: Job, action: PromoteSpare | DeletePod | StopPod | EmitEvent | DeleteJob | ChangeGroup
@@ -280,18 +280,18 @@ class Executor:
             case StopPod():
                 await self._stop_pod(job, action)
             case EmitEvent():
-                self._events.emit(job, action.reason, action.message, action.warning)
+                self.events.emit(job, action.reason, action.message, action.warning)
             case DeleteJob():
                 await self._delete_job(job)
             case ChangeGroup():
-                await self._groups.apply(job, action)
+                await self.groups.apply(job, action)
 
     async def _create_pods(self, job: Job, batch: _CreationBatch) -> None:
         """Create pods one by one until none is left, one is refused or the deadline passes."""
         while batch.pending and not batch.refused:
             action = batch.pending.popleft()
             async with self._creating.acquire(job.namespace):
-                if batch.refused or self._clock() >= batch.deadline:
+                if batch.refused or self.clock() >= batch.deadline:
                     return
                 try:
                     await self._create_pod(job, action, batch)
@@ -301,19 +301,20 @@ class Executor:
     def _record_refusal(self, job: Job, batch: _CreationBatch, message: str) -> None:
         """Stop the batch: its pods share one template and one quota, so the rest would be refused too."""
         batch.refused = True
-        self._creation_errors.set_rejection(job.uid, message)
+        self.creation_errors.set_rejection(job.uid, message)
 
     def _build_pod(self, job: Job, slot: int, incarnation: int) -> PodBody:
         if job.claims.error:
             raise Invalid(f"cannot build the pod manifest: {job.claims.error}", job.claims.error)
         try:
-            return self._render(job, slot, incarnation)
+            return self.render(job, slot, incarnation)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             detail = error if isinstance(error, ValueError) else repr(error)
             message = f"spec.podTemplate is invalid ({detail}); correct it and apply the job again"
             raise Invalid(f"cannot build the pod manifest: {message}", message) from error
 
     async def _create_pod(self, job: Job, action: CreatePod, batch: _CreationBatch) -> None:
+        """Build one pod, add it to the job's groups and create it. A refusal is recorded for the next plan."""
         name = pod_name(job.name, action.slot, action.incarnation)
         try:
             body = self._build_pod(job, action.slot, action.incarnation)
@@ -322,14 +323,14 @@ class Executor:
             raise
         try:
             if job.schedulers:
-                body = await self._groups.add_pod(job, action, body)
+                body = await self.groups.add_pod(job, action, body)
             await self._ensure_network_policy(job, batch)
-            create = partial(self._kube.create_pod, job.namespace, wait_for_admission=action.slot != SPARE)
+            create = partial(self.kube.create_pod, job.namespace, wait_for_admission=action.slot != SPARE)
             record = await _submit_pod(create, body)
         except AlreadyExists:
-            record = await self._kube.get_pod(job.namespace, name)
+            record = await self.kube.get_pod(job.namespace, name)
             if record.owner != job.uid:
-                self._creation_errors.record_name_conflict(job.uid, name)
+                self.creation_errors.record_name_conflict(job.uid, name)
                 return
         except (Forbidden, Invalid, Unavailable) as error:
             message = _explain_rejection(job, name, error)
@@ -341,44 +342,44 @@ class Executor:
                 raise type(error)(f"the API server rejected a pod: {message}", message) from error
             raise
         if not batch.refused:
-            self._creation_errors.set_rejection(job.uid, "")
+            self.creation_errors.set_rejection(job.uid, "")
         # Cache the pod now, or the next pass would create a duplicate.
-        self._pods.update_from_response(record)
+        self.pods.update_from_response(record)
 
     async def _ensure_network_policy(self, job: Job, batch: _CreationBatch) -> None:
         """Create the job's NetworkPolicy once per batch, so that no pod starts unprotected."""
         async with batch.isolating:
-            if self._network_policies and not batch.is_isolated:
+            if self.network_policies and not batch.is_isolated:
                 with contextlib.suppress(AlreadyExists):
-                    await self._kube.create_network_policy(job.namespace, build_network_policy(job))
+                    await self.kube.create_network_policy(job.namespace, build_network_policy(job))
                 batch.is_isolated = True
 
     async def _promote_spare(self, job: Job, action: PromoteSpare) -> None:
         """Promote a spare pod by updating its slot and incarnation labels, before its agent receives the slot."""
         labels = {LABEL_SLOT: slot_label(action.slot), LABEL_INCARNATION: str(action.incarnation)}
         try:
-            self._pods.update_from_response(await self._kube.label_pod(job.namespace, action.name, action.uid, labels))
+            self.pods.update_from_response(await self.kube.label_pod(job.namespace, action.name, action.uid, labels))
         except NotFound:
-            self._pods.remove(action.uid)
+            self.pods.remove(action.uid)
 
     async def _delete_pod(self, job: Job, action: DeletePod) -> None:
         try:
-            await self._kube.delete_pod(job.namespace, action.name, action.uid, action.grace_seconds)
+            await self.kube.delete_pod(job.namespace, action.name, action.uid, action.grace_seconds)
             log.info("%s/%s: pod %s deleted: %s", job.namespace, job.name, action.name, action.message)
         except (NotFound, Conflict):
-            self._pods.remove(action.uid)
+            self.pods.remove(action.uid)
 
     async def _stop_pod(self, job: Job, action: StopPod) -> None:
         try:
-            self._pods.update_from_response(await self._kube.stop_pod(job.namespace, action.name, action.uid))
+            self.pods.update_from_response(await self.kube.stop_pod(job.namespace, action.name, action.uid))
         except NotFound:
-            self._pods.remove(action.uid)
+            self.pods.remove(action.uid)
         except (Forbidden, Invalid):  # Releasing the pod's GPUs matters more than its logs.
             await self._delete_pod(job, DeletePod(name=action.name, uid=action.uid, message="it cannot be stopped"))
 
     async def _delete_job(self, job: Job) -> None:
         try:
-            await self._kube.delete_job(job.namespace, job.name, job.uid)
+            await self.kube.delete_job(job.namespace, job.name, job.uid)
         except (NotFound, Conflict) as error:
             log.debug("job %s/%s was already deleted: %s", job.namespace, job.name, error)
 
@@ -389,7 +390,10 @@ async def _submit_pod(send: Callable[[PodBody], Awaitable[T]], body: PodBody) ->
         return await send(body)
     except (Invalid, Forbidden) as error:
         may_fit = isinstance(error, Invalid) or any(text in error.server_message for text in LIMIT_RANGE_TEXTS)
-        if not may_fit or (reduced := remove_default_requests(body)) is None:
+        if not may_fit:
+            raise
+        reduced = remove_default_requests(body)
+        if reduced is None:
             raise
     return await send(reduced)
 
@@ -399,7 +403,9 @@ def _explain_rejection(job: Job, name: str, error: KubeError) -> str:
     if isinstance(error, RequestTimeout):
         return "pod creation timed out; check for a slow admission webhook"
     message = error.server_message.replace(f'"{name}" ', "")
-    return f"{message}. {explain_privileges(job)}".rstrip() if POD_SECURITY_TEXT in message else message
+    if POD_SECURITY_TEXT in message:
+        return f"{message}. {explain_privileges(job)}".rstrip()
+    return message
 
 
 def is_transition(before: JobStatus, after: JobStatus) -> bool:

@@ -57,6 +57,7 @@ class NoDiffBase(kopf.DiffBaseStorage):  # type: ignore[misc]
 
 
 async def on_job_event(event: dict[str, Any], memo: kopf.Memo, **_: Any) -> None:
+    """Pass a job to the intake. kopf calls this for each job that it lists, and for each event of its watch."""
     intake: JobIntake = memo.intake
     body = event["object"]
     if event["type"] == "DELETED":

@@ -50,6 +50,8 @@ LOGGED_DELAY_SECONDS = 0.2
 
 
 class JobCache:
+    """Holds the newest known version of each job in parsed form, by UID."""
+
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, default_image: str = "", agent_image: str = ""
     ) -> None:
@@ -109,7 +111,8 @@ class JobCache:
         cached = self._by_uid.get(str(meta["uid"]))
         if cached is not None and int(cached.version) >= int(meta["resourceVersion"]):
             return False
-        if (finished := self.finished.get(meta["uid"])) is not None and finished.version > int(meta["resourceVersion"]):
+        finished = self.finished.get(meta["uid"])
+        if finished is not None and finished.version > int(meta["resourceVersion"]):
             return False
         parsed = self._parse(body, _find_accepted_spec(cached, body))
         self.finished.pop(parsed.job.uid, None)
@@ -189,7 +192,7 @@ class JobCache:
                 missed.append(key)
             else:
                 self._missed_changes.pop(key.uid, None)
-        for uid in [uid for uid in self._missed_changes if uid not in listed]:
+        for uid in self._missed_changes.keys() - listed.keys():
             del self._missed_changes[uid]
         return deleted, missed
 
@@ -203,7 +206,9 @@ def _find_accepted_spec(cached: ParsedJob | None, body: Mapping[str, Any]) -> Sp
     if cached is None or cached.source is None:
         return None
     revision = flatten_fields(body.get("status") or {}).get("revision") or {}
-    return cached.source if cached.source.generation == revision.get("generation") else cached.accepted
+    if cached.source.generation == revision.get("generation"):
+        return cached.source
+    return cached.accepted
 
 
 @dataclass
@@ -238,7 +243,10 @@ class JobIntake:
         self._namespaces: dict[str, _Namespace] = {}
 
     def on_changed(self, body: Mapping[str, Any]) -> None:
-        """Handle a job from kopf's watch. A body without a spec stands for a job that was too large for kopf to decode."""
+        """Pass a job from kopf's watch to the reconciler now, or read it later if its namespace has used up its budget.
+
+        A body without a spec stands for a job that was too large for kopf to decode. It is also read later.
+        """
         key = msgspec.convert(body["metadata"], JobKey)
         self._jobs.record_watched(key.uid, int(key.resource_version))
         if self._jobs.get_version(key.uid) >= int(key.resource_version):
@@ -336,30 +344,26 @@ class JobIntake:
         namespace.budget.consume(max(0.0, 1000 * (self._cpu_clock() - started_at) - free_milliseconds))
 
 
+@dataclass(kw_only=True, eq=False)
 class Resync:
-    def __init__(
-        self,
-        *,
-        jobs: JobCache,
-        list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]],
-        intake: JobIntake,
-        on_deleted: Callable[[str], None],
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._jobs = jobs
-        self._list_jobs = list_jobs
-        self._intake = intake
-        self._on_deleted = on_deleted
-        self._clock = clock
-        self._listed_at = self._failed_at = clock()
+    """Compares the cache with a list of all jobs every minute, to find what kopf's watch has missed."""
+
+    jobs: JobCache
+    list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]]
+    intake: JobIntake
+    on_deleted: Callable[[str], None]
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        self._listed_at = self._failed_at = self.clock()
 
     def age(self) -> float:
         """Return the seconds since kopf's job watch was last known to be up to date."""
-        return max(self._jobs.watch_lag_seconds(), self._clock() - self._listed_at - RESYNC_SECONDS)
+        return max(self.jobs.watch_lag_seconds(), self.clock() - self._listed_at - RESYNC_SECONDS)
 
     def stuck_seconds(self) -> float:
         """Return the seconds without progress or an API error. A restart would not help while the API server fails."""
-        return min(self.age(), self._clock() - self._failed_at)
+        return min(self.age(), self.clock() - self._failed_at)
 
     async def run(self) -> None:
         errors = OnceLogger(log)
@@ -369,18 +373,18 @@ class Resync:
                 await self.run_once()
                 errors.reset()
             except KubeError as error:
-                self._failed_at = self._clock()
+                self._failed_at = self.clock()
                 errors.log(f"cannot list jobs: {error}")
 
     async def run_once(self) -> None:
-        version, keys = await self._list_jobs()
-        deleted, missed = self._jobs.compare(version, keys)
-        self._listed_at = self._clock()
+        version, keys = await self.list_jobs()
+        deleted, missed = self.jobs.compare(version, keys)
+        self._listed_at = self.clock()
         for uid in deleted:
             try:
-                self._on_deleted(uid)
+                self.on_deleted(uid)
             except Exception:
                 log.exception("cannot clean up after the deleted job %s", uid)
         for key in missed:
-            self._intake.read_later(key)
-        self._intake.forget_idle_namespaces()
+            self.intake.read_later(key)
+        self.intake.forget_idle_namespaces()

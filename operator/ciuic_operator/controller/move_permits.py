@@ -33,7 +33,8 @@ class MovePermits:
 
     def request(self, world: World, now: float) -> dict[str, float]:
         """Issue the permits that are due. For each flagged pod without one, return the seconds until it can ask again."""
-        before, flagged, delays = self._flagged.pop(world.job.uid, {}), {}, {}
+        before = self._flagged.pop(world.job.uid, {})
+        flagged, delays = {}, {}
         for pod in world.current_pods.values():
             node = world.nodes.get(pod.node or "")
             if node is None or node.fault_signal is None or node.termination or node.name in world.job.avoid_nodes:

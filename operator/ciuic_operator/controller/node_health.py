@@ -1,4 +1,4 @@
-"""Reduces the health signals in the operator's caches to those that concern one job. See `core.node_signals`."""
+"""Reduces the health signals in the operator's caches to those that concern one job. See `model.node_signals`."""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
@@ -35,7 +35,7 @@ class NodeHealth:
     def __init__(
         self,
         nodes: Store[NodeRecord],
-        ascend_devices: Store[AscendRecord] | None = None,
+        ascend_devices: Store[AscendRecord],
         table: SignalTable = NO_SIGNALS,
         max_flagged_percent: int = DEFAULT_MAX_FLAGGED_PERCENT,
     ) -> None:
@@ -53,14 +53,10 @@ class NodeHealth:
         # The failed GPU may belong to another pod. A cordon shows that the whole node is wanted for a repair.
         is_shared = bool(pods) and sum(pod.gpus for pod in pods) < node.gpus and not node.cordoned
         widespread = self._survey_nodes().widespread
-        assessed = (
-            replace(
-                signal,
-                action=Response.AVOID if signal.is_gpu_fault and is_shared else signal.action,
-                is_widespread=(signal.source, signal.name) in widespread,
-            )
-            for signal in signals
-        )
+        assessed = []
+        for signal in signals:
+            action = Response.AVOID if signal.is_gpu_fault and is_shared else signal.action
+            assessed.append(replace(signal, action=action, is_widespread=(signal.source, signal.name) in widespread))
         return replace(node, signals=sort_signals(assessed))
 
     def list_avoided_nodes(self) -> tuple[str, ...]:
@@ -76,13 +72,11 @@ class NodeHealth:
                 yield from (signal for signal in self._list_ascend_signals(node) if signal.device in pod.ascend_devices)
 
     def _list_ascend_signals(self, node: Node) -> list[Signal]:
-        records = self._ascend_devices.by_index("node", node.name) if self._ascend_devices is not None else ()
-        return [signal for record in records for signal in record.signals]
+        return [signal for record in self._ascend_devices.by_index("node", node.name) for signal in record.signals]
 
     def _survey_nodes(self) -> _Survey:
         """Count the nodes that have each signal. This scans all nodes, so the result is kept until one of them changes."""
-        ascend_version = self._ascend_devices.get_version(ASCEND_NAMESPACE) if self._ascend_devices is not None else 0
-        versions = self._nodes.get_version(), ascend_version
+        versions = self._nodes.get_version(), self._ascend_devices.get_version(ASCEND_NAMESPACE)
         if self._survey is not None and self._survey.versions == versions:
             return self._survey
         nodes = [record.node for record in self._nodes]
@@ -93,11 +87,10 @@ class NodeHealth:
                     flagged[signal.source, signal.name][node.name] = node
         pool_sizes = Counter(node.device_types for node in nodes)
         widespread = frozenset(key for key, found in flagged.items() if self._is_widespread(found.values(), pool_sizes))
-        avoided = {
-            name: node for key, found in flagged.items() if key not in widespread for name, node in found.items()
-        }
-        names = sorted(name for name, node in avoided.items() if not node.cordoned)
-        self._survey = _Survey(versions, widespread, tuple(names[:MAX_AVOIDED_NODES]))
+        avoided: set[str] = set()
+        for key in flagged.keys() - widespread:
+            avoided.update(name for name, node in flagged[key].items() if not node.cordoned)
+        self._survey = _Survey(versions, widespread, tuple(sorted(avoided)[:MAX_AVOIDED_NODES]))
         return self._survey
 
     def _is_widespread(self, flagged: Collection[Node], pool_sizes: Counter[frozenset[str]]) -> bool:

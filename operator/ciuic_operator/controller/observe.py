@@ -72,6 +72,8 @@ class _WarningLookup:
 
 
 class CreationErrors:
+    """Carries the errors of pod creations from the executor to the observer, so that the next plan can report them."""
+
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._name_conflicts: defaultdict[str, set[str]] = defaultdict(set)
@@ -100,115 +102,102 @@ class CreationErrors:
         self._rejections.pop(job_uid, None)
 
 
+@dataclass(kw_only=True, eq=False)
 class Observer:
-    def __init__(
-        self,
-        *,
-        jobs: JobCache,
-        pods: Store[PodRecord],
-        nodes: Store[NodeRecord],
-        agents: Callable[[str], Mapping[str, Agent]],
-        server_uptime: Callable[[], float],
-        list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]],
-        read_pod: Callable[[str, str], Awaitable[PodRecord]],
-        pod_events: Callable[[str, str], Awaitable[tuple[PodEvent, ...]]],
-        schedulers: Callable[[Job], Awaitable[Mapping[AnyScheduler, SchedulerState]]],
-        claims: ClaimCache,
-        creation_errors: CreationErrors,
-        cluster: str,
-        receivers: tuple[Receiver, ...],
-        server_identity: str,
-        secret: bytes,
-        now: Callable[[], datetime],
-        path_secret: bytes = b"",
-        node_health: NodeHealth | None = None,
-        move_permits: MovePermits | None = None,
-        has_listed_pods: Callable[[str], bool] = lambda namespace: True,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._has_listed_pods = has_listed_pods
-        self._jobs = jobs
-        self._pods = pods
-        self._nodes = nodes
-        self._node_health = node_health or NodeHealth(nodes)
-        self._move_permits = move_permits or MovePermits()
-        self._agents = agents
-        self._server_uptime = server_uptime
-        self._list_jobs = list_jobs
-        self._read_pod = read_pod
-        self._pod_events = pod_events
-        self._schedulers = schedulers
-        self._claims = claims
-        self._creation_errors = creation_errors
-        self._cluster = cluster
-        self._receivers = receivers
-        self._server_identity = server_identity
-        self._secret = secret
-        self._path_secret = path_secret
-        self._now = now
-        self._clock = clock
-        self._run_grants = RunGrants(lambda: (parsed.job for parsed in jobs.all()), jobs.finished.values())
+    """Builds the World of a job from the caches, the agent server and a few lookups in the API server."""
+
+    jobs: JobCache
+    pods: Store[PodRecord]
+    nodes: Store[NodeRecord]
+    agents: Callable[[str], Mapping[str, Agent]]
+    """This callback returns a job's agents by pod UID."""
+    server_uptime: Callable[[], float]
+    list_jobs: Callable[[], Awaitable[tuple[int, tuple[JobKey, ...]]]]
+    read_pod: Callable[[str, str], Awaitable[PodRecord]]
+    pod_events: Callable[[str, str], Awaitable[tuple[PodEvent, ...]]]
+    schedulers: Callable[[Job], Awaitable[Mapping[AnyScheduler, SchedulerState]]]
+    claims: ClaimCache
+    node_health: NodeHealth
+    move_permits: MovePermits
+    creation_errors: CreationErrors
+    cluster: str
+    receivers: tuple[Receiver, ...]
+    server_identity: str
+    secret: bytes
+    now: Callable[[], datetime]
+    """The planner's clock. `clock` measures only the age of cached lookups."""
+    path_secret: bytes = b""
+    has_listed_pods: Callable[[str], bool] = lambda namespace: True
+    """This callback returns whether the pod cache is complete for a namespace."""
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        self._run_grants = RunGrants(lambda: (parsed.job for parsed in self.jobs.all()), self.jobs.finished.values())
         self._owners: dict[str, _OwnerLookup] = {}
         """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
         self._list_lock = asyncio.Lock()
         self._started_lists = 0
         self._listed_uids: tuple[int, frozenset[str]] = 0, frozenset()
-        """The number of the last successful list of all jobs, and its result."""
+        """The number of the last successful list of all self.jobs, and its result."""
         self._warning_cache: dict[str, _WarningLookup] = {}
 
-    async def observe_resources(self, uid: str) -> Observation | None:
-        """Collect only the job, its pods and its groups, which is enough to stop it. Return None if it no longer exists."""
-        parsed = self._jobs.get(uid)
-        if parsed is None:
-            return None
-        if not self._has_listed_pods(parsed.job.namespace):  # An empty cache would look as if all pods were lost.
-            raise Unavailable(f"the pods of namespace {parsed.job.namespace} have not been listed yet")
-        schedulers = await self._schedulers(parsed.job)
-        claims = await self._claims.observe(parsed.job, lacks_pods=not parsed.job.status.ranks_started)
-        if claims != parsed.job.claims:
-            parsed = replace(parsed, job=replace(parsed.job, claims=claims))
-        labeled = self._pods.by_index("job", (parsed.job.namespace, parsed.job.name))
-        owned = (record.pod for record in labeled if record.belongs_to(parsed.job))
-        pods = tuple(sorted(owned, key=lambda pod: (pod.slot, pod.incarnation)))
-        nodes = self._get_job_nodes(pods, parsed.job.status)
-        world = World(now=self._now(), job=parsed.job, pods=pods, nodes=nodes, schedulers=schedulers)
-        return Observation(world=world, parsed=parsed)
+    async def observe(self, uid: str) -> Observation | None:
+        """Collect the current state of the job with this UID, or return None if it no longer exists.
 
-    async def __call__(self, uid: str) -> Observation | None:
-        """Collect the current state of the job with this UID, or return None if it no longer exists."""
+        The reconciler calls this at the start of each pass. Raises KubeError if a necessary lookup fails.
+        """
         resources = await self.observe_resources(uid)
         if resources is None:
             return None
-        parsed, pods, agents = resources.parsed, resources.world.pods, self._agents(uid)
+        job, agents = resources.parsed.job, self.agents(uid)
         world = replace(
             resources.world,
-            agents={pod.uid: agents[pod.uid] for pod in pods if pod.uid in agents},
-            cluster=self._cluster,
-            receivers=frozenset(receiver.name for receiver in self._receivers if receiver.allows(parsed.job.namespace)),
-            pod_rejection=self._creation_errors.get_rejection(uid),
-            server_identity=self._server_identity,
-            secret=self._secret,
-            path_secret=self._path_secret,
-            server_uptime_seconds=self._server_uptime(),
+            agents={pod.uid: agents[pod.uid] for pod in resources.world.pods if pod.uid in agents},
+            cluster=self.cluster,
+            receivers=frozenset(receiver.name for receiver in self.receivers if receiver.allows(job.namespace)),
+            pod_rejection=self.creation_errors.get_rejection(uid),
+            server_identity=self.server_identity,
+            secret=self.secret,
+            path_secret=self.path_secret,
+            server_uptime_seconds=self.server_uptime(),
         )
+        # These lookups depend on what has been collected so far. Most passes need none of them.
         world = replace(
             world,
-            free_nodes=self._free_nodes(world),
-            move_delays=self._move_permits.request(world, self._clock()),
-            owner_alive=await self._owner_alive(world),
-            foreign_pods=await self._foreign_pods(parsed.job, world.now),
+            free_nodes=self._find_free_nodes(world),
+            move_delays=self.move_permits.request(world, self.clock()),
+            owner_alive=await self._check_run_owner(world),
+            foreign_pods=await self._find_foreign_pods(job, world.now),
             startup_warnings=await self._fetch_startup_warnings(world),
         )
         if holder := self._run_grants.request(world):
             world = replace(world, run_holder=holder)
+        return Observation(world=world, parsed=resources.parsed)
+
+    async def observe_resources(self, uid: str) -> Observation | None:
+        """Collect only the job, its pods and its groups, which is enough to stop it. Return None if it no longer exists."""
+        parsed = self.jobs.get(uid)
+        if parsed is None:
+            return None
+        if not self.has_listed_pods(parsed.job.namespace):  # An empty cache would look as if all pods were lost.
+            raise Unavailable(f"the pods of namespace {parsed.job.namespace} have not been listed yet")
+        schedulers = await self.schedulers(parsed.job)
+        claims = await self.claims.observe(parsed.job, lacks_pods=not parsed.job.status.ranks_started)
+        if claims != parsed.job.claims:
+            parsed = replace(parsed, job=replace(parsed.job, claims=claims))
+        labeled = self.pods.by_index("job", (parsed.job.namespace, parsed.job.name))
+        owned = (record.pod for record in labeled if record.belongs_to(parsed.job))
+        pods = tuple(sorted(owned, key=lambda pod: (pod.slot, pod.incarnation)))
+        nodes = self._get_job_nodes(pods, parsed.job.status)
+        world = World(now=self.now(), job=parsed.job, pods=pods, nodes=nodes, schedulers=schedulers)
         return Observation(world=world, parsed=parsed)
 
     def forget(self, job_uid: str) -> None:
         """Drop the cached lookups of a deleted job."""
         self._owners.pop(job_uid, None)
-        self._claims.forget(job_uid)
+        self.claims.forget(job_uid)
         self._run_grants.release(job_uid)
-        self._move_permits.forget(job_uid)
+        self.move_permits.forget(job_uid)
         self._warning_cache.pop(job_uid, None)
 
     def _get_job_nodes(self, pods: Iterable[Pod], status: JobStatus) -> dict[str, Node]:
@@ -220,51 +209,47 @@ class Observer:
                 if not pod.has_terminated:
                     on_node.append(pod)
         return {
-            name: self._node_health.assess(record.node, on_node)
+            name: self.node_health.assess(record.node, on_node)
             for name, on_node in occupants.items()
-            for record in self._nodes.by_index("name", name)
+            for record in self.nodes.by_index("name", name)
         }
 
-    def _free_nodes(self, world: World) -> dict[str, Node]:
+    def _find_free_nodes(self, world: World) -> dict[str, Node]:
         if not needs_free_nodes(world):
             return {}
-        nodes = (self._node_health.assess(record.node) for record in self._nodes)
-        return {
-            node.name: node
-            for node in nodes
-            if node.ready
-            and not node.unreachable
-            and not node.cordoned
-            and not node.must_be_left
-            and not self._is_occupied(node.name)
-        }
+        free = {}
+        for record in self.nodes:
+            node = self.node_health.assess(record.node)
+            is_usable = node.ready and not (node.unreachable or node.cordoned or node.must_be_left)
+            if is_usable and not self._is_occupied(node.name):
+                free[node.name] = node
+        return free
 
     def _is_occupied(self, node: str) -> bool:
         """Return whether any DeepSeekJob has an unfinished pod on the node."""
-        managed = filter(self._jobs.is_managed, self._pods.by_index("node", node))
+        managed = filter(self.jobs.is_managed, self.pods.by_index("node", node))
         return any(not record.pod.has_terminated for record in managed)
 
-    async def _owner_alive(self, world: World) -> bool | None:
+    async def _check_run_owner(self, world: World) -> bool | None:
         """Return whether the other job in this cluster that owns the checkpoint run still exists, or None if not checked."""
         agent = world.slot_agents.get(0)
-        run = agent.report.run if agent is not None else None
-        owner = run.owner if run is not None else None
+        if agent is None or agent.report.run is None:
+            return None
+        owner = agent.report.run.owner
         if owner is None or owner.uid == world.job.uid or owner.cluster != world.cluster:
             return None
         if (cached := self._owners.get(world.job.uid)) is not None:
-            recent = self._clock() - cached.checked_at < OWNER_TTL_SECONDS
+            recent = self.clock() - cached.checked_at < OWNER_TTL_SECONDS
             if cached.uid == owner.uid and (recent or not cached.alive):
                 return cached.alive
             if recent:
                 return None  # An agent that keeps naming new owners must not cause a list call for each one.
         uids = await self._list_job_uids()
-        pods = [
-            entry.pod for entry in self._pods.by_index("job", (owner.namespace, owner.name)) if entry.owner == owner.uid
-        ]
+        labeled = self.pods.by_index("job", (owner.namespace, owner.name))
         # A deleted job's pods may still save its last checkpoint.
-        terminating = any(not self._is_defunct(pod, world.now) for pod in pods)
+        terminating = any(entry.owner == owner.uid and not self._is_defunct(entry.pod, world.now) for entry in labeled)
         alive = terminating or owner.uid in uids
-        self._owners[world.job.uid] = _OwnerLookup(owner.uid, alive, self._clock())
+        self._owners[world.job.uid] = _OwnerLookup(owner.uid, alive, self.clock())
         return alive
 
     async def _list_job_uids(self) -> frozenset[str]:
@@ -273,43 +258,43 @@ class Observer:
         async with self._list_lock:
             if self._listed_uids[0] <= started_before:
                 self._started_lists += 1
-                _, keys = await self._list_jobs()
+                _, keys = await self.list_jobs()
                 self._listed_uids = self._started_lists, frozenset(key.uid for key in keys)
         return self._listed_uids[1]
 
     async def _fetch_startup_warnings(self, world: World) -> dict[str, str]:
         """Return the latest warning event of the first pod that fails to start, by pod UID. Others usually share its cause."""
         job = world.job
-        pod = next((pod for _, pod in sorted(world.current_pods.items()) if _is_stuck_starting(pod, world.now)), None)
-        if pod is None:
+        stuck = [pod for pod in world.current_pods.values() if _is_stuck_starting(pod, world.now)]
+        if not stuck:
             self._warning_cache.pop(job.uid, None)
             return {}
-        now = self._clock()
+        pod, now = min(stuck, key=lambda pod: pod.slot), self.clock()
         lookup = self._warning_cache.get(job.uid) or _WarningLookup(pod.uid, None, now, -math.inf)
         if now - lookup.checked_at >= EVENT_POLL_SECONDS:
             try:
-                event = _find_newest_warning(await self._pod_events(job.namespace, pod.uid))
+                event = _find_newest_warning(await self.pod_events(job.namespace, pod.uid))
                 if (pod.uid, event) != (lookup.pod_uid, lookup.event):
                     lookup = _WarningLookup(pod.uid, event, now, now)
             except KubeError as error:  # This affects only the status message, so keep the old warning and retry later.
                 log.debug(f"{job.namespace}/{job.name}: cannot list the events of pod {pod.name}: {error}")
-            self._warning_cache[job.uid] = replace(lookup, checked_at=self._clock())
+            self._warning_cache[job.uid] = replace(lookup, checked_at=self.clock())
         if lookup.event is None or now - lookup.first_seen_at >= WARNING_TTL_SECONDS:
             return {}
         return {lookup.pod_uid: f"{lookup.event.reason}: {lookup.event.message}"[:MAX_MESSAGE_CHARACTERS]}
 
-    async def _foreign_pods(self, job: Job, now: datetime) -> tuple[str, ...]:
+    async def _find_foreign_pods(self, job: Job, now: datetime) -> tuple[str, ...]:
         """Return the names of pods with another owner that carry this job's name label or use a pod name that it needs."""
-        others = [r.pod for r in self._pods.by_index("job", (job.namespace, job.name)) if r.owner != job.uid]
+        others = [r.pod for r in self.pods.by_index("job", (job.namespace, job.name)) if r.owner != job.uid]
         foreign = {pod.name for pod in others if not self._is_defunct(pod, now)}
-        for name in sorted(self._creation_errors.get_name_conflicts(job.uid) - foreign):
+        for name in sorted(self.creation_errors.get_name_conflicts(job.uid) - foreign):
             try:
-                pod = await self._read_pod(job.namespace, name)
+                pod = await self.read_pod(job.namespace, name)
             except NotFound:
-                self._creation_errors.clear_name_conflict(job.uid, name)
+                self.creation_errors.clear_name_conflict(job.uid, name)
                 continue
             if pod.owner == job.uid or self._is_defunct(pod.pod, now):
-                self._creation_errors.clear_name_conflict(job.uid, name)
+                self.creation_errors.clear_name_conflict(job.uid, name)
             else:
                 foreign.add(name)
         return tuple(sorted(foreign))
@@ -318,8 +303,9 @@ class Observer:
         """Return whether a pod has finished, is stuck or is terminating on a lost node, so that a job need not wait for it."""
         if pod.has_terminated or pod.is_stuck(now):
             return True
-        nodes = [record.node for record in self._nodes.by_index("name", pod.node)] if pod.node is not None else []
-        return pod.deleting and pod.node is not None and all(node.unreachable for node in nodes)
+        if not pod.deleting or pod.node is None:
+            return False
+        return all(record.node.unreachable for record in self.nodes.by_index("name", pod.node))
 
 
 def _find_newest_warning(events: Iterable[PodEvent]) -> PodEvent | None:

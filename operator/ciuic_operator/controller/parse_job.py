@@ -36,7 +36,6 @@ from ciuic_operator.planner.lifecycle.validation import find_spec_problem
 
 from .stored_fields import StoredStatus, read_known_fields, read_status
 
-Problem = tuple[Reason, str]
 MAX_AVOIDED_NODES = 64
 NO_IMAGE = (
     "spec.image is missing and the operator has no default image; set spec.image to your trainer image, or ask an"
@@ -44,6 +43,8 @@ NO_IMAGE = (
 )
 PLACEHOLDER = JobSpec(nodes=1, image="unreadable", command=("unreadable",))
 """No pod is created from this spec, because its job is marked invalid."""
+STORE_FIELDS = {"run", "secret_name", "s3", "transfer_concurrency", "keep"}
+"""These fields of `spec.checkpoint` apply only to a store."""
 TRAINING_STATES = (State.STARTING, State.RUNNING, State.RESTARTING)
 
 
@@ -104,45 +105,55 @@ def parse(
     spec_error: str = "",
     refusal: Refusal | None = None,
 ) -> ParsedJob:
-    """Parse a job. With `spec_error`, the current spec is treated as unreadable for that reason.
+    """Parse a job from its current spec, or else from the `accepted` one, or else from the placeholder.
 
-    `refusal` counts as an error in the spec until the next edit.
+    The job cache calls this for each new version. With `spec_error`, the current spec is treated as unreadable for that
+    reason. `refusal` counts as an error in the spec until the next edit.
     """
     stored = read_status(body.get("status") or {})
+    spec, error = None, spec_error
     if not spec_error:
         body = apply_class(body)
-    status, generation = stored.status, int(body["metadata"].get("generation", 0))
-    is_training = status.state in TRAINING_STATES
-    build_job = partial(_build_job, body["metadata"], status, default_image, agent_image)
-    refused = refusal.message if refusal is not None and refusal.generation == generation else status.class_error
-    version = str(body["metadata"]["resourceVersion"])
-    result = partial(ParsedJob, version=version, stored=stored, awaits_class=awaits_class(body))
+        spec, unknown_fields, error = _parse_spec(body.get("spec"))
+    metadata, status = body["metadata"], stored.status
+    generation, is_training = int(metadata.get("generation", 0)), status.state in TRAINING_STATES
+    build_job = partial(_build_job, metadata, status, default_image, agent_image)
+    result = partial(
+        ParsedJob, version=str(metadata["resourceVersion"]), stored=stored, awaits_class=awaits_class(body)
+    )
     if accepted is not None and (status.revision is None or accepted.generation < status.revision.generation):
         accepted = None  # The pods may have been built from a later spec.
 
-    spec, unknown_fields, error = (None, (), spec_error) if spec_error else _parse_spec(body.get("spec"))
+    # A readable spec is used, unless it would replace working pods with invalid ones.
     if spec is not None:
+        source = SpecSource(generation, spec)
         job = replace(build_job(spec), revision=compute_revision(spec, generation), unknown_fields=unknown_fields)
+        refused = status.class_error
+        if refusal is not None and refusal.generation == generation:
+            refused = refusal.message
         if refused:
             job = replace(job, problems=((Reason.INVALID_SPEC, refused), *job.problems))
-        replaces_pods = is_training and bool(list_outdated_fields(job))
-        problem = find_spec_problem(job) if replaces_pods else None
-        if replaces_pods and problem is None:
-            return result(job=job, source=SpecSource(generation, spec), is_update=True, accepted=accepted)
-        if problem is None or accepted is None:
-            return result(job=job, source=SpecSource(generation, spec), lacks_accepted_spec=problem is not None)
-        error = problem[1]
+        if not is_training or not list_outdated_fields(job):
+            return result(job=job, source=source)
+        problem = find_spec_problem(job)
+        if problem is None:
+            return result(job=job, source=source, is_update=True, accepted=accepted)
+        if accepted is None:
+            return result(job=job, source=source, lacks_accepted_spec=True)
+        _, error = problem
 
     if accepted is None:
         job = build_job(_apply_live_settings(PLACEHOLDER, body.get("spec")))
         job = replace(job, problems=((Reason.INVALID_SPEC, error),))
         return result(job=job, source=None, lacks_accepted_spec=status.next_incarnation > 0)
+
     job = build_job(_apply_live_settings(accepted.spec, body.get("spec")))
     if is_training:
         error = f"The last edit is not applied because the spec is invalid: {error}"
+    else:
+        job = replace(job, pod_error=error)
     problems = tuple(dict.fromkeys(((Reason.INVALID_SPEC, error), *job.problems)))
-    job = replace(job, problems=problems, pod_error=job.pod_error if is_training else error)
-    return result(job=job, source=accepted, accepted=accepted)
+    return result(job=replace(job, problems=problems), source=accepted, accepted=accepted)
 
 
 def _apply_live_settings(spec: JobSpec, raw_spec: Any) -> JobSpec:
@@ -153,46 +164,36 @@ def _apply_live_settings(spec: JobSpec, raw_spec: Any) -> JobSpec:
 
 
 def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, agent_image: str, spec: JobSpec) -> Job:
-    labels, annotations, metadata_error = limit_metadata(meta)
+    """Resolve the settings that have several sources, and collect all errors in the order in which they are reported."""
     namespace, name = str(meta["namespace"]), str(meta["name"])
-    problems: list[Problem] = [(Reason.INVALID_SPEC, metadata_error)] if metadata_error else []
+    labels, annotations, metadata_error = limit_metadata(meta)
+
     pod_errors = find_pod_errors(spec)
-    uses_trainer_image = not pod_errors and _uses_trainer_image(spec, default_image)
-    has_explicit_image = not pod_errors and bool(
-        spec.image or find_trainer_container(spec.pod_template or {}).get("image")
-    )
-    has_explicit_run = spec.checkpoint is not None and spec.checkpoint.run is not None
-    if spec.image is None and not pod_errors:
+    own_image, uses_trainer_image = None, False
+    if not pod_errors:
+        own_image = spec.image or find_trainer_container(spec.pod_template or {}).get("image")
+        uses_trainer_image = not own_image or own_image == default_image  # Another tag may be a user's own build.
         # The recorded image comes before the default, so that a chart upgrade does not mix images within a job.
-        if image := find_trainer_container(spec.pod_template or {}).get("image") or status.image or default_image:
+        if image := own_image or status.image or default_image:
             spec = spec.model_copy(update={"image": image})
         else:
             pod_errors.append(NO_IMAGE)
-    checkpoint, problem = _resolve_checkpoint(spec, annotations, namespace, name)
-    spec = spec.model_copy(update={"checkpoint": checkpoint})
-    problems += [problem] if problem else []
-    if (path := _find_s3_input(spec)) and (checkpoint is None or checkpoint.path is None):
-        message = f"access to {path} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
-        problems.append((Reason.INVALID_SPEC, message))
-    if checkpoint is not None and not path and _has_unused_s3_settings(checkpoint):
-        message = f"checkpoint.s3 and checkpoint.secretName have no effect with {checkpoint.path}; remove them"
-        problems.append((Reason.INVALID_SPEC, message))
-    problems += [(Reason.INVALID_SPEC, error) for error in find_setting_errors(spec)]
     pod_error = " | ".join(pod_errors)
-    if pod_error:
-        problems.append((Reason.INVALID_SPEC, pod_error))
-    elif problem := _check_device_count(spec):
-        problems.append(problem)
-    if not pod_error:
-        errors = find_scheduling_errors(spec.build_scheduler_request(labels, annotations))
-        problems += [(Reason.INVALID_SPEC, error) for error in errors]
-    avoid_nodes, problem = _parse_avoid_nodes(annotations)
-    problems += [problem] if problem else []
-    watchdog, problem = _resolve_watchdog(spec, labels)
-    problems += [problem] if problem else []
+
+    has_explicit_run = spec.checkpoint is not None and spec.checkpoint.run is not None
+    checkpoint, checkpoint_error = _resolve_checkpoint(spec.checkpoint, annotations, names.default_run(namespace, name))
+    spec = spec.model_copy(update={"checkpoint": checkpoint})
+    avoid_nodes, avoid_error = _parse_avoid_nodes(annotations)
+    watchdog, watchdog_error = _resolve_watchdog(spec, labels)
+
+    errors = [metadata_error, checkpoint_error, _find_s3_error(spec), *find_setting_errors(spec), pod_error]
+    if not pod_error:  # These checks read the pod template.
+        errors.append(_find_device_count_error(spec))
+        errors += find_scheduling_errors(spec.build_scheduler_request(labels, annotations))
+    errors += [avoid_error, watchdog_error]
     if spec.elastic is not None and not watchdog:
-        message = f'elastic has no effect without automatic restarts; add the label {names.LABEL_WATCHDOG}: "true"'
-        problems.append((Reason.INVALID_SPEC, message))
+        errors.append(f'elastic has no effect without automatic restarts; add the label {names.LABEL_WATCHDOG}: "true"')
+
     return Job(
         namespace=namespace,
         name=name,
@@ -205,7 +206,7 @@ def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, a
         agent_image=status.agent_image or agent_image,
         uses_trainer_image=uses_trainer_image,
         is_trainer_repository=uses_trainer_image or _get_repository(spec.image or "") == _get_repository(default_image),
-        has_explicit_image=has_explicit_image,
+        has_explicit_image=bool(own_image),
         has_explicit_run=has_explicit_run,
         labels=labels,
         owner=annotations.get(names.ANNOTATION_OWNER, "")[: names.MAX_REQUEST_CHARACTERS] or None,
@@ -215,15 +216,9 @@ def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, a
         restart_request=annotations.get(names.ANNOTATION_RESTART, "")[: names.MAX_REQUEST_CHARACTERS],
         scheduler_annotations={key: text for key, text in annotations.items() if key.startswith(ANNOTATION_PREFIXES)},
         deleting="deletionTimestamp" in meta,
-        problems=tuple(problems),
+        problems=tuple((Reason.INVALID_SPEC, error) for error in errors if error),
         pod_error=pod_error,
     )
-
-
-def _uses_trainer_image(spec: JobSpec, default_image: str) -> bool:
-    """Return whether a spec names no image, or exactly the default one. Another tag may be a user's own build."""
-    image = spec.image or find_trainer_container(spec.pod_template or {}).get("image")
-    return not image or image == default_image
 
 
 def _get_repository(image: str) -> str:
@@ -251,43 +246,32 @@ def _format_validation_error(error: ValidationError) -> str:
 
 
 def _resolve_checkpoint(
-    spec: JobSpec, annotations: Mapping[str, str], namespace: str, name: str
-) -> tuple[Checkpoint | None, Problem | None]:
+    checkpoint: Checkpoint | None, annotations: Mapping[str, str], default_run: str
+) -> tuple[Checkpoint | None, str | None]:
     """Apply the checkpoint path annotation and the default run name. Return the checkpoint settings and any error."""
-    key, path = names.ANNOTATION_CHECKPOINT_PATH, annotations.get(names.ANNOTATION_CHECKPOINT_PATH)
-    checkpoint = spec.checkpoint
-    problem: str | None = None
+    key = names.ANNOTATION_CHECKPOINT_PATH
+    path = annotations.get(key)
     if path is not None:
+        subject = f"annotation {key} is {path!r}"
         if not re.fullmatch(CHECKPOINT_URI_PATTERN, path):
-            problem = f"annotation {key} is {path!r}; use an S3 URL such as s3://my-bucket/deepseek-ckpts, or pvc://my-claim/dir"
-        elif checkpoint is not None and checkpoint.path not in (None, path):
-            problem = (
-                f"annotation {key} is {path!r} but spec.checkpoint.path is {checkpoint.path!r};"
-                " make them equal or remove one of the two"
-            )
-        else:
-            checkpoint = (checkpoint or Checkpoint()).model_copy(update={"path": path})
-    if problem is not None:
-        return checkpoint, (Reason.INVALID_SPEC, problem)
-    if checkpoint is not None and checkpoint.path is None and (unused := _list_store_settings(checkpoint)):
-        problem = (
-            f"spec.checkpoint.path is missing, so {', '.join(unused)} would have no effect; set it, or remove them"
-        )
-        return checkpoint, (Reason.INVALID_SPEC, problem)
-    if checkpoint is not None and checkpoint.run is None:
-        checkpoint = checkpoint.model_copy(update={"run": names.default_run(namespace, name)})
+            return checkpoint, f"{subject}; use an S3 URL such as s3://my-bucket/deepseek-ckpts, or pvc://my-claim/dir"
+        if checkpoint is not None and checkpoint.path not in (None, path):
+            remedy = "make them equal or remove one of the two"
+            return checkpoint, f"{subject} but spec.checkpoint.path is {checkpoint.path!r}; {remedy}"
+        checkpoint = (checkpoint or Checkpoint()).model_copy(update={"path": path})
+    if checkpoint is None:
+        return None, None
+    if checkpoint.path is None:
+        given = checkpoint.model_dump(include=STORE_FIELDS, by_alias=True, exclude_defaults=True)
+        if unused := ", ".join(f"checkpoint.{name}" for name in given):
+            error = f"spec.checkpoint.path is missing, so {unused} would have no effect; set it, or remove them"
+            return checkpoint, error
+    if checkpoint.run is None:
+        checkpoint = checkpoint.model_copy(update={"run": default_run})
     return checkpoint, None
 
 
-def _list_store_settings(checkpoint: Checkpoint) -> list[str]:
-    """Return the fields that the user has set and that apply only to a store."""
-    fields = {"run", "secret_name", "s3", "transfer_concurrency", "keep"}
-    return [
-        f"checkpoint.{name}" for name in checkpoint.model_dump(include=fields, by_alias=True, exclude_defaults=True)
-    ]
-
-
-def _check_device_count(spec: JobSpec) -> Problem | None:
+def _find_device_count_error(spec: JobSpec) -> str | None:
     """Return an error if the pod requests more devices than it has ranks, because the built-in trainer uses one per rank."""
     resource = spec.vendor.resource
     limits = find_trainer_container(spec.effective_template).get("resources", {}).get("limits", {})
@@ -295,16 +279,23 @@ def _check_device_count(spec: JobSpec) -> Problem | None:
     if spec.training is None or not count.isdecimal() or int(count) <= spec.ranks_per_node:
         return None
     field = "resources" if resource in ((spec.resources or {}).get("limits") or ()) else "podTemplate"
-    message = (
+    return (
         f"{field} requests {count} {resource} but ranksPerNode is {spec.ranks_per_node}, and each rank uses one"
         f" device; set ranksPerNode: {count} and remove {resource} from {field}"
     )
-    return Reason.INVALID_SPEC, message
 
 
-def _has_unused_s3_settings(checkpoint: Checkpoint) -> bool:
-    is_volume = (checkpoint.path or "").startswith(PVC_SCHEME)
-    return is_volume and (checkpoint.secret_name is not None or checkpoint.s3 != S3())
+def _find_s3_error(spec: JobSpec) -> str | None:
+    """Return an error if an input needs the S3 settings of a missing store, or if nothing uses these settings."""
+    checkpoint, url = spec.checkpoint, _find_s3_input(spec)
+    if checkpoint is None or checkpoint.path is None:
+        if url:
+            return f"access to {url} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
+        return None
+    has_s3_settings = checkpoint.secret_name is not None or checkpoint.s3 != S3()
+    if has_s3_settings and checkpoint.path.startswith(PVC_SCHEME) and not url:
+        return f"checkpoint.s3 and checkpoint.secretName have no effect with {checkpoint.path}; remove them"
+    return None
 
 
 def _find_s3_input(spec: JobSpec) -> str | None:
@@ -312,33 +303,32 @@ def _find_s3_input(spec: JobSpec) -> str | None:
     paths = [entry.rpartition(":")[0] for entry in spec.datasets or ()]
     if training := spec.training:
         paths += [*training.data.paths(), training.eval.path or "", training.model.pretrained or ""]
-        paths += [training.export.location] if training.export else []
+        if training.export:
+            paths.append(training.export.location)
     return next((path for path in paths if path.startswith("s3://")), None)
 
 
-def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], Problem | None]:
+def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], str | None]:
     """Parse the avoid-nodes annotation. Return its valid node names, and an error if any are invalid or there are too many."""
     nodes = names.parse_node_names(annotations.get(names.ANNOTATION_AVOID, ""))
     valid = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MAX_AVOIDED_NODES]
-    if len(valid) == len(nodes):
-        return nodes, None
-    invalid = next((name for name in nodes if name not in valid), "")
-    detail = f"contains the invalid node name {invalid[:80]!r}"
     if len(nodes) > MAX_AVOIDED_NODES:
         detail = f"lists {len(nodes)} nodes"
-    problem = f"annotation {names.ANNOTATION_AVOID} {detail}; list at most {MAX_AVOIDED_NODES} names, as in node7,node9"
-    return valid, (Reason.INVALID_SPEC, problem)
+    elif invalid := [name for name in nodes if name not in valid]:
+        detail = f"contains the invalid node name {invalid[0][:80]!r}"
+    else:
+        return valid, None
+    remedy = f"list at most {MAX_AVOIDED_NODES} names, as in node7,node9"
+    return valid, f"annotation {names.ANNOTATION_AVOID} {detail}; {remedy}"
 
 
-def _resolve_watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, Problem | None]:
+def _resolve_watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, str | None]:
     """Return whether automatic restarts are enabled, and any error. A "false" label overrides a spec.watchdog block."""
     label, has_block = labels.get(names.LABEL_WATCHDOG), spec.watchdog is not None
     if label is None:
         return has_block, None
     if label not in ("true", "false"):
-        problem = f'label {names.LABEL_WATCHDOG} is "{label}"; use "true" or "false"'
-        return has_block, (Reason.INVALID_SPEC, problem)
+        return has_block, f'label {names.LABEL_WATCHDOG} is "{label}"; use "true" or "false"'
     if label == "false" and has_block:
-        problem = f'label {names.LABEL_WATCHDOG} is "false" but spec.watchdog is set; remove one of the two'
-        return False, (Reason.INVALID_SPEC, problem)
+        return False, f'label {names.LABEL_WATCHDOG} is "false" but spec.watchdog is set; remove one of the two'
     return label == "true", None

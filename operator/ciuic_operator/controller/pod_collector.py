@@ -15,9 +15,11 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import wait_for_event
 from ciuic_operator.runtime.errors import Conflict, KubeError, LeaseLost, NotFound
 from ciuic_operator.runtime.kube.objects import PodRecord
 
@@ -51,19 +53,14 @@ def decide_removal(record: PodRecord, *, has_agent_exited: bool, is_node_lost: b
     return ON_LOST_NODE if pod.deleting and is_node_lost else None
 
 
+@dataclass(kw_only=True, eq=False)
 class PodCollector:
-    def __init__(
-        self,
-        *,
-        find_pod: Callable[[str], PodRecord | None],
-        is_node_lost: Callable[[str], bool],
-        delete_pod: Callable[[str, str, str, int | None], Awaitable[None]],
-        server_identity: str,
-    ) -> None:
-        self._find_pod = find_pod
-        self._is_node_lost = is_node_lost
-        self._delete_pod = delete_pod
-        self._server_identity = server_identity
+    find_pod: Callable[[str], PodRecord | None]
+    is_node_lost: Callable[[str], bool]
+    delete_pod: Callable[[str, str, str, int | None], Awaitable[None]]
+    server_identity: str
+
+    def __post_init__(self) -> None:
         self._exits: dict[str, int] = {}
         """For each pod whose agent has announced its exit, the restart count of its container at that time."""
         self._due: dict[str, tuple[float, Removal]] = {}
@@ -76,12 +73,12 @@ class PodCollector:
 
     def assess(self, uid: str) -> None:
         """Schedule or cancel the removal of a pod, after it or its node has changed."""
-        record, removal = self._find_pod(uid), None
+        record, removal = self.find_pod(uid), None
         if record is None:
             self._exits.pop(uid, None)
-        elif record.pod.server_identity == self._server_identity:
+        elif record.pod.server_identity == self.server_identity:
             has_exited = self._exits.get(uid) == record.pod.restarts
-            is_lost = record.pod.deleting and self._is_node_lost(record.pod.node or "")
+            is_lost = record.pod.deleting and self.is_node_lost(record.pod.node or "")
             removal = decide_removal(record, has_agent_exited=has_exited, is_node_lost=is_lost)
         if removal is None:
             self._due.pop(uid, None)
@@ -96,17 +93,15 @@ class PodCollector:
                 if uid in self._due and self._due[uid][0] <= time.monotonic():
                     await self._remove(uid)
             waits = [due_at - time.monotonic() for due_at, _ in self._due.values()]
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(waits, default=None)):
-                    await self._changed.wait()
+            await wait_for_event(self._changed, min(waits, default=None))
 
     async def _remove(self, uid: str) -> None:
-        record, (_, removal) = self._find_pod(uid), self._due.pop(uid)
+        record, (_, removal) = self.find_pod(uid), self._due.pop(uid)
         if record is None or record.pod.deletion_grace_seconds == 0:  # Only a finalizer keeps such a pod.
             return
         try:
             with suppress(NotFound, Conflict):
-                await self._delete_pod(record.namespace, record.pod.name, uid, removal.grace_seconds)
+                await self.delete_pod(record.namespace, record.pod.name, uid, removal.grace_seconds)
                 log.info("%s/%s: pod %s deleted: %s", record.namespace, record.job, record.pod.name, removal.cause)
         except (KubeError, LeaseLost) as error:
             self._errors.log(f"cannot delete a pod in {record.namespace}, retrying: {error}", key=record.namespace)

@@ -1,7 +1,7 @@
 """The reconciler runs one task per job, from the first time that the job is seen until it is deleted or has finished.
 
-Each pass has three steps. `observe` copies the caches and the agents' reports into an immutable World. The planner turns
-it into a Plan. `execute` writes the status, and only then sends directives and changes pods. The task then sleeps until
+Each pass has three steps. The observer copies the caches and the agents' reports into an immutable World. The planner turns
+it into a Plan. The executor writes the status, and only then sends directives and changes pods. The task then sleeps until
 something wakes it or the plan's `recheck_after` has passed.
 
 Invariants:
@@ -30,7 +30,7 @@ from typing import Any
 
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import spawn
+from ciuic_api.runtime.tasks import spawn, wait_for_event
 from ciuic_api.status.job import TERMINAL, JobStatus
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import seconds_since
@@ -76,7 +76,7 @@ class _Loop:
     """A spec change sets this event and ends the error backoff, because the change may have fixed the error."""
     urgent: asyncio.Event = field(default_factory=asyncio.Event)
     """This event is set if the next pass responds to a possible failure, and therefore runs before routine passes."""
-    task: asyncio.Task[None] | None = None
+    task: asyncio.Task[None] = field(init=False)
     pass_started_at: float | None = None
     """The current reconcile pass started at this time. It is None between passes."""
     last_reason: str = ""
@@ -134,39 +134,29 @@ class TurnQueue:
             asyncio.get_running_loop().call_soon(self._grant_routine_turns)
 
 
+@dataclass(kw_only=True, eq=False)
 class Reconciler:
-    def __init__(
-        self,
-        *,
-        jobs: JobCache,
-        observe: Observer,
-        plan: Callable[[World], Plan],
-        execute: Executor,
-        specs: AcceptedSpecs,
-        metrics: Metrics,
-        limits: TenantLimits,
-        read_job: Callable[[str, str], Awaitable[Mapping[str, Any]]],
-        forget: Callable[[str], None],
-        on_reconciled: Callable[[World, JobStatus], None] = lambda world, status: None,
-        on_retired: Callable[[str], None] = lambda uid: None,
-        reload: Callable[[str], None] = lambda uid: None,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._jobs = jobs
-        self._observe = observe
-        self._plan = plan
-        self._execute = execute
-        self._specs = specs
-        self._metrics = metrics
-        self._limits = limits
-        self._read_job = read_job
-        self._forget = forget
-        """This callback receives the UID of each deleted job."""
-        self._on_reconciled = on_reconciled
-        self._on_retired = on_retired
-        self._reload = reload
+    """Starts, wakes and ends the reconcile loop of each job."""
+
+    jobs: JobCache
+    observer: Observer
+    plan: Callable[[World], Plan]
+    executor: Executor
+    specs: AcceptedSpecs
+    metrics: Metrics
+    limits: TenantLimits
+    read_job: Callable[[str, str], Awaitable[Mapping[str, Any]]]
+    forget: Callable[[str], None]
+    """This callback receives the UID of each deleted job."""
+    on_reconciled: Callable[[World, JobStatus], None] = lambda world, status: None
+    """This callback receives the world and the resulting status of each successful pass."""
+    on_retired: Callable[[str], None] = lambda uid: None
+    reload: Callable[[str], None] = lambda uid: None
+    """This callback has a retired job read again, which starts a new loop for it."""
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
         self._expiry_timers: dict[str, asyncio.TimerHandle] = {}
-        self._clock = clock
         self._loops: dict[str, _Loop] = {}
         self._turns = TurnQueue()
         self._stopping = False
@@ -174,15 +164,18 @@ class Reconciler:
     # ---- notifications
 
     def on_job_updated(self, body: Mapping[str, Any]) -> None:
-        """Cache a job that was listed, added or modified, and start or wake its reconcile loop."""
-        updated = self._jobs.update(body)
+        """Cache a job that was listed, added or modified, and start or wake its reconcile loop.
+
+        The intake calls this for each new version of a job. For a new job, it starts the task that runs `_run_loop`.
+        """
+        updated = self.jobs.update(body)
         uid = str(body["metadata"]["uid"])
         generation = int(body["metadata"].get("generation", 0))
         loop = self._loops.get(uid)
-        if loop is None and self._jobs.get(uid) is not None:
+        if loop is None and self.jobs.get(uid) is not None:
             self._cancel_expiry(uid)
-            loop = self._loops[uid] = _Loop(uid, self._limits[body["metadata"]["namespace"]], generation)
-            loop.task = spawn(self._run(loop), name=f"job {uid}")
+            loop = self._loops[uid] = _Loop(uid, self.limits[body["metadata"]["namespace"]], generation)
+            loop.task = spawn(self._run_loop(loop), name=f"job {uid}")
         elif loop is not None and updated:
             self.wake(uid)
             if loop.generation != generation:
@@ -193,25 +186,25 @@ class Reconciler:
         """Stop reconciling a deleted job. Kubernetes garbage collection deletes its pods."""
         loop = self._loops.pop(uid, None)
         if loop is None:
-            if uid in self._jobs.finished:
+            if uid in self.jobs.finished:
                 self._cancel_expiry(uid)
-                self._forget(uid)
-            self._jobs.remove(uid)  # The watch may have delivered a version that was never parsed.
+                self.forget(uid)
+            self.jobs.remove(uid)  # The watch may have delivered a version that was never parsed.
             return
-        parsed = self._jobs.get(uid)
+        parsed = self.jobs.get(uid)
         if parsed is not None:
             log.info("%s/%s: the job was deleted", parsed.job.namespace, parsed.job.name)
-        self._jobs.remove(uid)
-        self._specs.forget(uid)
-        self._forget(uid)
-        if loop.task is not None and loop.task is not asyncio.current_task():
+        self.jobs.remove(uid)
+        self.specs.forget(uid)
+        self.forget(uid)
+        if loop.task is not asyncio.current_task():
             loop.task.cancel()
 
     def wake(self, uid: str, urgent: bool = True) -> None:
         """Request a reconcile of a job. Unless it is urgent, it queues behind the routine passes of other jobs."""
         loop = self._loops.get(uid)
         if loop is None:
-            self._reload(uid)
+            self.reload(uid)
             return
         loop.woken.set()
         if urgent:
@@ -220,17 +213,16 @@ class Reconciler:
 
     def find_stuck_jobs(self, seconds: float) -> list[str]:
         """Return the UIDs of jobs whose reconcile loop has exited or has spent more than `seconds` in one pass."""
-        now = self._clock()
+        now = self.clock()
         return [
             loop.uid
             for loop in self._loops.values()
-            if (loop.task is not None and loop.task.done())
-            or (loop.pass_started_at is not None and now - loop.pass_started_at > seconds)
+            if loop.task.done() or (loop.pass_started_at is not None and now - loop.pass_started_at > seconds)
         ]
 
     def list_unmanaged_jobs(self) -> list[Job]:
         """Return the jobs that cannot be planned, including those whose status cannot be written to say so."""
-        jobs = (self._jobs.find_job(loop.uid) for loop in self._loops.values() if loop.is_unmanaged)
+        jobs = (self.jobs.find_job(loop.uid) for loop in self._loops.values() if loop.is_unmanaged)
         return [job for job in jobs if job is not None]
 
     async def stop(self, seconds: float) -> None:
@@ -238,66 +230,59 @@ class Reconciler:
         self._stopping = True
         for uid in list(self._expiry_timers):
             self._cancel_expiry(uid)
-        busy = [
-            loop.task for loop in self._loops.values() if loop.task is not None and loop.pass_started_at is not None
-        ]
+        busy = []
         for loop in self._loops.values():
-            if loop.task is not None and loop.pass_started_at is None:
+            if loop.pass_started_at is None:
                 loop.task.cancel()
+            else:
+                busy.append(loop.task)
         if busy:
             await asyncio.wait(busy, timeout=seconds)
-        tasks = [loop.task for loop in self._loops.values() if loop.task is not None]
+        tasks = [loop.task for loop in self._loops.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     # ---- the loop
 
-    async def _run(self, loop: _Loop) -> None:
+    async def _run_loop(self, loop: _Loop) -> None:
+        """Run the passes of one job until it is deleted or retired, or the operator stops."""
         while True:
             if not loop.urgent.is_set():
                 await self._turns.wait(loop.uid)
             await loop.limits.planning_milliseconds.wait()
+
+            # Anything that happens from here on causes another pass.
             loop.urgent.clear()
             loop.woken.clear()
             loop.edited.clear()
             loop.idle_seconds = 0.0
-            loop.pass_started_at = self._clock()
-            wait = await self._try_reconcile(loop)
+            loop.pass_started_at = self.clock()
+            wait = await self._try_pass(loop)
             loop.pass_started_at = None
             if wait is None or self._stopping:
                 return
+
+            linger_seconds = RETIRE_AFTER_SECONDS if loop.has_been_active else 0.0
             if isinstance(wait, _Backoff):
-                await _wait_for_event(loop.edited, wait.min_seconds)
-                await _wait_for_event(loop.urgent, wait.seconds - wait.min_seconds)
-            elif loop.idle_seconds > (linger_seconds := RETIRE_AFTER_SECONDS if loop.has_been_active else 0.0):
-                await _wait_for_event(loop.woken, linger_seconds)
+                await wait_for_event(loop.edited, wait.min_seconds)
+                await wait_for_event(loop.urgent, wait.seconds - wait.min_seconds)
+            elif loop.idle_seconds > linger_seconds:
+                await wait_for_event(loop.woken, linger_seconds)
                 if not loop.woken.is_set():
                     self._retire(loop.uid, loop.idle_seconds - linger_seconds)
                     return
             elif wait > 0:
-                await _wait_for_event(loop.woken, wait)
+                await wait_for_event(loop.woken, wait)
 
-    def _retire(self, uid: str, idle_seconds: float) -> None:
-        del self._loops[uid]
-        self._specs.forget(uid)
-        self._on_retired(uid)
-        self._jobs.retire(uid)
-        if math.isfinite(idle_seconds):
-            self._expiry_timers[uid] = asyncio.get_running_loop().call_later(idle_seconds, self._reload, uid)
-
-    def _cancel_expiry(self, uid: str) -> None:
-        if (timer := self._expiry_timers.pop(uid, None)) is not None:
-            timer.cancel()
-
-    async def _try_reconcile(self, loop: _Loop) -> float | _Backoff | None:
+    async def _try_pass(self, loop: _Loop) -> float | _Backoff | None:
         """Run one reconcile pass. Return how long to wait for the next one, or None if the job is gone."""
         try:
             async with asyncio.timeout(PASS_TIMEOUT_SECONDS):
                 try:
-                    wait = await self._reconcile(loop)
+                    wait = await self._run_pass(loop)
                 except Conflict as conflict:
-                    self._metrics.record_conflict()
+                    self.metrics.record_conflict()
                     log.debug("%s: %s", loop.uid, conflict)
                     return await self._refresh(loop)
         except LeaseLost:
@@ -308,18 +293,19 @@ class Reconciler:
         loop.errors.reset()
         return wait
 
-    async def _reconcile(self, loop: _Loop) -> float | None:
-        await self._specs.assign_class(loop.uid)
-        await self._specs.load(loop.uid)
+    async def _run_pass(self, loop: _Loop) -> float | None:
+        """Complete the job's spec and reconcile it. If that keeps failing because of a bug, report the job as unmanaged."""
+        await self.specs.assign_class(loop.uid)
+        await self.specs.load(loop.uid)
         try:
-            wait = await self._manage(loop)
+            wait = await self._reconcile(loop)
         except (KubeError, LeaseLost):
             raise
         except Exception as error:
             loop.bugs += 1
             if loop.bugs >= UNMANAGED_AFTER_FAILURES:
                 loop.is_unmanaged = True
-                if (observation := await self._observe.observe_resources(loop.uid)) is not None:
+                if (observation := await self.observer.observe_resources(loop.uid)) is not None:
                     # The error's text can change in each pass, and can contain data of the operator.
                     cause = f"its reconciliation keeps failing with {type(error).__name__}"
                     await self._report_unmanaged(loop, observation, cause)
@@ -327,56 +313,82 @@ class Reconciler:
         loop.bugs = 0
         return wait
 
+    async def _reconcile(self, loop: _Loop) -> float | None:
+        """Observe the job, plan, and execute the plan. Return the seconds until the next pass, or None if the job is gone.
+
+        This is the body of every pass. It raises Conflict if the job has changed since it was observed.
+        """
+        observation = await self.observer.observe(loop.uid)
+        if observation is None:
+            return None
+        world, parsed = observation.world, observation.parsed
+        # The warning costs a status write, which for a huge invalid job would load the API server.
+        if loop.limits.is_slowed and world.pods:
+            world = replace(world, is_slowed=True)
+        if cause := parsed.explain_unmanaged(has_pods=bool(world.pods)):
+            return await self._report_unmanaged(loop, replace(observation, world=world), cause)
+        if not await self.specs.check_update(parsed):
+            return 0.0  # The next pass sees the edit as invalid.
+
+        with _count_planning(loop):
+            plan = self.plan(world)
+        self._log_plan(loop, world, plan)
+
+        plan = await self.specs.save(parsed, plan)
+        wait = await self.executor.execute(world, parsed.version, plan)
+
+        loop.is_unmanaged = False
+        loop.has_been_active |= world.job.status.state not in TERMINAL
+        stored = self.jobs.find_job(loop.uid)
+        if wait >= MIN_RETIRED_SECONDS and stored is not None and stored.status == plan.status:
+            loop.idle_seconds = _measure_idle_seconds(world, plan)
+        with _count_planning(loop):
+            self.on_reconciled(world, plan.status)
+        await asyncio.sleep(0)  # Back-to-back passes must let other tasks run.
+        if plan.status.class_error:  # Classes are not watched.
+            return min(wait, CLASS_RETRY_SECONDS)
+        return wait
+
+    def _log_plan(self, loop: _Loop, world: World, plan: Plan) -> None:
+        """Count a plan, and log it if its reason is new."""
+        reason, status = str(plan.reason), plan.status
+        self.metrics.record_reconcile(reason)
+        has_finished_before_startup = (
+            not loop.has_been_active and status.state in TERMINAL and status == world.job.status
+        )
+        if loop.last_reason != reason and not has_finished_before_startup:
+            loop.last_reason = reason
+            log.info("%s: %s (attempt %d): %s", self._name(loop.uid), reason, status.attempt, plan.message)
+
+    def _retire(self, uid: str, idle_seconds: float) -> None:
+        del self._loops[uid]
+        self.specs.forget(uid)
+        self.on_retired(uid)
+        self.jobs.retire(uid)
+        if math.isfinite(idle_seconds):
+            self._expiry_timers[uid] = asyncio.get_running_loop().call_later(idle_seconds, self.reload, uid)
+
+    def _cancel_expiry(self, uid: str) -> None:
+        if (timer := self._expiry_timers.pop(uid, None)) is not None:
+            timer.cancel()
+
+    # ---- failed passes
+
     async def _report_unmanaged(self, loop: _Loop, observation: Observation, cause: str) -> float:
         loop.is_unmanaged = True
         if loop.last_reason != cause:
             loop.last_reason = cause
             log.warning("%s: cannot manage the job: %s", self._name(loop.uid), cause)
         world = observation.world
-        return await self._execute(world, observation.parsed.version, plan_unmanaged(world, cause))
-
-    async def _manage(self, loop: _Loop) -> float | None:
-        observation = await self._observe(loop.uid)
-        if observation is None:
-            return None
-        # The warning costs a status write, which for a huge invalid job would load the API server.
-        if loop.limits.is_slowed and observation.world.pods:
-            observation = replace(observation, world=replace(observation.world, is_slowed=True))
-        if cause := observation.parsed.explain_unmanaged(has_pods=bool(observation.world.pods)):
-            return await self._report_unmanaged(loop, observation, cause)
-        if not await self._specs.check_update(observation.parsed):
-            return 0.0
-        with _count_planning(loop):
-            plan = self._plan(observation.world)
-        self._metrics.record_reconcile(str(plan.reason))
-        is_history = (
-            not loop.has_been_active and plan.status.state in TERMINAL and plan.status == observation.world.job.status
-        )
-        if loop.last_reason != str(plan.reason) and not is_history:
-            loop.last_reason = str(plan.reason)
-            attempt = plan.status.attempt
-            log.info("%s: %s (attempt %d): %s", self._name(loop.uid), plan.reason, attempt, plan.message)
-        plan = await self._specs.save(observation.parsed, plan)
-        wait = await self._execute(observation.world, observation.parsed.version, plan)
-        loop.is_unmanaged = False
-        loop.has_been_active |= observation.world.job.status.state not in TERMINAL
-        stored = self._jobs.find_job(loop.uid)
-        if wait >= MIN_RETIRED_SECONDS and stored is not None and stored.status == plan.status:
-            loop.idle_seconds = _measure_idle_seconds(observation.world, plan)
-        with _count_planning(loop):
-            self._on_reconciled(observation.world, plan.status)
-        await asyncio.sleep(0)  # Back-to-back passes must let other tasks run.
-        if plan.status.class_error:  # Classes are not watched.
-            return min(wait, CLASS_RETRY_SECONDS)
-        return wait
+        return await self.executor.execute(world, observation.parsed.version, plan_unmanaged(world, cause))
 
     async def _refresh(self, loop: _Loop) -> float | _Backoff | None:
         """Fetch the job again after a write conflict. Return the retry delay in seconds, or None if it was deleted."""
-        parsed = self._jobs.get(loop.uid)
+        parsed = self.jobs.get(loop.uid)
         if parsed is None:
             return None
         try:
-            body = await self._read_job(parsed.job.namespace, parsed.job.name)
+            body = await self.read_job(parsed.job.namespace, parsed.job.name)
         except NotFound:
             self.on_job_deleted(loop.uid)
             return None
@@ -386,32 +398,28 @@ class Reconciler:
             self.on_job_deleted(loop.uid)
             self.on_job_updated(body)
             return None
-        self._jobs.update(body)
+        self.jobs.update(body)
         loop.failures += 1
-        return 0.0 if loop.failures <= IMMEDIATE_CONFLICT_RETRIES else self._backoff(loop)
+        return 0.0 if loop.failures <= IMMEDIATE_CONFLICT_RETRIES else backoff_seconds(loop.failures, *BACKOFF_SECONDS)
 
     def _record_failure(self, loop: _Loop, error: Exception) -> _Backoff:
-        self._metrics.record_error(error)
+        self.metrics.record_error(error)
         loop.failures += 1
         message = f"{self._name(loop.uid)}: reconcile failed, retrying: {type(error).__name__}: {error}"
         loop.errors.log(message, bug=None if isinstance(error, KubeError) else error)
         requested_seconds = error.retry_after if isinstance(error, Unavailable) else 0.0
-        seconds = max(self._backoff(loop), requested_seconds)
+        seconds = max(backoff_seconds(loop.failures, *BACKOFF_SECONDS), requested_seconds)
         return _Backoff(seconds, min_seconds=min(seconds, max(MIN_RETRY_SECONDS, requested_seconds)))
 
-    @staticmethod
-    def _backoff(loop: _Loop) -> float:
-        return backoff_seconds(loop.failures, *BACKOFF_SECONDS)
-
     def _name(self, uid: str) -> str:
-        parsed = self._jobs.get(uid)
+        parsed = self.jobs.get(uid)
         return uid if parsed is None else f"{parsed.job.namespace}/{parsed.job.name}"
 
 
 def _measure_idle_seconds(world: World, plan: Plan) -> float:
     """Return the time until the TTL of a finished job if nothing else is left to do, and otherwise 0."""
     job = world.job
-    if not {job.status.state, plan.status.state} <= {*TERMINAL} or plan.actions:
+    if job.status.state not in TERMINAL or plan.status.state not in TERMINAL or plan.actions:
         return 0.0
     if not all(pod.has_terminated for pod in world.pods):
         return 0.0
@@ -426,11 +434,3 @@ def _count_planning(loop: _Loop) -> Iterator[None]:
         yield
     finally:
         loop.limits.count_planning(1000 * (time.perf_counter() - started_at))
-
-
-async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:
-    try:
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    except TimeoutError:
-        pass

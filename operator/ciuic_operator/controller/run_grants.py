@@ -29,12 +29,8 @@ class RunGrants:
         location = locate_run(job)
         for other in self._list_jobs():
             has_grant = other.status.attempt > 0 or other.uid in self._pending
-            if (
-                has_grant
-                and other.uid != job.uid
-                and other.namespace == job.namespace
-                and locate_run(other) == location
-            ):
+            is_neighbor = other.namespace == job.namespace and other.uid != job.uid
+            if has_grant and is_neighbor and locate_run(other) == location:
                 return other.name
         for finished in self._finished:
             if location is not None and (finished.namespace, finished.run) == (job.namespace, location):

@@ -130,32 +130,26 @@ class GroupCache:
 
     async def _watch(self, version: str, idle_timeout_seconds: float) -> AsyncGenerator[bytes]:
         try:
-            async with contextlib.aclosing(
-                self._kube.watch(self._resource, version, idle_timeout_seconds, self._namespace)
-            ) as lines:
+            lines = self._kube.watch(self._resource, version, idle_timeout_seconds, self._namespace)
+            async with contextlib.aclosing(lines):
                 async for line in lines:
                     yield line
         except (NotFound, Forbidden) as error:
             raise Gone(str(error)) from error  # The next list records the error.
 
 
+@dataclass(kw_only=True, eq=False)
 class GroupController:
-    def __init__(
-        self,
-        *,
-        kube: Kube,
-        render: Callable[[Job, int, int], PodBody],
-        wake: Callable[[str], None],
-        now: Callable[[], datetime],
-        has_job: Callable[[str, str], bool] = lambda namespace, uid: True,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._kube = kube
-        self._render = render
-        self._wake = wake
-        self._now = now
-        self._has_job = has_job
-        self._clock = clock
+    """Observes and changes the groups of all jobs, and makes new pods members of them."""
+
+    kube: Kube
+    render: Callable[[Job, int, int], PodBody]
+    wake: Callable[[str], None]
+    now: Callable[[], datetime]
+    has_job: Callable[[str, str], bool] = lambda namespace, uid: True
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
         self._caches: dict[tuple[AnyScheduler, str], GroupCache] = {}
         self._write_errors: dict[tuple[str, AnyScheduler], tuple[str, float]] = {}
         """The message and time of the last failed change, by job UID and scheduler."""
@@ -177,9 +171,9 @@ class GroupController:
 
     def _get_cache(self, job: Job, scheduler: AnyScheduler) -> GroupCache:
         """Return the cache that holds a job's group, starting its watch if necessary."""
-        namespace = job.namespace if job.namespace in self._kube.namespaces else ALL_NAMESPACES
+        namespace = job.namespace if job.namespace in self.kube.namespaces else ALL_NAMESPACES
         if (scheduler, namespace) not in self._caches:
-            self._caches[scheduler, namespace] = GroupCache(scheduler, self._kube, self._wake, namespace, self._has_job)
+            self._caches[scheduler, namespace] = GroupCache(scheduler, self.kube, self.wake, namespace, self.has_job)
         return self._caches[scheduler, namespace]
 
     def forget(self, job_uid: str) -> None:
@@ -218,18 +212,22 @@ class GroupController:
         """Change a group, or remember why that failed."""
         key = job.uid, action.scheduler
         last_message, failed_at = self._write_errors.get(key, (None, -RETRY_SECONDS))
-        if self._clock() - failed_at < RETRY_SECONDS:
+        if self.clock() - failed_at < RETRY_SECONDS:
             return
         try:
             await self._change(job, action)
         except Conflict:
             return  # The watch delivers the newer version.
         except (KubeError, ArithmeticError, ValueError) as error:
-            message = (error.server_message if isinstance(error, KubeError) else "") or str(error)
-            self._write_errors[key] = message, self._clock()
+            message = str(error)
+            if isinstance(error, KubeError) and error.server_message:
+                message = error.server_message
+            self._write_errors[key] = message, self.clock()
             if message != last_message:
-                log.warning("%s/%s: cannot change its group in %s: %s", job.namespace, job.name, key[1], message)
-                self._wake(job.uid)
+                log.warning(
+                    "%s/%s: cannot change its group in %s: %s", job.namespace, job.name, action.scheduler, message
+                )
+                self.wake(job.uid)
         else:
             self._write_errors.pop(key, None)
 
@@ -238,7 +236,7 @@ class GroupController:
         resource, record = scheduler.resource, cache.find(job)
         if action.operation is GroupOperation.CREATE:
             body = await self._build_group(job, scheduler)
-            response = await self._kube.create_group(resource, job.namespace, body)
+            response = await self.kube.create_group(resource, job.namespace, body)
             requested = scheduler.read_group(body, name="", settings="")
             if (created := parse_group(scheduler, response)).group.demand != requested.demand:
                 cache.store.update_from_response(created)
@@ -250,20 +248,20 @@ class GroupController:
             return
         elif action.operation is GroupOperation.DELETE:
             with contextlib.suppress(NotFound):
-                await self._kube.delete_group(resource, job.namespace, record.group.name, record.uid)
+                await self.kube.delete_group(resource, job.namespace, record.group.name, record.uid)
             cache.store.remove(record.uid)
             return
         else:
             # Quota must be released even if an invalid edit keeps the job's pods from being built.
-            pod = self._render(job, 0, 0) if action.operation is GroupOperation.RESIZE else {}
+            pod = self.render(job, 0, 0) if action.operation is GroupOperation.RESIZE else {}
             context = self._build_context(job, scheduler, pod, self._list)
             patch = await scheduler.build_patch(context, record.group, action.operation)
-            response = await self._kube.patch_group(resource, job.namespace, record.group.name, record.version, patch)
+            response = await self.kube.patch_group(resource, job.namespace, record.group.name, record.version, patch)
         cache.store.update_from_response(parse_group(scheduler, response))
 
     async def _build_group(self, job: Job, scheduler: AnyScheduler) -> JsonObject:
         # Exclusions after failures expire, so they must not become part of a group that cannot be changed.
-        pod = self._render(replace(job, status=job.status.model_copy(update={"excluded_nodes": ()})), 0, 0)
+        pod = self.render(replace(job, status=job.status.model_copy(update={"excluded_nodes": ()})), 0, 0)
         context = self._build_context(job, scheduler, pod, self._list)
         metadata = {
             "name": context.group_name,
@@ -284,17 +282,17 @@ class GroupController:
             pod=pod,
             has_succeeded=job.status.state is State.COMPLETE,
             job_message=job.status.message,
-            now=self._now(),
+            now=self.now(),
             list_objects=list_objects,
         )
 
     async def _list_cached(self, resource: Resource) -> list[JsonObject]:
-        if resource not in self._lists or self._clock() - self._lists[resource][1] > LIST_CACHE_SECONDS:
-            self._lists[resource] = await self._list(resource), self._clock()
+        if resource not in self._lists or self.clock() - self._lists[resource][1] > LIST_CACHE_SECONDS:
+            self._lists[resource] = await self._list(resource), self.clock()
         return self._lists[resource][0]
 
     async def _list(self, resource: Resource) -> list[JsonObject]:
         try:
-            return [msgspec.json.decode(raw) async for page in self._kube.pages(resource) for raw in page.items or ()]
+            return [msgspec.json.decode(raw) async for page in self.kube.pages(resource) for raw in page.items or ()]
         except NotFound:
             return []

@@ -19,20 +19,9 @@ Json = dict[str, Any]
 
 UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 STATUS_FIELDS = frozenset(field.alias for field in JobStatus.model_fields.values())
-ESSENTIAL_STATUS_FIELDS = frozenset(
-    (
-        *("state", "attempt", "ranksStarted", "nextIncarnation", "nodes", "launchMode", "schedulers", "revision"),
-        *(
-            "lastCheckpoint",
-            "lastCommitted",
-            "restored",
-            "quarantined",
-            "parent",
-            "lineage",
-            "rollback",
-            "loadFallback",
-        ),
-    )
+ESSENTIAL_STATUS_FIELDS = (
+    *("state", "attempt", "ranksStarted", "nextIncarnation", "nodes", "launchMode", "schedulers", "revision"),
+    *("lastCheckpoint", "lastCommitted", "restored", "quarantined", "parent", "lineage", "rollback", "loadFallback"),
 )
 """Treating one of these fields as absent could reuse a number, restart the job or lose its progress."""
 IDENTITY_FIELDS = ("type", "attempt", "at", "since", "node", "slot")
@@ -116,12 +105,10 @@ def _restore_groups(stored: Json, readable: Json) -> Json:
 def _merge(stored: Any, before: Any, after: Any) -> Any:
     """Apply the change from `before` to `after` to `stored`, of which `before` is the known part."""
     if isinstance(stored, dict) and isinstance(before, dict) and isinstance(after, dict):
-        unknown = {key: value for key, value in stored.items() if key not in before}
-        known = {
-            key: _merge(stored[key], before[key], value) if key in stored and key in before else value
-            for key, value in after.items()
-        }
-        return unknown | known
+        merged = {key: value for key, value in stored.items() if key not in before} | after
+        for key in after.keys() & before.keys() & stored.keys():
+            merged[key] = _merge(stored[key], before[key], after[key])
+        return merged
     if before == after:
         return stored
     if isinstance(stored, list) and isinstance(before, list) and isinstance(after, list) and len(stored) == len(before):
@@ -138,10 +125,13 @@ def _merge_lists(stored: list[Any], before: list[Any], after: list[Any]) -> list
         matches = positions.get(_identify(entry), [])
         if len(matches) > 1:
             matches = [position for position in matches if before[position] == entry]
-        merged.append(_merge(stored[matches[0]], before[matches[0]], entry) if matches else entry)
+        if matches:
+            entry = _merge(stored[matches[0]], before[matches[0]], entry)
+        merged.append(entry)
     return merged
 
 
 def _identify(entry: Any) -> str:
-    identity = [entry[name] for name in IDENTITY_FIELDS if name in entry] if isinstance(entry, dict) else None
-    return repr(identity or entry)
+    if not isinstance(entry, dict):
+        return repr(entry)
+    return repr([entry[name] for name in IDENTITY_FIELDS if name in entry] or entry)

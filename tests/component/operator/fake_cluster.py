@@ -1,7 +1,7 @@
 """Fakes for the executor's dependencies that record every call."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -55,7 +55,7 @@ class Cluster(Kube):
 
         self.sender = EventRecorder(self.create_event, lambda: NOW, lambda: self.now)
 
-    def execute(self) -> Executor:
+    def execute(self) -> Callable[[World, str, Plan], Coroutine[Any, Any, float]]:
         executor = Executor(
             kube=self,
             jobs=self.jobs,
@@ -70,7 +70,7 @@ class Cluster(Kube):
             clock=lambda: self.now,
         )
         self.now += 100  # the process has been running for a while
-        return executor
+        return executor.execute
 
     def _do(self, what: str, call: str) -> None:
         if call in self.failing:

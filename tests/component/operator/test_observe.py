@@ -12,6 +12,8 @@ from ciuic_api.names import NO_SLOT
 from ciuic_api.wire.messages import AgentState, GpuFault, Owner, Report, RunState, StoreState
 from ciuic_operator.controller.claims import ClaimCache
 from ciuic_operator.controller.job_cache import JobCache
+from ciuic_operator.controller.move_permits import MovePermits
+from ciuic_operator.controller.node_health import NodeHealth
 from ciuic_operator.controller.observe import (
     EVENT_POLL_SECONDS,
     OWNER_TTL_SECONDS,
@@ -55,7 +57,7 @@ class Sources:
         self.jobs.update(self.body)
         self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
         self.nodes: Store[NodeRecord] = Store({"name": lambda r: r.node.name}, lambda before, after: None)
-        self.observe = Observer(
+        self.observer = Observer(
             jobs=self.jobs,
             pods=self.pods,
             nodes=self.nodes,
@@ -66,6 +68,8 @@ class Sources:
             pod_events=self.pod_events,
             schedulers=AsyncMock(return_value={}),
             claims=ClaimCache(AsyncMock()),
+            node_health=NodeHealth(self.nodes, Store({"node": lambda r: r.node}, lambda before, after: None)),
+            move_permits=MovePermits(),
             creation_errors=self.creation_errors,
             cluster="here",
             receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),
@@ -101,7 +105,7 @@ class Sources:
         self.agents[uid] = Agent(pod_uid=uid, report=report, connected=True, heartbeat_age_seconds=0.5)
 
     async def collect(self) -> Observation:
-        observation = await self.observe("u")
+        observation = await self.observer.observe("u")
         assert observation is not None
         return observation
 
@@ -126,7 +130,7 @@ async def test_world_contains_the_pods_agents_and_nodes_of_the_job() -> None:
     assert set(world.nodes) == {"n1"}
     assert world.now == NOW and world.cluster == "here" and world.server_uptime_seconds == 12.0
     assert world.owner_alive is None and world.foreign_pods == () and world.pod_rejection == ""
-    assert await sources.observe("missing") is None
+    assert await sources.observer.observe("missing") is None
 
 
 async def test_terminating_excluded_node_is_still_observed() -> None:

@@ -53,12 +53,12 @@ class Harness:
     now: float = 0.0
 
     def __post_init__(self) -> None:
-        observer = AsyncMock(side_effect=self.observe, observe_resources=self.observe)
+        observer = AsyncMock(observe=self.observe, observe_resources=self.observe)
         self.reconciler = Reconciler(
             jobs=self.jobs,
-            observe=observer,
+            observer=observer,
             plan=self.plan,
-            execute=cast(Executor, self.execute),
+            executor=cast(Executor, self),
             specs=AcceptedSpecs(
                 AsyncMock(list_classes=AsyncMock(return_value=[])), self.jobs, AsyncMock(return_value=None)
             ),

@@ -12,6 +12,7 @@ from pathlib import Path
 import aiohttp
 
 from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import wait_for_event
 from ciuic_operator.model.receivers import Receiver
 from ciuic_operator.outputs.alerts.formats.http import DeliveryResult, DeliveryStatus, Request, Response
 from ciuic_operator.outputs.metrics import Metrics
@@ -57,11 +58,9 @@ class AlertSender:
             self._wakeup.clear()
             wait = self._queue.due_in(time.monotonic())
             if wait is None or wait > 0:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait):
-                        await self._wakeup.wait()
-                continue
-            await self.deliver(session)
+                await wait_for_event(self._wakeup, wait)
+            else:
+                await self.deliver(session)
 
     async def deliver(self, session: aiohttp.ClientSession, *, last: bool = False) -> None:
         """Send the next batch of alerts as one message. With `last`, include the alerts that are not due yet."""

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from datetime import datetime
 
 from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.runtime.tasks import wait_for_event
 from ciuic_api.status.job import JobStatus
 from ciuic_api.verdicts import (
     NODE_RECORD_KIND,
@@ -65,8 +66,7 @@ class VerdictPublisher:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(MIN_INTERVAL_SECONDS)
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._has_findings.wait(), POLL_SECONDS - MIN_INTERVAL_SECONDS)
+            await wait_for_event(self._has_findings, POLL_SECONDS - MIN_INTERVAL_SECONDS)
             self._has_findings.clear()
             await self.synchronize()
 
