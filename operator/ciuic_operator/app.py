@@ -5,7 +5,9 @@ import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
+from ciuic_api.names import Resource
 from ciuic_api.status.job import JobStatus
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
 from ciuic_operator.controller.claims import ClaimCache
@@ -32,9 +34,9 @@ from ciuic_operator.runtime.agent_server.auth import Authenticator, Claim
 from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
 from ciuic_operator.runtime.agent_server.server import AgentServer
 from ciuic_operator.runtime.clock import SteadyClock, system_time
-from ciuic_operator.runtime.kube.client import CONFIG_MAPS, NODES, PODS, JobKey, Kube, Page
+from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, CONFIG_MAPS, NODES, PODS, JobKey, Kube, Page
 from ciuic_operator.runtime.kube.events import EventRecorder
-from ciuic_operator.runtime.kube.informer import Store, Watch
+from ciuic_operator.runtime.kube.informer import R, Store, Watch
 from ciuic_operator.runtime.kube.objects import (
     ASCEND_NAMESPACE,
     POD_INDEXES,
@@ -63,7 +65,7 @@ class Components:
     events: EventRecorder
     recorder: Recorder
     verdicts: VerdictPublisher
-    watches: tuple[Watch[PodRecord] | Watch[NodeRecord] | Watch[AscendRecord], ...]
+    watches: list[Watch[Any]]
     list_pods: Callable[[], list[PodRecord]]
     """Returns the pods whose agents connect to this operator."""
     list_active_jobs: Callable[[], set[JobKey]]
@@ -81,6 +83,11 @@ def build_components(
     rotator: CertificateRotator,
 ) -> Components:
     """Create and connect all components. Callbacks refer to components created later, because dependencies are circular."""
+
+    platform = Platform(server_url=config.agent_server_url, cluster=cluster, chaos=config.chaos_allowed)
+    now = SteadyClock()
+
+    # ---- The caches. A change wakes the reconcile loops of the jobs that it concerns.
 
     def pod_changed(before: PodRecord | None, after: PodRecord | None) -> None:
         if before is not None and (after is None or after.owner != before.owner):
@@ -110,37 +117,69 @@ def build_components(
             wake_jobs_on(record.node.name)
 
     def ascend_devices_changed(before: AscendRecord | None, after: AscendRecord | None) -> None:
-        if after is not None and after.signals != (before.signals if before is not None else ()):
+        known_signals = before.signals if before is not None else ()
+        if after is not None and after.signals != known_signals:
             wake_jobs_on(after.node)
 
-    def retire(job_uid: str) -> None:
-        release(job_uid)
-        alerts.retire(job_uid)
-        recorder.retire(job_uid)
+    jobs = JobCache(default_image=config.trainer_image, agent_image=config.agent_image)
+    pods: Store[PodRecord] = Store(
+        POD_INDEXES,
+        pod_changed,
+        is_owned=lambda pod: jobs.has_job(pod.namespace, pod.owner),
+        merge=lambda before, record: replace_start_time(before, record, now()),
+    )
+    nodes: Store[NodeRecord] = Store({"name": lambda record: record.node.name}, node_changed)
+    ascend_devices: Store[AscendRecord] = Store({"node": lambda record: record.node}, ascend_devices_changed)
+    pod_watches = {namespace: _build_pod_watch(kube, namespace, pods, jobs) for namespace in kube.namespaces}
+    node_watch = _build_watch(kube, "nodes", NODES, nodes, functools.partial(parse_node, table=config.node_signals))
+    watches: list[Watch[Any]] = [*pod_watches.values(), node_watch]
+    if config.node_signals.uses(Source.ASCEND):
+        parse = functools.partial(parse_ascend_devices, table=config.node_signals)
+        watches.append(_build_watch(kube, "Ascend devices", CONFIG_MAPS, ascend_devices, parse, ASCEND_NAMESPACE))
+    node_health = NodeHealth(nodes, ascend_devices, config.node_signals, config.max_flagged_percent)
+    collector = PodCollector(
+        find_pod=pods.get,
+        is_node_lost=lambda name: any(record.node.unreachable for record in nodes.by_index("name", name)),
+        delete_pod=kube.delete_pod,
+        server_identity=platform.server_url,
+    )
+
+    # ---- The outputs besides the status.
+
+    recorder = Recorder(kube, lambda uid: agent_server.agents(uid), now)
+    verdicts = VerdictPublisher(kube, config.verdict_policy, lambda name: bool(nodes.by_index("name", name)), now)
+    events = EventRecorder(kube.create_event, system_time)
+    alerts_dir = Path(config.alerts_dir)
+    senders = [AlertSender(receiver, alerts_dir / receiver.name, metrics, system_time) for receiver in config.receivers]
+    alerts = AlertDispatcher(senders, system_time)
+
+    # ---- The agent server.
 
     async def record_exit(claim: Claim) -> bool:
         record = await authenticator.identify(claim)
         collector.record_exit(record)
         return record.pod.has_sidecars
 
-    def forget(job_uid: str) -> None:
-        release(job_uid)
-        alerts.forget(job_uid)
-        recorder.forget(job_uid)
+    authenticator = Authenticator(
+        review=kube.review_token,
+        find_pod=pods.get,
+        find_job=jobs.find_job,
+        slot_pods=lambda job, slot: pods.by_index("slot", (job.namespace, job.name, slot)),
+    )
+    limits = TenantLimits(metrics.record_cpu_delay)
+    agent_server: AgentServer = AgentServer(
+        limits=limits,
+        on_drop=functools.partial(metrics.record_drop, "agents"),
+        admit=authenticator.admit,
+        check=authenticator.check,
+        is_leader=is_leader,
+        on_change=lambda uid, urgent: reconciler.wake(uid, urgent),
+        on_rejection=metrics.record_rejection,
+        on_metrics=recorder.add_metrics,
+        on_exit=record_exit,
+    )
 
-    def release(job_uid: str) -> None:
-        agent_server.forget_job(job_uid)
-        observer.forget(job_uid)
-        executor.forget(job_uid)
-        creation_errors.forget(job_uid)
-        groups.forget(job_uid)
-
-    async def list_pods(namespace: str) -> AsyncIterator[Page]:
-        # The cache limits the pods that belong to no job, so it must know the jobs that kopf has not delivered yet.
-        _, keys = await kube.list_job_keys_in(namespace)
-        jobs.record_list(namespace, keys)
-        async for page in kube.pages(PODS, namespace):
-            yield page
+    # ---- The reconcile loops.
 
     def render(job: Job, slot: int, incarnation: int) -> PodBody:
         return build_rank_pod(job, slot, incarnation, platform)
@@ -155,53 +194,24 @@ def build_components(
         recorder.observe(world, status)
         verdicts.observe(world, status)
 
-    platform = Platform(
-        server_url=config.agent_server_url,
-        cluster=cluster,
-        chaos=config.chaos_allowed,
-    )
-    jobs = JobCache(default_image=config.trainer_image, agent_image=config.agent_image)
+    def retire(job_uid: str) -> None:
+        release(job_uid)
+        alerts.retire(job_uid)
+        recorder.retire(job_uid)
+
+    def forget(job_uid: str) -> None:
+        release(job_uid)
+        alerts.forget(job_uid)
+        recorder.forget(job_uid)
+
+    def release(job_uid: str) -> None:
+        agent_server.forget_job(job_uid)
+        observer.forget(job_uid)
+        executor.forget(job_uid)
+        creation_errors.forget(job_uid)
+        groups.forget(job_uid)
+
     creation_errors = CreationErrors(time.monotonic)
-    now = SteadyClock()
-    pods: Store[PodRecord] = Store(
-        POD_INDEXES,
-        pod_changed,
-        is_owned=lambda pod: jobs.has_job(pod.namespace, pod.owner),
-        merge=lambda before, record: replace_start_time(before, record, now()),
-    )
-    nodes: Store[NodeRecord] = Store({"name": lambda record: record.node.name}, node_changed)
-    ascend_devices: Store[AscendRecord] = Store({"node": lambda record: record.node}, ascend_devices_changed)
-    node_health = NodeHealth(nodes, ascend_devices, config.node_signals, config.max_flagged_percent)
-    collector = PodCollector(
-        find_pod=pods.get,
-        is_node_lost=lambda name: any(record.node.unreachable for record in nodes.by_index("name", name)),
-        delete_pod=kube.delete_pod,
-        server_identity=platform.server_url,
-    )
-    authenticator = Authenticator(
-        review=kube.review_token,
-        find_pod=pods.get,
-        find_job=jobs.find_job,
-        slot_pods=lambda job, slot: pods.by_index("slot", (job.namespace, job.name, slot)),
-    )
-    recorder = Recorder(kube, lambda uid: agent_server.agents(uid), now)
-    verdicts = VerdictPublisher(kube, config.verdict_policy, lambda name: bool(nodes.by_index("name", name)), now)
-    limits = TenantLimits(metrics.record_cpu_delay)
-    agent_server: AgentServer = AgentServer(
-        limits=limits,
-        on_drop=functools.partial(metrics.record_drop, "agents"),
-        admit=authenticator.admit,
-        check=authenticator.check,
-        is_leader=is_leader,
-        on_change=lambda uid, urgent: reconciler.wake(uid, urgent),
-        on_rejection=metrics.record_rejection,
-        on_metrics=recorder.add_metrics,
-        on_exit=record_exit,
-    )
-    events = EventRecorder(kube.create_event, system_time)
-    alerts_dir = Path(config.alerts_dir)
-    senders = [AlertSender(receiver, alerts_dir / receiver.name, metrics, system_time) for receiver in config.receivers]
-    alerts = AlertDispatcher(senders, system_time)
     groups = GroupController(
         kube=kube, render=render, wake=lambda uid: reconciler.wake(uid), now=system_time, has_job=jobs.has_job
     )
@@ -261,43 +271,19 @@ def build_components(
         on_deleted=reconciler.on_job_deleted,
     )
     resync = Resync(jobs=jobs, list_jobs=kube.list_job_keys, intake=intake, on_deleted=reconciler.on_job_deleted)
-    pod_watches = {
-        namespace: Watch(
-            f"pods in {namespace}" if namespace else "pods",
-            pods,
-            parse_pod,
-            functools.partial(list_pods, namespace),
-            functools.partial(kube.watch, PODS, namespace=namespace),
-            namespace=namespace,
-        )
-        for namespace in kube.namespaces
-    }
-    node_watch = Watch(
-        "nodes",
-        nodes,
-        functools.partial(parse_node, table=config.node_signals),
-        functools.partial(kube.pages, NODES),
-        functools.partial(kube.watch, NODES),
-    )
-    ascend_watch = Watch(
-        "Ascend devices",
-        ascend_devices,
-        functools.partial(parse_ascend_devices, table=config.node_signals),
-        functools.partial(kube.pages, CONFIG_MAPS, ASCEND_NAMESPACE),
-        functools.partial(kube.watch, CONFIG_MAPS, namespace=ASCEND_NAMESPACE),
-        namespace=ASCEND_NAMESPACE,
-    )
-    optional_watches = [ascend_watch] if config.node_signals.uses(Source.ASCEND) else []
+
+    # ---- Metrics and liveness checks.
+
     ages: dict[str, Callable[[], float]] = {
         "pods": lambda: max(watch.age() for watch in pod_watches.values()),
         "nodes": node_watch.age,
         "jobs": resync.age,
     }
-    metrics.registry.register(GpuSeries(lambda: (parsed.job for parsed in jobs.all()), agent_server.agents))
+    metrics.registry.register(GpuSeries(jobs.list_jobs, agent_server.agents))
     metrics.registry.register(UnmanagedSeries(reconciler.list_unmanaged_jobs))
     metrics.registry.register(VerdictSeries(lambda: verdicts.record.list_current(now())))
     metrics.register_sources(
-        jobs=lambda: (p.job for p in jobs.all()),
+        jobs=jobs.list_jobs,
         finished=jobs.finished.values(),
         agents=lambda: agent_server.connected,
         ages=ages,
@@ -317,7 +303,7 @@ def build_components(
         events=events,
         recorder=recorder,
         verdicts=verdicts,
-        watches=(*pod_watches.values(), node_watch, *optional_watches),
+        watches=watches,
         list_pods=lambda: [
             record for record in pods if record.pod.server_identity == platform.server_url and jobs.is_managed(record)
         ],
@@ -333,3 +319,24 @@ def build_components(
             "loops": check_reconcile_loops,
         },
     )
+
+
+def _build_pod_watch(kube: Kube, namespace: str, pods: Store[PodRecord], jobs: JobCache) -> Watch[PodRecord]:
+    async def list_pods() -> AsyncIterator[Page]:
+        # The cache limits the pods that belong to no job, so it must know the jobs that kopf has not delivered yet.
+        _, keys = await kube.list_job_keys_in(namespace)
+        jobs.record_list(namespace, keys)
+        async for page in kube.pages(PODS, namespace):
+            yield page
+
+    name = f"pods in {namespace}" if namespace else "pods"
+    stream = functools.partial(kube.watch, PODS, namespace=namespace)
+    return Watch(name, pods, parse_pod, list_pods, stream, namespace=namespace)
+
+
+def _build_watch(
+    kube: Kube, name: str, resource: Resource, store: Store[R], parse: Callable[..., R], namespace: str = ALL_NAMESPACES
+) -> Watch[R]:
+    pages = functools.partial(kube.pages, resource, namespace)
+    stream = functools.partial(kube.watch, resource, namespace=namespace)
+    return Watch(name, store, parse, pages, stream, namespace=namespace)

@@ -28,7 +28,7 @@ import signal
 import sys
 import threading
 import uuid
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, TypeVar
 
 import kopf
@@ -83,6 +83,7 @@ class EscapingFormatter(logging.Formatter):
 
 
 def main() -> int:
+    """Run the operator as a standby and a leader in turn, until a signal or a failure. Return the exit code."""
     try:
         config = settings.from_environment(os.environ)
     except SettingsError as error:
@@ -185,6 +186,7 @@ async def run_as_leader(
 
     start("lease", hold_lease())
     try:
+        # 1. Get the identity of the cluster and the certificate, which the components need.
         cluster = await run_unless_stopped(stop, retry_api_call("the cluster UID", kube.cluster_uid))
         lease.publish(ANNOTATION_CLUSTER, cluster)
         rotator = CertificateRotator(kube, config)
@@ -194,6 +196,8 @@ async def run_as_leader(
         if config.webhook_port is not None:
             on_drop = functools.partial(metrics.record_drop, "webhook")
             start("webhook", serve_webhook(kube, config.webhook_port, rotator.tls, lambda: rotator.ca_bundle, on_drop))
+
+        # 2. Fill the caches of pods and nodes, and then let agents connect.
         for watch in components.watches:
             start(f"watch of {watch.name}", watch.run())
         for watch in components.watches:
@@ -204,6 +208,8 @@ async def run_as_leader(
         if config.pod_name:
             label_pod = functools.partial(kube.label_leader, config.release_namespace, config.pod_name)
             await run_unless_stopped(stop, retry_api_call("the leader label of this pod", label_pod))
+
+        # 3. Start the background tasks.
         await run_unless_stopped(stop, components.verdicts.synchronize())
         start("resync", components.resync.run())
         start("certificates", rotator.run(components.list_pods))
@@ -214,9 +220,12 @@ async def run_as_leader(
         start("verdicts", components.verdicts.run())
         start("lag", probes.measure_lag())
         start("fencing", pause_while_expired(lease, components.agent_server))
+
+        # 4. Reconcile the jobs that have pods, and then all others.
         await run_unless_stopped(stop, components.intake.read_first(components.list_active_jobs()))
         # Start kopf last: on exit, it cancels every task that was created after it.
         start("kopf", watch_jobs(config, components, stop, stop_kopf))
+
         probes.set_liveness_checks({**components.checks, "tasks": describe_failure})
         probes.set_ready(True)
         tune_garbage_collector()
@@ -227,19 +236,7 @@ async def run_as_leader(
     finally:
         probes.set_ready(False)
         if components is not None:
-            components.intake.stop()
-            await components.reconciler.stop(SHUTDOWN_TIMEOUT_SECONDS)
-            if "events" in tasks:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(components.events.flush(), SHUTDOWN_TIMEOUT_SECONDS)
-            if "records" in tasks:
-                tasks["records"].cancel()
-                await asyncio.wait([tasks["records"]])
-                await components.recorder.flush(RECORD_FLUSH_SECONDS)
-            if "verdicts" in tasks:
-                tasks["verdicts"].cancel()
-                await components.verdicts.flush(RECORD_FLUSH_SECONDS)
-            await components.agent_server.stop()
+            await stop_serving(components, tasks)
         stop_kopf.set()
         if "kopf" in tasks:
             await asyncio.wait([tasks["kopf"]], timeout=SHUTDOWN_TIMEOUT_SECONDS)
@@ -250,6 +247,23 @@ async def run_as_leader(
         await lease_thread.run(lease.release())
         if components is not None:
             await components.alerts.flush(SHUTDOWN_TIMEOUT_SECONDS)
+
+
+async def stop_serving(components: Components, tasks: Mapping[str, asyncio.Task[None]]) -> None:
+    """Let running passes finish, write what is buffered, and disconnect the agents. Startup may have been incomplete."""
+    components.intake.stop()
+    await components.reconciler.stop(SHUTDOWN_TIMEOUT_SECONDS)
+    if "events" in tasks:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(components.events.flush(), SHUTDOWN_TIMEOUT_SECONDS)
+    if "records" in tasks:
+        tasks["records"].cancel()
+        await asyncio.wait([tasks["records"]])
+        await components.recorder.flush(RECORD_FLUSH_SECONDS)
+    if "verdicts" in tasks:
+        tasks["verdicts"].cancel()
+        await components.verdicts.flush(RECORD_FLUSH_SECONDS)
+    await components.agent_server.stop()
 
 
 async def pause_while_expired(lease: Lease, agent_server: AgentServer) -> None:

@@ -96,8 +96,9 @@ class JobCache:
         job = self.find_job(pod.owner)
         return job is not None and pod.belongs_to(job)
 
-    def all(self) -> Iterable[ParsedJob]:
-        return tuple(self._by_uid.values())
+    def list_jobs(self) -> list[Job]:
+        """Return the jobs that have not been retired."""
+        return [parsed.job for parsed in self._by_uid.values()]
 
     def record_watched(self, uid: str, version: int) -> None:
         """Record that kopf's watch has delivered this resourceVersion of a job."""

@@ -132,7 +132,7 @@ class Observer:
     clock: Callable[[], float] = time.monotonic
 
     def __post_init__(self) -> None:
-        self._run_grants = RunGrants(lambda: (parsed.job for parsed in self.jobs.all()), self.jobs.finished.values())
+        self._run_grants = RunGrants(self.jobs.list_jobs, self.jobs.finished.values())
         self._owners: dict[str, _OwnerLookup] = {}
         """The latest lookup of each job. Jobs share no entries, because an untrusted agent names the owner."""
         self._list_lock = asyncio.Lock()
