@@ -76,6 +76,7 @@ class Refused(OperatorError):
         self.peer = peer
 
 
+@dataclass(kw_only=True, eq=False)
 class Authenticator:
     """Decides whether a connection may act for a pod.
 
@@ -83,21 +84,14 @@ class Authenticator:
     invalid. The other functions read the operator's caches.
     """
 
-    def __init__(
-        self,
-        *,
-        review: Callable[[str, str], Awaitable[Extra | None]],
-        find_pod: Callable[[str], PodRecord | None],
-        find_job: Callable[[str], Job | None],
-        slot_pods: Callable[[Job, int], Collection[PodRecord]],
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._review = review
-        self._find_pod = find_pod
-        self._find_job = find_job
-        self._slot_pods = slot_pods
-        self._clock = clock
-        self._started_at = clock()
+    review: Callable[[str, str], Awaitable[Extra | None]]
+    find_pod: Callable[[str], PodRecord | None]
+    find_job: Callable[[str], Job | None]
+    slot_pods: Callable[[Job, int], Collection[PodRecord]]
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        self._started_at = self.clock()
         self._reviewed_at: dict[bytes, float] = {}
         self._failures: dict[tuple[str, str], TokenBucket] = {}
         self._reviews = FairSemaphore(MAX_CONCURRENT_REVIEWS)
@@ -107,7 +101,7 @@ class Authenticator:
         if not (claim.namespace and claim.job and claim.job_uid and claim.token):
             raise Refused(401, "unauthenticated", "a token and the job headers are required", claim.remote)
         # Pod UIDs cannot be guessed, so this rejects invented tokens without a call to the API server.
-        pod = self._find_pod(_read_unverified_pod_uid(claim))
+        pod = self.find_pod(_read_unverified_pod_uid(claim))
         if pod is None:
             raise Refused(403, "gone-pod", "the token's pod was deleted or is not known yet", claim.remote)
         await self._authenticate(claim, pod)
@@ -133,13 +127,13 @@ class Authenticator:
     def check(self, peer: Peer) -> None:
         """Raise Refused unless the peer is still a current pod of its job. This makes no API calls."""
         # Read the labels again: they change when a spare is promoted.
-        record, job = self._find_pod(peer.pod_uid), self._find_job(peer.job_uid)
+        record, job = self.find_pod(peer.pod_uid), self.find_job(peer.job_uid)
         if record is None:
             raise Refused(403, "gone-pod", f"pod {peer} was deleted", str(peer))
         slot, incarnation = record.pod.slot, record.pod.incarnation
         if slot == NO_SLOT or incarnation < 0:
             raise Refused(403, "no-slot", f"pod {peer} has no valid slot and incarnation labels", str(peer))
-        if job is None and self._clock() - self._started_at < JOB_SYNC_SECONDS:
+        if job is None and self.clock() - self._started_at < JOB_SYNC_SECONDS:
             return
         if job is None:
             raise Refused(403, "gone-job", f"the job of pod {peer} was deleted or is not known yet", str(peer))
@@ -147,7 +141,7 @@ class Authenticator:
             raise _wrong_job(peer)
         if slot == SPARE:
             return
-        for other in self._slot_pods(job, slot):
+        for other in self.slot_pods(job, slot):
             if other.pod.incarnation > incarnation and other.belongs_to(job):
                 message = f"pod {peer} was replaced: slot {slot} belongs to incarnation {other.pod.incarnation} now"
                 raise Refused(403, "replaced-pod", message, str(peer))
@@ -157,23 +151,23 @@ class Authenticator:
         audience = token_audience(claim.namespace, claim.job, claim.job_uid)
         digest = hashlib.sha256(ascii((audience, claim.token)).encode()).digest()
         reviewed_at = self._reviewed_at.get(digest)
-        if reviewed_at is not None and self._clock() - reviewed_at < REVIEW_SECONDS:
+        if reviewed_at is not None and self.clock() - reviewed_at < REVIEW_SECONDS:
             return
         source = claim.remote, pod.namespace
-        failures = self._failures.get(source) or TokenBucket(FAILURES_PER_SECOND, FAILURE_BURST, self._clock)
+        failures = self._failures.get(source) or TokenBucket(FAILURES_PER_SECOND, FAILURE_BURST, self.clock)
         _cache(self._failures, source, failures)
         async with self._reviews.acquire(pod.namespace):
             # Check after queuing, or a burst of concurrent requests would pass before the first one has failed.
             if failures.delay_seconds() > 0:
                 raise Refused(429, "rate-limited", "too many invalid tokens came from this address", claim.remote)
             try:
-                extra = await self._review(claim.token, audience)
+                extra = await self.review(claim.token, audience)
             except KubeError as error:
                 raise Refused(503, "unavailable", f"cannot verify tokens now: {error}", claim.remote) from error
         if extra is None or extra.get(POD_UID) != (pod.uid,):
             failures.consume()
             raise Refused(401, "unauthenticated", "the token is not valid for this job and pod", claim.remote)
-        _cache(self._reviewed_at, digest, self._clock())
+        _cache(self._reviewed_at, digest, self.clock())
 
 
 def _read_unverified_pod_uid(claim: Claim) -> str:

@@ -182,7 +182,8 @@ class CertificateRotator:
         """Return the certificate that the source Secret asks for, or the current one if that Secret is unusable."""
         data = await self._read_source()
         source_hash = hashlib.sha256(repr(sorted(data.items())).encode()).hexdigest().encode()
-        for known in (current, self._overlap.certificate if self._overlap else None):
+        waiting = self._overlap.certificate if self._overlap else None
+        for known in (current, waiting):
             if known is not None and known.source_hash == source_hash and self._is_usable(known):
                 return known
         try:

@@ -102,42 +102,46 @@ def _estimate_memory_bytes(data: bytes) -> int:
     return len(data) + 32 * data.count(b",") + 96 * data.count(b"{")
 
 
+def _read_claim(request: web.BaseRequest) -> Claim:
+    scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+    return Claim(
+        namespace=request.headers.get(messages.HEADER_NAMESPACE, ""),
+        job=request.headers.get(messages.HEADER_JOB, ""),
+        job_uid=request.headers.get(messages.HEADER_JOB_UID, ""),
+        token=token.strip() if scheme.lower() == "bearer" else "",
+        remote=request.remote or "unknown",
+    )
+
+
 def _build_frame_error(error: object, peer: Peer) -> Refused:
     """Describe why the WebSocket library rejected a frame and closed the connection."""
-    code = error.code if isinstance(error, aiohttp.WebSocketError) else None
-    if code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
+    if isinstance(error, aiohttp.WebSocketError) and error.code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG:
         return Refused(400, "oversize", f"the report exceeds {messages.MAX_REPORT_BYTES} bytes", str(peer))
     return Refused(400, "malformed", f"invalid WebSocket frame: {error}", str(peer))
 
 
+@dataclass(kw_only=True, eq=False)
 class AgentServer:
-    def __init__(
-        self,
-        *,
-        admit: Callable[[Claim], Awaitable[Peer]],
-        check: Callable[[Peer], None],
-        is_leader: Callable[[], bool],
-        on_change: Callable[[str, bool], None],
-        on_rejection: Callable[[str], None],
-        limits: TenantLimits,
-        on_metrics: Callable[[str, Report], None] = lambda job_uid, report: None,
-        on_drop: Callable[[str], None] = lambda limit: None,
-        on_exit: Callable[[Claim], Awaitable[bool]] | None = None,
-    ) -> None:
-        self._limits = limits
-        self._on_exit = on_exit
-        """This callback records that an agent exits, and returns whether its pod has sidecars. It raises Refused."""
-        self._admit = admit
-        self._check = check
-        """This callback raises Refused if an agent's pod has been deleted or replaced."""
-        self._is_leader = is_leader
-        """This callback returns whether the operator is the leader. Only the leader sends directives."""
-        self._on_change = on_change
-        """This callback receives the UID of a job that needs a reconcile, and whether that is urgent."""
-        self._on_rejection = on_rejection
-        """This callback receives the reason code of each rejected connection or report, for metrics."""
-        self._on_metrics = on_metrics
-        """This callback receives a job's UID and each report that has training metrics, which only one pod sends."""
+    """Holds the connection, the latest report and the latest directive of each agent."""
+
+    admit: Callable[[Claim], Awaitable[Peer]]
+    """This callback verifies the identity of a new connection, or raises Refused."""
+    check: Callable[[Peer], None]
+    """This callback raises Refused if an agent's pod has been deleted or replaced."""
+    is_leader: Callable[[], bool]
+    """This callback returns whether the operator is the leader. Only the leader sends directives."""
+    on_change: Callable[[str, bool], None]
+    """This callback receives the UID of a job that needs a reconcile, and whether that is urgent."""
+    on_rejection: Callable[[str], None]
+    """This callback receives the reason code of each rejected connection or report, for metrics."""
+    limits: TenantLimits
+    on_metrics: Callable[[str, Report], None] = lambda job_uid, report: None
+    """This callback receives a job's UID and each report that has training metrics, which only one pod sends."""
+    on_drop: Callable[[str], None] = lambda limit: None
+    on_exit: Callable[[Claim], Awaitable[bool]] | None = None
+    """This callback records that an agent exits, and returns whether its pod has sidecars. It raises Refused."""
+
+    def __post_init__(self) -> None:
         self._reports: dict[str, dict[str, _ReceivedReport]] = {}
         self._namespace_bytes: Counter[str] = Counter()
         self._directives: dict[str, dict[str, _PublishedDirective]] = {}
@@ -163,7 +167,11 @@ class AgentServer:
         }
 
     def publish(self, job_uid: str, directives: Mapping[str, Directive]) -> None:
-        """Replace all of a job's directives, keyed by pod UID, and send the changed ones to their agents immediately."""
+        """Replace all of a job's directives, keyed by pod UID, and send the changed ones to their agents immediately.
+
+        The executor calls this in each pass, after it has persisted the status. An agent that is not connected gets its
+        directive in reply to its next report.
+        """
         before = self._directives.get(job_uid, {})
         after: dict[str, _PublishedDirective] = {}
         intervals, now = compute_intervals(self.connected), time.monotonic()
@@ -175,9 +183,11 @@ class AgentServer:
             if previous is not None and previous.planned == directive and previous.intervals == intervals:
                 after[uid] = previous
                 continue
-            quiet_seconds = intervals[1] if directive.idle_limit_seconds else 0.0
+            routine_seconds, quiet_seconds = intervals
+            if not directive.idle_limit_seconds:
+                quiet_seconds = 0.0
             paced = msgspec.structs.replace(
-                directive, routine_interval_seconds=intervals[0], quiet_seconds=quiet_seconds
+                directive, routine_interval_seconds=routine_seconds, quiet_seconds=quiet_seconds
             )
             after[uid] = _PublishedDirective(directive, intervals, messages.encode(paced))
             if uid in self._connections:
@@ -230,7 +240,8 @@ class AgentServer:
     def set_paused(self, is_paused: bool) -> None:
         """While paused, agents are disconnected and refused. Afterward, the server is in the same state as after a restart."""
         if is_paused != self._is_paused:
-            self._is_paused, self.started_at = is_paused, None if is_paused else time.monotonic()
+            self._is_paused = is_paused
+            self.started_at = None if is_paused else time.monotonic()
         if is_paused:
             for pod_uid in list(self._connections):
                 self._disconnect(pod_uid, NOT_LEADER)
@@ -245,29 +256,24 @@ class AgentServer:
         await self._listener.stop(CLOSE_SECONDS)
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Authenticate an agent, and serve its WebSocket until it closes. With DELETE, an agent announces its exit instead.
+
+        The listener calls this for each request. The directives in reply come from `publish`.
+        """
         if self._is_paused:
             return web.Response(status=503, text=NOT_LEADER)
-        remote = request.remote or "unknown"
-        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
-        claim = Claim(
-            namespace=request.headers.get(messages.HEADER_NAMESPACE, ""),
-            job=request.headers.get(messages.HEADER_JOB, ""),
-            job_uid=request.headers.get(messages.HEADER_JOB_UID, ""),
-            token=token.strip() if scheme.lower() == "bearer" else "",
-            remote=remote,
-        )
+        claim = _read_claim(request)
         try:
-            if request.method == "DELETE" and self._on_exit is not None:
-                return web.Response(status=HTTPStatus.ACCEPTED if await self._on_exit(claim) else HTTPStatus.NO_CONTENT)
-            peer = await self._admit(claim)
+            if request.method == "DELETE" and self.on_exit is not None:
+                has_sidecars = await self.on_exit(claim)
+                return web.Response(status=HTTPStatus.ACCEPTED if has_sidecars else HTTPStatus.NO_CONTENT)
+            peer = await self.admit(claim)
         except Refused as refusal:
             self._record_rejection(refusal)
             return web.Response(status=refusal.status, text=str(refusal))
+
         socket = web.WebSocketResponse(
-            timeout=CLOSE_SECONDS,
-            max_msg_size=messages.MAX_REPORT_BYTES,
-            compress=False,
-            autoping=False,
+            timeout=CLOSE_SECONDS, max_msg_size=messages.MAX_REPORT_BYTES, compress=False, autoping=False
         )
         if not socket.can_prepare(request).ok:
             return web.Response(status=400, text="this endpoint requires a WebSocket connection")
@@ -277,18 +283,15 @@ class AgentServer:
             return web.Response(status=429, text=f"namespace {peer.namespace} has too many connections")
         self._connected_at[peer.pod_uid] = now
         await socket.prepare(request)
+
         connection = _Connection(peer, socket)
         self._register_connection(connection)
         sender = spawn(self._send_changes(connection), name=f"directives to {peer}")
         try:
-            await self._receive(connection, stream)
+            await self._receive_reports(connection, stream)
         finally:
             sender.cancel()
-            if self._connections.get(peer.pod_uid) is connection:
-                del self._connections[peer.pod_uid]
-                if (received := self._reports.get(peer.job_uid, {}).get(peer.pod_uid)) is not None:
-                    received.contact.record_disconnect(time.monotonic())
-                self._on_change(peer.job_uid, False)
+            self._unregister_connection(connection)
         return socket
 
     def _register_connection(self, connection: _Connection) -> None:
@@ -299,12 +302,23 @@ class AgentServer:
         if previous is not None:
             self._close(previous, CLOSE_REPLACED_CONNECTION, "replaced by a newer connection from the same pod")
         # The planner sees an agent only after its first report.
-        if uid in self._reports.get(connection.peer.job_uid, {}):
-            self._on_change(connection.peer.job_uid, False)
+        if self._find_report(connection.peer) is not None:
+            self.on_change(connection.peer.job_uid, False)
 
-    async def _receive(self, connection: _Connection, stream: Connection) -> None:
+    def _unregister_connection(self, connection: _Connection) -> None:
+        """Record that a connection has ended, unless a newer one has replaced it."""
+        peer = connection.peer
+        if self._connections.get(peer.pod_uid) is not connection:
+            return
+        del self._connections[peer.pod_uid]
+        if (received := self._find_report(peer)) is not None:
+            received.contact.record_disconnect(time.monotonic())
+        self.on_change(peer.job_uid, False)
+
+    async def _receive_reports(self, connection: _Connection, stream: Connection) -> None:
+        """Read messages within the rate limits until the connection ends. Each report is answered with the latest directive."""
         socket, peer = connection.socket, connection.peer
-        rate = self._limits[peer.namespace].report_bytes
+        rate = self.limits[peer.namespace].report_bytes
         own_rate = PodLimit(rate)
         while True:
             message = await socket.receive()
@@ -323,23 +337,21 @@ class AgentServer:
             stream.release_bytes(len(data) + FRAME_HEADER_BYTES)
             for bucket in (rate, own_rate):
                 bucket.consume(max(len(data), MIN_COUNTED_BYTES))
-            refusal = self._handle_report(connection, data, rate) if message.type in _REPORT_TYPES else None
-            if refusal is not None:
-                await self._reject(connection, refusal)
-                return
             if message.type in _REPORT_TYPES:
+                if refusal := self._handle_report(peer, data, rate):
+                    await self._reject(connection, refusal)
+                    return
                 await self._send_directive(connection)
-            if message.type is aiohttp.WSMsgType.PING:  # The library would answer any number of them for free.
+            elif message.type is aiohttp.WSMsgType.PING:  # The library would answer any number of them for free.
                 await socket.pong(data)
             if stream.buffered_bytes:
                 await asyncio.sleep(0)  # `receive` does not yield while messages are queued.
 
-    def _handle_report(self, connection: _Connection, data: bytes, rate: RateLimit) -> Refused | None:
+    def _handle_report(self, peer: Peer, data: bytes, rate: RateLimit) -> Refused | None:
         """Decode and store a report. Return a refusal if the connection must be closed."""
-        peer = connection.peer
         try:
             report = messages.decode_report(data, on_repair=lambda: rate.consume(REPAIR_FACTOR * len(data)))
-            self._store_report(connection, report, _estimate_memory_bytes(data))
+            self._store_report(peer, report, _estimate_memory_bytes(data))
         except UnknownMessageError as error:
             self._record_rejection(Refused(400, "unknown-message", f"skipped a message: {error}", str(peer)))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -348,36 +360,46 @@ class AgentServer:
             return refusal
         return None
 
-    def _store_report(self, connection: _Connection, report: Report, memory_bytes: int) -> None:
-        peer = connection.peer
-        previous = self._reports.get(peer.job_uid, {}).get(peer.pod_uid)
-        self._check(peer)
+    def _store_report(self, peer: Peer, report: Report, memory_bytes: int) -> None:
+        """Keep a report as its pod's latest, and wake the job's reconcile loop if it has news. Raises Refused."""
+        self.check(peer)
         # Agents report their original incarnation, which is in the pod name. The label changes when a spare is promoted.
         if not peer.pod_name.endswith(f"-{report.incarnation}"):
             message = f"the report has incarnation {report.incarnation}, which does not match pod {peer}"
             raise Refused(403, "wrong-incarnation", message, str(peer))
-        before = previous.contact.report if previous is not None else None
-        if before is not None and before.boot == report.boot and report.sequence <= before.sequence:
-            return
-        self._reserve_memory(peer, memory_bytes - (previous.memory_bytes if previous else 0))
-        now = time.monotonic()
-        received = previous or _ReceivedReport(peer, Contact.begin(report, now), 0)
+
+        now, before = time.monotonic(), None
+        received = self._find_report(peer)
+        if received is None:
+            received = _ReceivedReport(peer, Contact.begin(report, now), memory_bytes=0)
+        else:
+            before = received.contact.report
+            if before.boot == report.boot and report.sequence <= before.sequence:
+                return
+        self._reserve_memory(peer, memory_bytes - received.memory_bytes)
+        received.memory_bytes = memory_bytes
         self._reports.setdefault(peer.job_uid, {})[peer.pod_uid] = received
-        published = self._directives.get(peer.job_uid, {}).get(peer.pod_uid)
+        published = self._find_directive(peer)
         idle_limit_seconds = published.planned.idle_limit_seconds if published is not None else 0.0
         received.contact.record(report, now, may_be_quiet=idle_limit_seconds > 0)
-        received.memory_bytes = memory_bytes
+
         if report.metrics is not None or report.logged_losses:
-            self._on_metrics(peer.job_uid, report)
+            self.on_metrics(peer.job_uid, report)
         if before is None or pacing.needs_pass(before, report, idle_limit_seconds):
-            self._on_change(peer.job_uid, not report.is_routine)
+            self.on_change(peer.job_uid, not report.is_routine)
         elif idle_limit_seconds and peer.job_uid not in self._speed_checks and pacing.has_speed_changed(before, report):
             self._speed_checks.add(peer.job_uid)
             asyncio.get_running_loop().call_later(SPEED_CHECK_SECONDS, self._check_speed, peer.job_uid)
 
+    def _find_report(self, peer: Peer) -> _ReceivedReport | None:
+        return self._reports.get(peer.job_uid, {}).get(peer.pod_uid)
+
+    def _find_directive(self, peer: Peer) -> _PublishedDirective | None:
+        return self._directives.get(peer.job_uid, {}).get(peer.pod_uid)
+
     def _check_speed(self, job_uid: str) -> None:
         self._speed_checks.remove(job_uid)
-        self._on_change(job_uid, False)
+        self.on_change(job_uid, False)
 
     async def _send_changes(self, connection: _Connection) -> None:
         while True:
@@ -388,8 +410,8 @@ class AgentServer:
     async def _send_directive(self, connection: _Connection) -> None:
         """Send the latest directive to an agent, if it has one."""
         peer = connection.peer
-        current = self._directives.get(peer.job_uid, {}).get(peer.pod_uid)
-        if current is None or not self._is_leader():
+        current = self._find_directive(peer)
+        if current is None or not self.is_leader():
             return
         try:
             await connection.socket.send_bytes(current.encoded)
@@ -418,7 +440,7 @@ class AgentServer:
 
     def _record_rejection(self, refusal: Refused) -> None:
         """Count a rejected connection or report, and log it once per client and reason."""
-        self._on_rejection(refusal.code)
+        self.on_rejection(refusal.code)
         level = logging.INFO if refusal.code in ROUTINE_REJECTIONS else logging.WARNING
         message = f"rejected agent {refusal.peer} ({refusal.code}): {refusal!s:.500}"
         self._rejections.log(message, level=level, key=(refusal.peer, refusal.code))
