@@ -165,7 +165,9 @@ def _parse_node_signals(text: str) -> SignalTable:
 
 def _parse_namespaces(environ: Mapping[str, str], name: str) -> tuple[str, ...]:
     text = environ.get(name)
-    namespaces = tuple(dict.fromkeys(part.strip() for part in text.split(","))) if text else ()
+    if not text:
+        return ()
+    namespaces = tuple(dict.fromkeys(part.strip() for part in text.split(",")))
     if not all(re.fullmatch(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", namespace) for namespace in namespaces):
         raise SettingsError(f"{name} is {text!r}; use namespace names without wildcards, as in team-a,team-b")
     return namespaces

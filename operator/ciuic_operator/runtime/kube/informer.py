@@ -246,8 +246,8 @@ class Watch(Generic[R]):
                 if self._failures > 1:
                     await asyncio.sleep(self._retry_delay_seconds(error))
             except (KubeError, msgspec.DecodeError) as error:
-                # Resume from the last event that reached the cache.
-                version = None if version is None else str(max(int(version), self._store.get_version(self._namespace)))
+                if version is not None:  # Resume from the last event that reached the cache.
+                    version = str(max(int(version), self._store.get_version(self._namespace)))
                 if isinstance(error, Forbidden) and self._namespace != ALL_NAMESPACES:
                     # Deleting a namespace also deletes the operator's RoleBinding. Other namespaces must not be affected.
                     self._progress_at = self._clock()

@@ -251,16 +251,6 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
     """Decode a pod from JSON. Raises msgspec.DecodeError if the input is not a valid pod."""
     pod = _decode_pod(raw)
     meta = pod.metadata
-    container = _get_trainer_status(pod)
-    init = _find_blocking_init_container(pod, container)
-    waiting, terminated = container.state.waiting, container.state.terminated
-    if init is not None:
-        waiting = init.state.waiting or waiting
-    last_exit = terminated or container.last_state.terminated
-    scheduled, disrupted = _find_condition(pod, "PodScheduled"), _find_condition(pod, "DisruptionTarget")
-    gates = tuple(gate.name for gate in pod.spec.scheduling_gates)
-    if scheduled is not None and scheduled.reason == "SchedulingGated" and {*gates} <= BRIEF_GATES:
-        scheduled = None  # A scheduler removes its gate within seconds, and the condition can outlast any gate.
     return PodRecord(
         uid=meta.uid,
         version=int(meta.resource_version),
@@ -268,48 +258,57 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
         job=meta.labels.get(names.LABEL_JOB, ""),
         owner=next((_shorten(owner.uid) for owner in meta.owner_references if owner.controller), ""),
         ca_bundle_hash=hash_ca_bundle(meta.annotations.get(names.ANNOTATION_AGENT_SERVER_CA, "")),
-        pod=Pod(
-            name=meta.name,
-            uid=meta.uid,
-            slot=names.parse_slot_label(meta.labels.get(names.LABEL_SLOT)),
-            incarnation=_parse_number(meta.labels.get(names.LABEL_INCARNATION)),
-            excluded_nodes=_read_names(meta, names.ANNOTATION_AVOID),
-            server_identity=_shorten(meta.annotations.get(names.ANNOTATION_AGENT_SERVER, "")),
-            quota_index=_parse_number(meta.labels.get(names.LABEL_QUOTA_INDEX)),
-            gates=gates[:MAX_GATES],
-            phase=pod.status.phase,
-            node=pod.spec.node_name or None,
-            deleting=meta.deletion_timestamp is not None,
-            deletion_grace_seconds=meta.deletion_grace_period_seconds,
-            deletion_deadline=meta.deletion_timestamp,
-            created_at=meta.creation_timestamp,
-            running_since=container.state.running.started_at if container.state.running else None,
-            waiting_reason=waiting.reason if waiting else "",
-            waiting_message=_shorten(waiting.message) if waiting else "",
-            init_container=init.name if init else "",
-            init_error=_exit_message(init) if init and _has_failed(init) else "",
-            unschedulable=_shorten(scheduled.message) if scheduled and scheduled.status == "False" else "",
-            status_reason=pod.status.reason or (disrupted.reason if disrupted and disrupted.status == "True" else ""),
-            status_message=_shorten(pod.status.message.strip()),
-            exit_message=_exit_message(container),
-            oom_killed=last_exit is not None and last_exit.reason == "OOMKilled",
-            exit_code=terminated.exit_code if terminated is not None else None,
-            ran_seconds=_seconds_between(terminated.started_at, terminated.finished_at)
-            if terminated is not None
-            else 0.0,
-            image_digest=container.image_id.partition("@")[2],
-            restarts=container.restart_count,
-            has_sidecars=_has_sidecars(pod),
-            stop_requested=pod.spec.active_deadline_seconds == STOP_DEADLINE_SECONDS,
-            gpus=sum(max(0, _parse_number(spec.resources.limits.gpus)) for spec in pod.spec.containers),
-            device_states=tuple(
-                (resource.name, device.resource_id, device.health)
-                for resource in container.allocated_resources_status
-                for device in resource.resources
-                if device.health != "Healthy"
-            ),
-            ascend_devices=_read_names(meta, ASCEND_DEVICES_ANNOTATION),
+        pod=_summarize_pod(pod),
+    )
+
+
+def _summarize_pod(pod: _Pod) -> Pod:
+    """Return what the planner needs to know about a pod and its trainer container."""
+    meta, container = pod.metadata, _get_trainer_status(pod)
+    init = _find_blocking_init_container(pod, container) or _Container(name="")
+    waiting = init.state.waiting or container.state.waiting or _Waiting()
+    terminated = container.state.terminated
+    last_exit = terminated or container.last_state.terminated
+    gates = tuple(gate.name for gate in pod.spec.scheduling_gates)
+    return Pod(
+        name=meta.name,
+        uid=meta.uid,
+        slot=names.parse_slot_label(meta.labels.get(names.LABEL_SLOT)),
+        incarnation=_parse_number(meta.labels.get(names.LABEL_INCARNATION)),
+        excluded_nodes=_read_names(meta, names.ANNOTATION_AVOID),
+        server_identity=_shorten(meta.annotations.get(names.ANNOTATION_AGENT_SERVER, "")),
+        quota_index=_parse_number(meta.labels.get(names.LABEL_QUOTA_INDEX)),
+        gates=gates[:MAX_GATES],
+        phase=pod.status.phase,
+        node=pod.spec.node_name or None,
+        deleting=meta.deletion_timestamp is not None,
+        deletion_grace_seconds=meta.deletion_grace_period_seconds,
+        deletion_deadline=meta.deletion_timestamp,
+        created_at=meta.creation_timestamp,
+        running_since=(container.state.running or _Running()).started_at,
+        waiting_reason=waiting.reason,
+        waiting_message=_shorten(waiting.message),
+        init_container=init.name,
+        init_error=_describe_exit(init) if _has_failed(init) else "",
+        unschedulable=_explain_unschedulable(pod, gates),
+        status_reason=pod.status.reason or _find_condition(pod, "DisruptionTarget", "True").reason,
+        status_message=_shorten(pod.status.message.strip()),
+        exit_message=_describe_exit(container),
+        oom_killed=last_exit is not None and last_exit.reason == "OOMKilled",
+        exit_code=terminated.exit_code if terminated is not None else None,
+        ran_seconds=_measure_run_seconds(terminated),
+        image_digest=container.image_id.partition("@")[2],
+        restarts=container.restart_count,
+        has_sidecars=_has_sidecars(pod),
+        stop_requested=pod.spec.active_deadline_seconds == STOP_DEADLINE_SECONDS,
+        gpus=sum(max(0, _parse_number(spec.resources.limits.gpus)) for spec in pod.spec.containers),
+        device_states=tuple(
+            (resource.name, device.resource_id, device.health)
+            for resource in container.allocated_resources_status
+            for device in resource.resources
+            if device.health != "Healthy"
         ),
+        ascend_devices=_read_names(meta, ASCEND_DEVICES_ANNOTATION),
     )
 
 
@@ -317,8 +316,10 @@ def replace_start_time(before: PodRecord | None, record: PodRecord, now: datetim
     """Replace the kubelet's start time of the trainer container with the time at which the operator first saw it run."""
     if record.pod.running_since is None:
         return record
-    known = before.pod.running_since if before is not None and before.pod.restarts == record.pod.restarts else None
-    return replace(record, pod=replace(record.pod, running_since=known or now))
+    since = now
+    if before is not None and before.pod.restarts == record.pod.restarts:
+        since = before.pod.running_since or now
+    return replace(record, pod=replace(record.pod, running_since=since))
 
 
 def _shorten(text: str) -> str:
@@ -330,8 +331,17 @@ def _read_names(meta: _Meta, annotation: str) -> tuple[str, ...]:
     return names.parse_node_names(text)[:MAX_LISTED_NAMES]
 
 
-def _seconds_between(since: datetime | None, until: datetime | None) -> float:
-    return (until - since).total_seconds() if since is not None and until is not None else 0.0
+def _measure_run_seconds(terminated: _Terminated | None) -> float:
+    if terminated is None or terminated.started_at is None or terminated.finished_at is None:
+        return 0.0
+    return (terminated.finished_at - terminated.started_at).total_seconds()
+
+
+def _explain_unschedulable(pod: _Pod, gates: tuple[str, ...]) -> str:
+    condition = _find_condition(pod, "PodScheduled", "False")
+    if condition.reason == "SchedulingGated" and BRIEF_GATES.issuperset(gates):
+        return ""  # A scheduler removes its gate within seconds, and the condition can outlast any gate.
+    return _shorten(condition.message)
 
 
 def parse_node(raw: bytes | msgspec.Raw, table: SignalTable = NO_SIGNALS) -> NodeRecord:
@@ -346,7 +356,6 @@ def parse_node(raw: bytes | msgspec.Raw, table: SignalTable = NO_SIGNALS) -> Nod
         *(table.match(Source.TAINT, taint.key, taint.value) for taint in node.spec.taints),
     )
     signals = sort_signals(signal for signal in matches if signal is not None)
-    termination_taints = {signal.name for signal in signals if signal.notice_seconds is not None}
     return NodeRecord(
         uid=meta.uid,
         version=int(meta.resource_version),
@@ -357,18 +366,24 @@ def parse_node(raw: bytes | msgspec.Raw, table: SignalTable = NO_SIGNALS) -> Nod
             cordoned=node.spec.unschedulable,
             signals=signals,
             gpus=max(0, _parse_number(node.status.capacity.gpus)),
-            traits=(
-                *sorted(
-                    f"{t.key}:{t.effect}"
-                    for t in node.spec.taints
-                    if not t.key.startswith(CONDITION_TAINT_PREFIX) and t.key not in termination_taints
-                ),
-                *sorted(name for name in node.status.allocatable if "/" in name),
-                # A node whose GPUs come from DRA has no extended resource that tells it from a node without GPUs.
-                *([GPU_PRESENT_LABEL] if meta.labels.get(GPU_PRESENT_LABEL) == "true" else []),
-            ),
+            traits=_list_traits(node, signals),
         ),
     )
+
+
+def _list_traits(node: _Node, signals: tuple[Signal, ...]) -> tuple[str, ...]:
+    """Return the lasting taints and the extended resources, which show what kind of workloads a node is for."""
+    termination_taints = {signal.name for signal in signals if signal.notice_seconds is not None}
+    traits = sorted(
+        f"{taint.key}:{taint.effect}"
+        for taint in node.spec.taints
+        if not taint.key.startswith(CONDITION_TAINT_PREFIX) and taint.key not in termination_taints
+    )
+    traits += sorted(name for name in node.status.allocatable if "/" in name)
+    # A node whose GPUs come from DRA has no extended resource that tells it from a node without GPUs.
+    if node.metadata.labels.get(GPU_PRESENT_LABEL) == "true":
+        traits.append(GPU_PRESENT_LABEL)
+    return tuple(traits)
 
 
 def parse_ascend_devices(raw: bytes | msgspec.Raw, table: SignalTable) -> AscendRecord:
@@ -394,11 +409,7 @@ def _list_ascend_states(lists: Mapping[str, str]) -> Iterator[tuple[str, str, st
             faults = msgspec.json.decode(text or "null", type=list[_AscendFault] | None)
             yield from ((name, fault.fault_handling or fault.fault_level, fault.npu_name) for fault in faults or ())
         else:
-            yield from ((name, "", device) for device in _split_names(text))
-
-
-def _split_names(text: str) -> tuple[str, ...]:
-    return tuple(name for name in text.split(",") if name)
+            yield from ((name, "", device) for device in text.split(",") if device)
 
 
 def _get_trainer_status(pod: _Pod) -> _Container:
@@ -428,17 +439,23 @@ def _has_failed(container: _Container) -> bool:
     return terminated is not None and terminated.exit_code != 0
 
 
-def _find_condition(pod: _Pod, kind: str) -> _Condition | None:
-    return next((c for c in pod.status.conditions if c.type == kind), None)
+def _find_condition(pod: _Pod, kind: str, status: str) -> _Condition:
+    """Return the condition with this type and status, or an empty one."""
+    for condition in pod.status.conditions:
+        if (condition.type, condition.status) == (kind, status):
+            return condition
+    return _Condition(type="", status="")
 
 
 def _parse_number(text: str | None) -> int:
     return int(text) if text is not None and text.isdecimal() else -1
 
 
-def _exit_message(container: _Container) -> str:
+def _describe_exit(container: _Container) -> str:
     terminated = container.state.terminated or container.last_state.terminated
     if terminated is None:
         return ""
     summary = f"{terminated.reason or 'Terminated'}, exit code {terminated.exit_code}"
-    return _shorten(f"{summary}: {terminated.message.strip()}") if terminated.message.strip() else summary
+    if message := terminated.message.strip():
+        return _shorten(f"{summary}: {message}")
+    return summary
