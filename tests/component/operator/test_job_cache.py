@@ -49,7 +49,7 @@ def test_a_name_belongs_to_its_newest_object() -> None:
     jobs.update(job_body("new", 9))
     jobs.update(job_body("old", 6))
     jobs.remove("old")
-    assert jobs.find_uid("team", "tiny") == "new" and [parsed.job.uid for parsed in jobs.all()] == ["new"]
+    assert jobs.find_uid("team", "tiny") == "new" and [job.uid for job in jobs.list_jobs()] == ["new"]
     jobs.remove("new")
     assert jobs.find_uid("team", "tiny") is None
 
@@ -162,7 +162,9 @@ def test_parser_bug_marks_the_spec_invalid_and_keeps_the_status(monkeypatch: pyt
     )
     jobs = JobCache()
     assert jobs.update(job_body("u", 5, status={"attempt": 3}))
-    (parsed,) = jobs.all()
+    (job,) = jobs.list_jobs()
+    parsed = jobs.get(job.uid)
+    assert parsed is not None
     assert "too large" in str(parsed.explain_unmanaged(has_pods=True)) and parsed.job.status.attempt == 3
 
 
@@ -171,7 +173,7 @@ async def test_resync_continues_after_an_error_in_one_job() -> None:
     cluster.bodies = {"bad": job_body("bad", 8, "bad", meta={"creationTimestamp": "?"}), "good": job_body("good", 9)}
     await cluster.resync.run_once()
     await eventually("the second job is read", lambda: cluster.jobs.get("good"))
-    assert [parsed.job.uid for parsed in cluster.jobs.all()] == ["good"]
+    assert [job.uid for job in cluster.jobs.list_jobs()] == ["good"]
 
 
 async def test_edits_beyond_the_budget_are_merged_and_delay_no_other_namespace() -> None:

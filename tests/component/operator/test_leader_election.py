@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from ciuic_operator.runtime.errors import AlreadyExists, Conflict, Forbidden, LeaseRefused, Unavailable
+from ciuic_operator.runtime.kube.client import Kube
 from ciuic_operator.runtime.kube.leader_election import Lease
 from tests.support.waiting import eventually
 
@@ -33,7 +34,7 @@ async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @dataclass
-class Server:
+class Server(Kube):
     """This fake API server stores one Lease."""
 
     body: dict[str, Any] | None = None
@@ -296,7 +297,7 @@ async def test_acquire_retries_errors(error: Exception) -> None:
     await asyncio.wait_for(acquiring, 2)
 
 
-class UnreliableLink:
+class UnreliableLink(Kube):
     """One process's connection to the server. Requests and responses are delayed or lost, sometimes for a long time."""
 
     def __init__(self, server: Server, rng: random.Random) -> None:

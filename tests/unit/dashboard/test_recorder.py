@@ -15,13 +15,14 @@ from ciuic_api.wire.messages import Diagnostics, GpuUsage, Metrics, RankOutput, 
 from ciuic_operator.model.world import World
 from ciuic_operator.outputs.records.recorder import BYTES_PER_SECOND, WRITES_PER_SECOND, Recorder
 from ciuic_operator.runtime.errors import NotFound, Unavailable
+from ciuic_operator.runtime.kube.client import Kube
 from tests.support import builders as b
 
 T = TypeVar("T")
 
 
 @dataclass
-class Harness:
+class Harness(Kube):
     """A recorder with a virtual clock and a dictionary in place of the API server."""
 
     now: datetime = b.NOW

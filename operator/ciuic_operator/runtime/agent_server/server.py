@@ -151,7 +151,7 @@ class AgentServer:
         self._connected_at: dict[str, float] = {}
         self._speed_checks: set[str] = set()
         self._listener = Listener(
-            {("GET", messages.PATH): self._serve, ("DELETE", messages.PATH): self._serve}, Limits(), on_drop
+            {("GET", messages.PATH): self._serve, ("DELETE", messages.PATH): self._serve}, Limits(), self.on_drop
         )
         self._is_paused = False
         self.started_at: float | None = None
