@@ -65,7 +65,7 @@ def make_metrics() -> Metrics:
     metrics.record_rejection("malformed")
     metrics.record_drop("webhook", "size")
     metrics.record_cpu_delay("team", 1.0)
-    metrics.receiver("oncall")
+    metrics.add_receiver("oncall")
     return metrics
 
 

@@ -7,6 +7,7 @@ import logging
 from collections import Counter as Tally
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -31,7 +32,91 @@ RESTART_CLASSES = ("software", "hardware", "disruption")
 STATISTIC_WORDS = {Statistic.MEAN: "Mean", Statistic.MIN: "Lowest", Statistic.MAX: "Highest", Statistic.TOTAL: "Total"}
 
 
+def _parse_number(text: str | None) -> float | None:
+    return float(text) if text is not None else None
+
+
+def _get_checkpoint_time(status: JobStatus) -> float | None:
+    if status.last_committed is None or status.state in (*TERMINAL, State.SUSPENDED):
+        return None
+    return parse_time(status.last_committed.at).timestamp()
+
+
+def _get_stored_bytes(status: JobStatus) -> float | None:
+    return status.stored.size_bytes if status.stored is not None else None
+
+
+def _get_slow_rank_ratio(status: JobStatus) -> float | None:
+    if status.slow_rank is None or not status.slow_rank.sustained:
+        return None
+    return status.slow_rank.percent / 100
+
+
+JobValue = tuple[str, str, Callable[[JobStatus], float | None]]
+"""The name and the help text of a metric with one series for each job, and a function that reads its value, if it has one."""
+
+JOB_GAUGES: tuple[JobValue, ...] = (
+    (
+        "step",
+        "Last completed training step. Decreases when an earlier checkpoint is restored.",
+        get_current_step,
+    ),
+    (
+        "attempt",
+        "Current attempt number. Increases each time all ranks restart.",
+        lambda status: status.attempt,
+    ),
+    ("loss", "Training loss of a recent step.", lambda status: _parse_number(status.loss)),
+    (
+        "checkpoint_timestamp_seconds",
+        "Unix time at which the newest stored checkpoint was first seen. Absent if the job is finished or suspended.",
+        _get_checkpoint_time,
+    ),
+    (
+        "stored_checkpoint_bytes",
+        "Total size of the run's committed checkpoints in the store, as the job last saw them.",
+        _get_stored_bytes,
+    ),
+    ("tokens_per_second", "Tokens processed per second by all ranks.", lambda status: status.tokens_per_second),
+    (
+        "skipped_steps",
+        "Number of steps whose optimizer update was skipped.",
+        lambda status: status.skipped_steps,
+    ),
+    (
+        "ettr_ratio",
+        "Effective training time ratio (ETTR): productive training time divided by elapsed time.",
+        lambda status: _parse_number(status.ettr),
+    ),
+    (
+        "ettr_last_hour_ratio",
+        "Effective training time ratio (ETTR) over the last hour.",
+        lambda status: _parse_number(status.ettr_last_hour),
+    ),
+    (
+        "slow_rank_ratio",
+        "Compute time of the straggler divided by the median of the other ranks. Absent if there is no straggler.",
+        _get_slow_rank_ratio,
+    ),
+)
+JOB_COUNTERS: tuple[JobValue, ...] = (
+    (
+        "lost_steps",
+        "Number of completed steps that had to be repeated after a restart.",
+        lambda status: status.lost_steps,
+    ),
+    ("rollbacks", "Number of rollbacks to a checkpoint because training diverged.", lambda status: status.rollbacks),
+    (
+        "false_positive_restarts",
+        "Number of restarts of ranks that appeared stalled but were still making progress.",
+        lambda status: status.restarts.false_positive,
+    ),
+)
+
+
 class _JobSeries(Collector):
+    """Exports what the status of each job says."""
+
     def __init__(self, jobs: Callable[[], Iterable[Job]], finished: Collection[FinishedJob]) -> None:
         self._finished = finished
         self._jobs = jobs
@@ -52,129 +137,60 @@ class _JobSeries(Collector):
         return True
 
     def _build_families(self, jobs: list[Job]) -> Iterable[Metric]:
-        states = GaugeMetricFamily("deepseekjob_jobs", "Number of jobs in each state.", labels=["state"])
+        yield from self._build_state_families(jobs)
+        for family_type, values in ((GaugeMetricFamily, JOB_GAUGES), (CounterMetricFamily, JOB_COUNTERS)):
+            for name, help_text, read in values:
+                family = family_type(f"deepseekjob_job_{name}", help_text, labels=JOB_LABELS)
+                for job in jobs:
+                    if (number := read(job.status)) is not None:
+                        family.add_metric([job.namespace, job.name], float(number))
+                yield family
+        yield from self._build_problem_families(jobs)
+
+    def _build_state_families(self, jobs: list[Job]) -> Iterable[Metric]:
+        totals = GaugeMetricFamily("deepseekjob_jobs", "Number of jobs in each state.", labels=["state"])
         tally = Tally(job.status.state for job in jobs)
         tally.update(finished.state for finished in self._finished)
         for state in State:
-            states.add_metric([state], tally[state])
-        yield states
-        job_states = GaugeMetricFamily(
+            totals.add_metric([state], tally[state])
+        states = GaugeMetricFamily(
             "deepseekjob_job_state",
             "Set to 1 for the job's current state and reason.",
             labels=(*JOB_LABELS, "state", "reason"),
         )
         for job in jobs:
-            job_states.add_metric(
-                [job.namespace, job.name, job.status.state or State.PENDING, job.status.reason or ""], 1
-            )
+            states.add_metric([job.namespace, job.name, job.status.state, job.status.reason], 1)
         for finished in self._finished:
             if finished.state is State.FAILED:  # Alerts fire until the job is retried or deleted.
-                job_states.add_metric([finished.namespace, finished.name, finished.state, finished.reason], 1)
-        yield job_states
-        values: tuple[tuple[str, str, Callable[[JobStatus], float | None]], ...] = (
-            (
-                "step",
-                "Last completed training step. Decreases when an earlier checkpoint is restored.",
-                get_current_step,
-            ),
-            (
-                "attempt",
-                "Current attempt number. Increases each time all ranks restart.",
-                lambda status: status.attempt,
-            ),
-            ("loss", "Training loss of a recent step.", lambda status: _parse_number(status.loss)),
-            (
-                "checkpoint_timestamp_seconds",
-                "Unix time at which the newest stored checkpoint was first seen. Absent if the job is finished or suspended.",
-                _get_checkpoint_time,
-            ),
-            (
-                "stored_checkpoint_bytes",
-                "Total size of the run's committed checkpoints in the store, as the job last saw them.",
-                lambda status: status.stored.size_bytes if status.stored is not None else None,
-            ),
-            ("tokens_per_second", "Tokens processed per second by all ranks.", lambda status: status.tokens_per_second),
-            (
-                "skipped_steps",
-                "Number of steps whose optimizer update was skipped.",
-                lambda status: status.skipped_steps,
-            ),
-            (
-                "ettr_ratio",
-                "Effective training time ratio (ETTR): productive training time divided by elapsed time.",
-                lambda status: _parse_number(status.ettr),
-            ),
-            (
-                "ettr_last_hour_ratio",
-                "Effective training time ratio (ETTR) over the last hour.",
-                lambda status: _parse_number(status.ettr_last_hour),
-            ),
-            (
-                "slow_rank_ratio",
-                "Compute time of the straggler divided by the median of the other ranks. Absent if there is no straggler.",
-                lambda status: (
-                    status.slow_rank.percent / 100 if status.slow_rank and status.slow_rank.sustained else None
-                ),
-            ),
-        )
-        for name, help_text, value in values:
-            family = GaugeMetricFamily(f"deepseekjob_job_{name}", help_text, labels=JOB_LABELS)
-            for job in jobs:
-                number = value(job.status)
-                if number is not None:
-                    family.add_metric([job.namespace, job.name], float(number))
-            yield family
+                states.add_metric([finished.namespace, finished.name, finished.state, finished.reason], 1)
+        return totals, states
+
+    def _build_problem_families(self, jobs: list[Job]) -> Iterable[Metric]:
         warnings = GaugeMetricFamily(
-            "deepseekjob_job_warning",
-            "Set to 1 for each active warning of a job.",
-            labels=(*JOB_LABELS, "reason"),
+            "deepseekjob_job_warning", "Set to 1 for each active warning of a job.", labels=(*JOB_LABELS, "reason")
         )
-        for job in (candidate for candidate in jobs if candidate.status.state not in (*TERMINAL, State.SUSPENDED)):
-            for warning in job.status.warnings:
-                warnings.add_metric([job.namespace, job.name, warning.reason], 1)
-        yield warnings
         recovery = GaugeMetricFamily(
             "deepseekjob_job_recovery_seconds",
             "Duration in seconds of each completed stage of the job's latest recovery.",
             labels=(*JOB_LABELS, "stage"),
-        )
-        for job in jobs:
-            stages = job.status.failure_history[-1].stages if job.status.failure_history else None
-            for stage in STAGES:
-                if (milliseconds := getattr(stages, stage, None)) is not None:
-                    recovery.add_metric([job.namespace, job.name, stage], milliseconds / 1000)
-        yield recovery
-        lost = CounterMetricFamily(
-            "deepseekjob_job_lost_steps",
-            "Number of completed steps that had to be repeated after a restart.",
-            labels=JOB_LABELS,
         )
         restarts = CounterMetricFamily(
             "deepseekjob_job_restarts",
             "Number of restarts of the job, by failure class.",
             labels=(*JOB_LABELS, "class"),
         )
-        rollbacks = CounterMetricFamily(
-            "deepseekjob_job_rollbacks",
-            "Number of rollbacks to a checkpoint because training diverged.",
-            labels=JOB_LABELS,
-        )
-        false_positives = CounterMetricFamily(
-            "deepseekjob_job_false_positive_restarts",
-            "Number of restarts of ranks that appeared stalled but were still making progress.",
-            labels=JOB_LABELS,
-        )
         for job in jobs:
-            rollbacks.add_metric([job.namespace, job.name], job.status.rollbacks)
-            lost.add_metric([job.namespace, job.name], job.status.lost_steps)
-            counts = job.status.restarts
-            false_positives.add_metric([job.namespace, job.name], counts.false_positive)
+            status = job.status
+            if status.state not in (*TERMINAL, State.SUSPENDED):
+                for warning in status.warnings:
+                    warnings.add_metric([job.namespace, job.name, warning.reason], 1)
+            if status.last_failure is not None:
+                for stage in STAGES:
+                    if (milliseconds := getattr(status.last_failure.stages, stage, None)) is not None:
+                        recovery.add_metric([job.namespace, job.name, stage], milliseconds / 1000)
             for kind in RESTART_CLASSES:
-                restarts.add_metric([job.namespace, job.name, kind], getattr(counts, kind))
-        yield from (lost, restarts, rollbacks, false_positives)
-
-    def describe(self) -> Iterable[Metric]:
-        return []
+                restarts.add_metric([job.namespace, job.name, kind], getattr(status.restarts, kind))
+        return warnings, recovery, restarts
 
 
 class UnmanagedSeries(Collector):
@@ -191,19 +207,6 @@ class UnmanagedSeries(Collector):
             family.add_metric([job.namespace, job.name], 1)
         return [family]
 
-    def describe(self) -> Iterable[Metric]:
-        return []
-
-
-def _parse_number(text: str | None) -> float | None:
-    return float(text) if text is not None else None
-
-
-def _get_checkpoint_time(status: JobStatus) -> float | None:
-    if status.last_committed is None or status.state in (*TERMINAL, State.SUSPENDED):
-        return None
-    return parse_time(status.last_committed.at).timestamp()
-
 
 @dataclass
 class _SingleFamily(Collector):
@@ -214,81 +217,58 @@ class _SingleFamily(Collector):
 
 
 class Metrics:
+    """The metrics about the operator itself. The other series are added to `registry` as collectors."""
+
     def __init__(self) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]
-        registry = self.registry = CollectorRegistry()
-        self._reconciles = Counter(
-            "deepseekjob_reconciles", "Number of reconciles, by resulting reason.", ["reason"], registry=registry
+        self.registry = CollectorRegistry()
+        counter, gauge = partial(Counter, registry=self.registry), partial(Gauge, registry=self.registry)
+        self._reconciles = counter("deepseekjob_reconciles", "Number of reconciles, by resulting reason.", ["reason"])
+        self._errors = counter("deepseekjob_reconcile_errors", "Number of failed reconciles, by error type.", ["kind"])
+        self._attempts = counter("deepseekjob_attempts_started", "Number of training attempts started.")
+        self._restarts = counter("deepseekjob_restarts", "Number of restarts of all jobs, by failure class.", ["class"])
+        self._writes = counter("deepseekjob_status_writes", "Number of successful job status writes.")
+        self._conflicts = counter(
+            "deepseekjob_status_conflicts", "Number of reconciles retried because the job changed concurrently."
         )
-        self._errors = Counter(
-            "deepseekjob_reconcile_errors", "Number of failed reconciles, by error type.", ["kind"], registry=registry
+        self._rejections = counter(
+            "deepseekjob_agent_rejections", "Number of rejected agent connections and reports, by reason.", ["reason"]
         )
-        self._attempts = Counter(
-            "deepseekjob_attempts_started", "Number of training attempts started.", registry=registry
-        )
-        self._restarts = Counter(
-            "deepseekjob_restarts", "Number of restarts of all jobs, by failure class.", ["class"], registry=registry
-        )
-        self._writes = Counter(
-            "deepseekjob_status_writes", "Number of successful job status writes.", registry=registry
-        )
-        self._conflicts = Counter(
-            "deepseekjob_status_conflicts",
-            "Number of reconciles retried because the job changed concurrently.",
-            registry=registry,
-        )
-        self._rejections = Counter(
-            "deepseekjob_agent_rejections",
-            "Number of rejected agent connections and reports, by reason.",
-            ["reason"],
-            registry=registry,
-        )
-        self._drops = Counter(
+        self._drops = counter(
             "deepseekjob_connections_dropped",
             "Number of connections that were closed because of a limit: connections, memory, rate, size or timeout.",
             ["port", "limit"],
-            registry=registry,
         )
-        self._cpu_delays = Counter(
+        self._cpu_delays = counter(
             "deepseekjob_cpu_budget_delay_seconds",
             "Total time that reports and reconciles have waited because their namespace was over its limits.",
             ["namespace"],
-            registry=registry,
         )
-        self._agents = Gauge(
-            "deepseekjob_agents_connected", "Number of agents connected to the operator.", registry=registry
-        )
-        self._ages = Gauge(
+        self._agents = gauge("deepseekjob_agents_connected", "Number of agents connected to the operator.")
+        self._ages = gauge(
             "deepseekjob_watch_age_seconds",
             "Seconds since a Kubernetes watch was last known to be up to date.",
             ["watch"],
-            registry=registry,
         )
-        self.leader = Gauge(
-            "deepseekjob_leader", "Set to 1 while this replica manages jobs, and to 0 on a standby.", registry=registry
-        )
-        self.certificate_expiry = Gauge(
+        self.leader = gauge("deepseekjob_leader", "Set to 1 while this replica manages jobs, and to 0 on a standby.")
+        self.certificate_expiry = gauge(
             "deepseekjob_certificate_expiration_timestamp_seconds",
             "The Unix time at which the certificate of the agent server and the webhook expires. It is 0 on a standby.",
-            registry=registry,
         )
-        self.loop_lag = Gauge(
-            "deepseekjob_event_loop_lag_seconds",
-            "Latest scheduling delay of the operator's event loop in seconds.",
-            registry=registry,
+        self.loop_lag = gauge(
+            "deepseekjob_event_loop_lag_seconds", "Latest scheduling delay of the operator's event loop in seconds."
         )
-        self._alerts = Counter(
+        self._alerts = counter(
             "deepseekjob_alerts",
             "Number of alerts by receiver and outcome: sent, dropped, or failed (counted once per delivery attempt).",
             ["receiver", "outcome"],
-            registry=registry,
         )
         self._recoveries = Histogram(
             "deepseekjob_recovery_seconds",
             "Duration in seconds of completed recoveries, by stage. The stage 'all' is the total.",
             ["stage"],
             buckets=RECOVERY_BUCKETS_SECONDS,
-            registry=registry,
+            registry=self.registry,
         )
         for kind in RESTART_CLASSES:
             self._restarts.labels(kind)
@@ -327,23 +307,20 @@ class Metrics:
     def record_cpu_delay(self, namespace: str, seconds: float) -> None:
         self._cpu_delays.labels(namespace).inc(seconds)
 
-    def receiver(self, name: str) -> None:
+    def add_receiver(self, name: str) -> None:
         """Initialize a receiver's alert counters to 0, so that Prometheus detects their first increase."""
         for outcome in ("sent", "failed", "dropped"):
             self._alerts.labels(name, outcome)
 
-    def alerts_sent(self, receiver: str, count: int) -> None:
-        self._alerts.labels(receiver, "sent").inc(count)
-
-    def alerts_dropped(self, receiver: str, count: int) -> None:
-        self._alerts.labels(receiver, "dropped").inc(count)
-
-    def alert_failed(self, receiver: str) -> None:
-        self._alerts.labels(receiver, "failed").inc()
+    def record_alerts(self, receiver: str, outcome: str, count: int) -> None:
+        self._alerts.labels(receiver, outcome).inc(count)
 
     def record_status_write(self, before: JobStatus, after: JobStatus) -> None:
         self._writes.inc()
-        self._attempts.inc(max(0, after.attempt - before.attempt) if before.attempt else int(after.attempt > 0))
+        if before.attempt:
+            self._attempts.inc(max(0, after.attempt - before.attempt))
+        elif after.attempt:  # The first attempt of a job continues the numbers of its run.
+            self._attempts.inc()
         for kind in RESTART_CLASSES:
             self._restarts.labels(kind).inc(max(0, getattr(after.restarts, kind) - getattr(before.restarts, kind)))
         self._record_recovery(before, after)
@@ -381,9 +358,6 @@ class VerdictSeries(Collector):
             family.add_metric([verdict.node, verdict.problem, verdict.namespace, confirmed], 1)
         return [family]
 
-    def describe(self) -> Iterable[Metric]:
-        return []
-
 
 class GpuSeries(Collector):
     """Aggregates the fresh reports of pods that run ranks. Spares are omitted, because their GPUs are idle."""
@@ -393,17 +367,16 @@ class GpuSeries(Collector):
         self._get_agents = get_agents
 
     def collect(self) -> Iterable[Metric]:
-        labels = ("namespace", "name")
         families = {}
         for reading in READINGS:
             for statistic in reading.statistics:
                 prefix = f"{statistic}_" if statistic.is_extreme else ""
                 text = f"{STATISTIC_WORDS[statistic]} {reading.noun} of the job's GPUs."
-                family = GaugeMetricFamily(f"deepseekjob_job_gpu_{prefix}{reading.metric}", text, labels=labels)
+                family = GaugeMetricFamily(f"deepseekjob_job_gpu_{prefix}{reading.metric}", text, labels=JOB_LABELS)
                 families[reading.name_summary(statistic)] = family
-        count = GaugeMetricFamily("deepseekjob_job_gpus", "Number of GPUs that report metrics.", labels=labels)
+        count = GaugeMetricFamily("deepseekjob_job_gpus", "Number of GPUs that report metrics.", labels=JOB_LABELS)
         throttled = GaugeMetricFamily(
-            "deepseekjob_job_gpus_throttled", "Number of throttled GPUs, by reason.", labels=(*labels, "reason")
+            "deepseekjob_job_gpus_throttled", "Number of throttled GPUs, by reason.", labels=(*JOB_LABELS, "reason")
         )
         for job in self._jobs():
             agents = self._get_agents(job.uid).values()
@@ -418,6 +391,3 @@ class GpuSeries(Collector):
             for reason in Throttle:
                 throttled.add_metric([job.namespace, job.name, reason], reasons[reason])
         return [count, throttled, *families.values()]
-
-    def describe(self) -> Iterable[Metric]:
-        return []

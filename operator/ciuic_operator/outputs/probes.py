@@ -90,7 +90,9 @@ class Probes:
         return web.Response(status=503 if failures else 200, text=text)
 
     async def _serve_readiness(self, _: web.BaseRequest) -> web.Response:
-        return web.Response(status=200, text="ok") if self._ready else web.Response(status=503, text="not ready yet")
+        if not self._ready:
+            return web.Response(status=503, text="not ready yet")
+        return web.Response(text="ok")
 
 
 def make_progress_check(age: Callable[[], float]) -> Check:

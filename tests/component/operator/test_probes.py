@@ -61,7 +61,7 @@ def test_metrics_export_the_recorded_values() -> None:
     metrics.record_reconcile("Training")
     metrics.record_error(ValueError())
     metrics.record_rejection("malformed")
-    metrics.receiver("oncall")
+    metrics.add_receiver("oncall")
     metrics.alerts_sent("oncall", 3)
     metrics.alerts_dropped("oncall", 2)
     metrics.alert_failed("oncall")

@@ -43,7 +43,7 @@ class AlertSender:
         self._errors = OnceLogger(log)
         self._dropped = 0
         """The number of dropped alerts that have already been added to the metric."""
-        metrics.receiver(receiver.name)
+        metrics.add_receiver(receiver.name)
 
     def put(self, alert: Alert) -> None:
         self._queue.put(alert, time.monotonic())
@@ -80,13 +80,13 @@ class AlertSender:
             match result.outcome:
                 case DeliveryStatus.SENT:
                     self._queue.mark_sent(batch, time.monotonic())
-                    self._metrics.alerts_sent(self.receiver.name, len(batch.entries))
+                    self._metrics.record_alerts(self.receiver.name, "sent", len(batch.entries))
                 case DeliveryStatus.RETRY:
                     self._queue.mark_failed(batch, time.monotonic(), retry_after_seconds)
                 case DeliveryStatus.REJECTED:
                     self._queue.mark_rejected(batch, time.monotonic())
             self._report_result(result)
-        self._metrics.alerts_dropped(self.receiver.name, self._queue.dropped - self._dropped)
+        self._metrics.record_alerts(self.receiver.name, "dropped", self._queue.dropped - self._dropped)
         self._dropped = self._queue.dropped
 
     async def _send(self, session: aiohttp.ClientSession, message: Message) -> tuple[DeliveryResult, float]:
@@ -102,16 +102,15 @@ class AlertSender:
             return DeliveryResult(DeliveryStatus.RETRY, redact(description, secrets)), 0.0
         except Exception:  # noqa: BLE001 - a bug must only lose this message; the redacted traceback is logged
             return DeliveryResult(DeliveryStatus.REJECTED, redact(traceback.format_exc(), secrets)), 0.0
-        return DeliveryResult(
-            result.outcome, redact(result.error, secrets)[:MAX_ERROR_CHARACTERS]
-        ), response.retry_after_seconds
+        error_text = redact(result.error, secrets)[:MAX_ERROR_CHARACTERS]
+        return DeliveryResult(result.outcome, error_text), response.retry_after_seconds
 
     def _report_result(self, result: DeliveryResult) -> None:
         """Count a failed delivery, and log each new error and the recovery."""
         if result.outcome is DeliveryStatus.SENT:
             self._errors.reset(f"alert delivery to receiver {self.receiver.name} has recovered")
             return
-        self._metrics.alert_failed(self.receiver.name)
+        self._metrics.record_alerts(self.receiver.name, "failed", 1)
         action = "will retry" if result.outcome is DeliveryStatus.RETRY else "will not retry"
         self._errors.log(f"alert delivery to receiver {self.receiver.name} failed, {action}: {result.error}")
 
@@ -128,9 +127,10 @@ async def _post(session: aiohttp.ClientSession, request: Request) -> Response:
         body = b""
         # Some servers never finish the response, so use what has arrived.
         with contextlib.suppress(TimeoutError, aiohttp.ClientError):
-            while len(body) < MAX_RESPONSE_BYTES and (
-                chunk := await response.content.read(MAX_RESPONSE_BYTES - len(body))
-            ):
+            while len(body) < MAX_RESPONSE_BYTES:
+                chunk = await response.content.read(MAX_RESPONSE_BYTES - len(body))
+                if not chunk:
+                    break
                 body += chunk
         retry_after = response.headers.get("Retry-After", "")
         return Response(
