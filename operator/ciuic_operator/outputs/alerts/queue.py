@@ -69,7 +69,8 @@ class AlertQueue:
         due_at = now + (WAITING_DELAY_SECONDS if _is_delayed(alert) else WINDOW_SECONDS)
         if alert.kind is AlertKind.WAITING:
             notified_reason = self._notified_reasons.get(alert.job_uid)
-            firing, resolutions = (self._pop_waiting_alerts(alert.job_uid, resolved) for resolved in (False, True))
+            firing = self._pop_waiting_alerts(alert.job_uid, resolved=False)
+            resolutions = self._pop_waiting_alerts(alert.job_uid, resolved=True)
             current_reason = None if alert.resolved else alert.reason
             if (firing or resolutions) and (notified_reason == current_reason):
                 return  # The alerts cancel out, so the receiver's view is already correct.
@@ -127,7 +128,9 @@ class AlertQueue:
         """Requeue a batch after a temporary delivery failure and back off before the next try."""
         self._pending = [*batch.entries, *self._pending]
         self._enforce_limit()
-        self._back_off(now, retry_after_seconds)
+        self._failures += 1
+        wait = backoff_seconds(self._failures, *BACKOFF_SECONDS)
+        self._not_before = now + max(wait, min(retry_after_seconds, MAX_AGE_SECONDS))
 
     def mark_rejected(self, batch: Batch, now: float) -> None:
         """Handle a message that the server rejected permanently.
@@ -141,11 +144,6 @@ class AlertQueue:
         else:
             self._drop(len(batch.entries))
         self._not_before = now + WINDOW_SECONDS
-
-    def _back_off(self, now: float, retry_after_seconds: float) -> None:
-        self._failures += 1
-        wait = backoff_seconds(self._failures, *BACKOFF_SECONDS)
-        self._not_before = now + max(wait, min(retry_after_seconds, MAX_AGE_SECONDS))
 
     def _enforce_limit(self) -> None:
         """Drop the oldest alerts of the namespaces that have the most, until the queue is within its limit."""

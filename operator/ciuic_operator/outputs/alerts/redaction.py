@@ -59,7 +59,9 @@ def _build_character_pattern(character: str) -> str:
         re.escape(html.escape(character)),
         rf"\\{plain}",
     )
-    return f"(?>{'|'.join(escaped)}|{plain if character != ' ' else '[ +]'})"
+    if character == " ":
+        plain = "[ +]"
+    return f"(?>{'|'.join(escaped)}|{plain})"
 
 
 def _collect_secret_parts(secrets: Secrets) -> set[str]:
@@ -74,4 +76,6 @@ def _collect_secret_parts(secrets: Secrets) -> set[str]:
     parts |= {decode(part) for part in parts for decode in (unquote, unquote_plus)}
     parts.add(base64.b64encode(f"{unquote(url.username or '')}:{unquote(url.password or '')}".encode()).decode())
     long = {part for part in parts if len(part) >= MIN_SECRET_CHARACTERS}
-    return long | ({secrets.key} if secrets.key else set())
+    if secrets.key:
+        long.add(secrets.key)
+    return long

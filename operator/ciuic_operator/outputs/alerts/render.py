@@ -121,9 +121,9 @@ def _render_headline(alert: Alert, language: str) -> str:
         template = RESOLVED_WARNING_HEADLINE if alert.resolved else WARNING_HEADLINE
         cause = alert.kind.entry.cause.translate(language).rstrip(".。")
         return template.translate(language).format(job=job, cause=cause, reason=alert.kind)
-    template = (RESOLVED_HEADLINES if alert.resolved else HEADLINES)[alert.kind]
+    headlines = RESOLVED_HEADLINES if alert.resolved else HEADLINES
     duration = format_duration(alert.seconds or 0)
-    return template.translate(language).format(job=job, reason=alert.reason, duration=duration)
+    return headlines[alert.kind].translate(language).format(job=job, reason=alert.reason, duration=duration)
 
 
 def _render_lines(alert: Alert, language: str) -> Iterator[tuple[Text, str]]:
@@ -145,20 +145,27 @@ def _render_lines(alert: Alert, language: str) -> Iterator[tuple[Text, str]]:
     if alert.seconds is not None:
         template = RECOVERED_IN if alert.kind is AlertKind.RECOVERED else RAN_FOR
         yield DURATION, template.translate(language).format(format_duration(alert.seconds))
-    if (lost := alert.lost_steps) is not None:
-        template = LOST if alert.kind in (AlertKind.RECOVERED, AlertKind.NO_CHECKPOINT_YET) else NOT_UPLOADED
-        values = {
-            "lost": lost,
-            "steps": format_count(lost, "step"),
-            "step": alert.step,
-            "checkpoint": alert.checkpoint_step,
-        }
-        impact = (template if lost else NOTHING_LOST).translate(language).format(**values)
-        yield IMPACT, APPROXIMATE.translate(language).format(impact) if alert.is_step_approximate else impact
+    if alert.lost_steps is not None:
+        yield IMPACT, _render_impact(alert, alert.lost_steps, language)
     if alert.resume is not None:
         yield RESUME, f"{RESUME_OUTCOMES[alert.resume.outcome].translate(language)} {alert.resume.cause or ''}".rstrip()
     if alert.diagnostics_uri:
         yield DIAGNOSTICS, alert.diagnostics_uri
+
+
+def _render_impact(alert: Alert, lost: int, language: str) -> str:
+    if not lost:
+        template = NOTHING_LOST
+    elif alert.kind in (AlertKind.RECOVERED, AlertKind.NO_CHECKPOINT_YET):
+        template = LOST
+    else:
+        template = NOT_UPLOADED
+    impact = template.translate(language).format(
+        lost=lost, steps=format_count(lost, "step"), step=alert.step, checkpoint=alert.checkpoint_step
+    )
+    if alert.is_step_approximate:
+        return APPROXIMATE.translate(language).format(impact)
+    return impact
 
 
 def _render_remedy(alert: Alert, language: str) -> str | None:
@@ -171,4 +178,6 @@ def _render_remedy(alert: Alert, language: str) -> str | None:
         return alert.remedy
     if alert.remedy in (None, general.en):
         return general.translate(language)
-    return alert.remedy if language == "en" else f"{general.translate(language)} {alert.remedy}"
+    if language == "en":
+        return alert.remedy
+    return f"{general.translate(language)} {alert.remedy}"

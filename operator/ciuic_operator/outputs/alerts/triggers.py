@@ -30,49 +30,56 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
     """Yield the alerts for the change from the status `before` to the job's current status."""
     after = job.status
     alert = _make_alert_factory(job, now)
-    step, committed = _find_known_step(job), _find_committed_step(job)
-    failures = _find_consecutive_failures(after.failure_history)
-    failure = after.last_failure
-    restarted = after.restarts.total > before.restarts.total
-
-    if restarted and failure is not None:
-        yield alert(kind=AlertKind.RESTARTING, step=step, **_get_problem_fields(failure))
-    if after.reason == Reason.NO_CHECKPOINT_YET and before.reason != after.reason:
-        yield alert(kind=AlertKind.NO_CHECKPOINT_YET, step=_find_failed_step(job, failures), checkpoint_step=0)
-    is_training = after.state is State.RUNNING  # A job that finishes during its recovery sends only Complete.
-    if is_training and failure and failure.recovered_seconds is not None and not _is_same_recovery(failure, before):
-        failed_step, resumed_step = _find_repeated_steps(job, before, failures)
-        yield alert(
-            kind=AlertKind.RECOVERED,
-            step=failed_step,
-            checkpoint_step=resumed_step,
-            resume=failure.resume,
-            **(
-                _get_problem_fields(failure)
-                | {"seconds": _compute_downtime_seconds(failures, failure.recovered_seconds, now)}
-            ),
-        )
+    yield from _detect_restart_alerts(job, before, now, alert)
     if is_blocked(after) and (before.reason != after.reason or not is_blocked(before)):
         yield alert(kind=AlertKind.WAITING, **_get_problem_fields(after.problem))
     if is_blocked(before) and not is_blocked(after):
         yield alert(kind=AlertKind.WAITING, resolved=True, quiet=after.state in TERMINAL, cause=None)
     if is_restarting(before) and not is_restarting(after):
         yield alert(kind=AlertKind.RESTARTING, resolved=True, quiet=True, cause=None)
-    yield from _detect_warning_alerts(before, after, partial(alert, step=step, checkpoint_step=committed))
+    alert_with_steps = partial(alert, step=_find_known_step(job), checkpoint_step=_find_committed_step(job))
+    yield from _detect_warning_alerts(before, after, alert_with_steps)
     if before.state is State.FAILED and after.state is not State.FAILED:
         yield alert(kind=AlertKind.FAILED, resolved=True, quiet=True, cause=None)
     if after.state in TERMINAL and before.state is not after.state:
-        # Resuming a job resets start_time, so use the earlier of the two times.
-        start_times = (after.start_time, after.goodput.since if after.goodput is not None else None)
-        seconds = int(max(seconds_since(start, now) for start in start_times if start is not None))
-        if after.state is State.COMPLETE:
-            yield alert(kind=AlertKind.COMPLETE, step=step, seconds=seconds)
-        else:
-            fields = _get_problem_fields(after.problem) | {"seconds": seconds}
-            if failure is not None and failure.at == after.completion_time:  # Earlier failures were recovered from.
-                fields |= {"diagnostics_uri": failure.diagnostics_uri, "signature": failure.signature}
-            checkpoint_step = committed if after.reason != Reason.CHECKPOINTS_LOST else None
-            yield alert(kind=AlertKind.FAILED, step=step, checkpoint_step=checkpoint_step, **fields)
+        yield _build_final_alert(after, now, alert_with_steps)
+
+
+def _detect_restart_alerts(job: Job, before: JobStatus, now: datetime, alert: Callable[..., Alert]) -> Iterator[Alert]:
+    after, failure = job.status, job.status.last_failure
+    failures = _find_consecutive_failures(after.failure_history)
+    if failure is not None and after.restarts.total > before.restarts.total:
+        yield alert(kind=AlertKind.RESTARTING, step=_find_known_step(job), **_get_problem_fields(failure))
+    if after.reason == Reason.NO_CHECKPOINT_YET and before.reason != after.reason:
+        yield alert(kind=AlertKind.NO_CHECKPOINT_YET, step=_find_failed_step(job, failures), checkpoint_step=0)
+    is_training = after.state is State.RUNNING  # A job that finishes during its recovery sends only Complete.
+    if is_training and failure and failure.recovered_seconds is not None and not _is_same_recovery(failure, before):
+        failed_step, resumed_step = _find_repeated_steps(job, before, failures)
+        downtime_seconds = failure.recovered_seconds
+        if len(failures) > 1 and failures[0].failed_at is not None:
+            downtime_seconds = int(seconds_since(failures[0].failed_at, now))
+        yield alert(
+            kind=AlertKind.RECOVERED,
+            step=failed_step,
+            checkpoint_step=resumed_step,
+            resume=failure.resume,
+            seconds=downtime_seconds,
+            **_get_problem_fields(failure),
+        )
+
+
+def _build_final_alert(status: JobStatus, now: datetime, alert: Callable[..., Alert]) -> Alert:
+    # Resuming a job resets start_time, so use the earlier of the two times.
+    start_times = (status.start_time, status.goodput.since if status.goodput is not None else None)
+    seconds = int(max(seconds_since(start, now) for start in start_times if start is not None))
+    if status.state is State.COMPLETE:
+        return alert(kind=AlertKind.COMPLETE, seconds=seconds, checkpoint_step=None)
+    fields, failure = _get_problem_fields(status.problem), status.last_failure
+    if failure is not None and failure.at == status.completion_time:  # Earlier failures were recovered from.
+        fields |= {"diagnostics_uri": failure.diagnostics_uri, "signature": failure.signature}
+    if status.reason == Reason.CHECKPOINTS_LOST:
+        fields["checkpoint_step"] = None
+    return alert(kind=AlertKind.FAILED, seconds=seconds, **fields)
 
 
 def _detect_warning_alerts(before: JobStatus, after: JobStatus, alert: Callable[..., Alert]) -> Iterator[Alert]:
@@ -162,7 +169,10 @@ def _find_repeated_steps(job: Job, before: JobStatus, failures: Sequence[Failure
     # The job may ignore the restored checkpoint, so only the loss that its first step revealed counts.
     if failed_step is None or failures[-1].lost_steps is None:
         return None, None
-    failed_step = failures[-1].step if job.status.approximate_step else get_current_step(before) or failed_step
+    if job.status.approximate_step:
+        failed_step = failures[-1].step
+    else:
+        failed_step = get_current_step(before) or failed_step
     return failed_step, failed_step - failures[-1].lost_steps
 
 
@@ -174,11 +184,6 @@ def _find_consecutive_failures(history: Sequence[Failure]) -> list[Failure]:
             break
         failures.insert(0, entry)
     return failures
-
-
-def _compute_downtime_seconds(failures: Sequence[Failure], newest_seconds: int, now: datetime) -> int:
-    first = failures[0].failed_at if len(failures) > 1 else None
-    return newest_seconds if first is None else int(seconds_since(first, now))
 
 
 def _get_problem_fields(source: Problem | None) -> dict[str, Any]:

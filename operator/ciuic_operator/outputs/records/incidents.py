@@ -57,12 +57,14 @@ def build_evidence(bundles: Sequence[Diagnostics], suspect: int | None, ranks_pe
     output = {entry.rank: entry.lines for bundle in bundles for entry in bundle.output[:ranks_per_node]}
     candidates = (suspect, *(group.ranks[0] for group in groups if suspect not in group.ranks), *sorted(output))
     shown = [rank for rank in dict.fromkeys(candidates) if rank is not None and rank in output][:MAX_OUTPUT_RANKS]
-    kept = groups if len(groups) <= MAX_STACK_GROUPS else [*groups[: MAX_STACK_GROUPS - 1], groups[-1]]
+    # The last group is the largest, and shows what is normal.
+    omitted_ranks = sum(len(group.ranks) for group in groups[MAX_STACK_GROUPS - 1 : -1])
+    del groups[MAX_STACK_GROUPS - 1 : -1]
     return Evidence(
         stalled=bool(groups),
         pods=len(bundles),
-        stacks=tuple(kept),
-        omitted_ranks=sum(len(group.ranks) for group in groups) - sum(len(group.ranks) for group in kept),
+        stacks=tuple(groups),
+        omitted_ranks=omitted_ranks,
         output=tuple(RankLines(rank, output[rank]) for rank in shown),
     )
 

@@ -48,7 +48,7 @@ T = TypeVar("T")
 
 @dataclass
 class _Schedule:
-    """When one record of a job needs to be written. Times are Unix seconds."""
+    """Says when one record of a job needs to be written. Times are Unix seconds."""
 
     changed: bool = False
     urgent: bool = False
@@ -58,7 +58,8 @@ class _Schedule:
 
     @property
     def due_at(self) -> float:
-        return max(self.retry_at, self.written_at + (URGENT_INTERVAL_SECONDS if self.urgent else self.interval_seconds))
+        interval_seconds = URGENT_INTERVAL_SECONDS if self.urgent else self.interval_seconds
+        return max(self.retry_at, self.written_at + interval_seconds)
 
 
 @dataclass
@@ -78,6 +79,10 @@ class _Buffer:
     seen_incidents: list[tuple[Incident, int]] = field(default_factory=list)
     """The incidents in the last observed status, each with the number of pods that reported diagnostics for it."""
     schedules: dict[Part, _Schedule] = field(default_factory=lambda: {part: _Schedule() for part in RECORDED_PARTS})
+
+    @property
+    def has_changes(self) -> bool:
+        return any(schedule.changed for schedule in self.schedules.values())
 
     def mark_changed(self, part: Part, urgent: bool = False) -> None:
         schedule = self.schedules[part]
@@ -122,7 +127,7 @@ class Recorder:
         """Forget a finished job as soon as its records are written."""
         if (buffer := self._buffers.get(job_uid)) is not None:
             buffer.is_retired = True
-            if not any(schedule.changed for schedule in buffer.schedules.values()):
+            if not buffer.has_changes:
                 self.forget(job_uid)
 
     def _observe(self, world: World, status: JobStatus) -> None:
@@ -232,7 +237,7 @@ class Recorder:
             self._errors.log(f"cannot record job {job.namespace}/{job.name}: {error!r}", bug=error)
         schedule.written_at = self._now().timestamp()
         schedule.interval_seconds = max(INTERVAL_SECONDS, size / RECORD_BYTES_PER_SECOND)
-        if buffer.world.job.status.state in IDLE_STATES and not any(each.changed for each in buffer.schedules.values()):
+        if buffer.world.job.status.state in IDLE_STATES and not buffer.has_changes:
             buffer.world = World(now=buffer.world.now, job=buffer.world.job)  # Release the pods and reports.
             if buffer.is_retired:
                 self.forget(job.uid)

@@ -64,7 +64,9 @@ def _list_problems(world: World, status: JobStatus) -> Iterator[tuple[str, str]]
 
     # The probe can find a fault before any rank has failed, or confirm one after log text has excluded the node.
     excluded = {exclusion.node for exclusion in status.excluded_nodes if not exclusion.terminating}
-    for fault in find_gpu_faults(world) if excluded else ():
+    if not excluded:
+        return
+    for fault in find_gpu_faults(world):
         if fault.is_verified and fault.node is not None and fault.node in excluded and fault.scope is not Scope.SPEC:
             yield fault.node, fault.signature.name if fault.signature is not None else str(fault.reason)
 
@@ -102,9 +104,10 @@ def _order_by_priority(verdicts: Iterable[Verdict], max_per_namespace: int) -> l
     counts: Counter[str] = Counter()
     positions = []
     for verdict in sorted(verdicts, key=lambda verdict: (verdict.at, verdict.namespace, verdict.node), reverse=True):
+        position = 0
         if verdict.confirmed_at is None:
             counts[verdict.namespace] += 1
-        position = counts[verdict.namespace] if verdict.confirmed_at is None else 0
+            position = counts[verdict.namespace]
         if position <= max_per_namespace:
             positions.append((position, verdict))
     return [verdict for _, verdict in sorted(positions, key=lambda pair: pair[0])]

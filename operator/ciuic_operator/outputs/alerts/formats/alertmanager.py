@@ -6,6 +6,7 @@ from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
 from ciuic_api.reasons import Severity
+from ciuic_operator.model.status import timestamp
 from ciuic_operator.outputs.alerts.model import Alert, Message
 from ciuic_operator.outputs.alerts.redaction import Secrets
 from ciuic_operator.outputs.alerts.render import render_alert
@@ -33,7 +34,7 @@ def build_api_url(url: str) -> str:
     """Append Alertmanager's API path to the URL unless the URL already ends with it."""
     parts = urlsplit(url)
     path = parts.path.rstrip("/")
-    return urlunsplit(parts._replace(path=path if path.endswith(PATH) else path + PATH))
+    return urlunsplit(parts._replace(path=path.removesuffix(PATH) + PATH))
 
 
 def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, Any]:
@@ -56,10 +57,10 @@ def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, An
         "severity": str(firing.severity),
     }
     lifetime = RESOLVABLE_LIFETIME if alert.is_resolvable else ONE_SHOT_LIFETIMES[alert.severity]
-    time_format = "%Y-%m-%dT%H:%M:%SZ"
+    ends_at = alert.at if alert.resolved else max(alert.at, now) + lifetime
     return {
         "labels": labels,
         "annotations": {name: text for name, text in annotations.items() if text},
-        "startsAt": alert.at.strftime(time_format),
-        "endsAt": (alert.at if alert.resolved else max(alert.at, now) + lifetime).strftime(time_format),
+        "startsAt": timestamp(alert.at),
+        "endsAt": timestamp(ends_at),
     }

@@ -36,7 +36,8 @@ def sign_url(secrets: Secrets, now: datetime) -> str:
     stamp = str(int(now.timestamp() * 1000))
     digest = hmac.digest(secrets.key.encode(), f"{stamp}\n{secrets.key}".encode(), hashlib.sha256)
     query = urlencode({"timestamp": stamp, "sign": base64.b64encode(digest).decode()})
-    return f"{secrets.url}{'&' if '?' in secrets.url else '?'}{query}"
+    separator = "&" if "?" in secrets.url else "?"
+    return f"{secrets.url}{separator}{query}"
 
 
 def render_markdown(content: Content) -> str:

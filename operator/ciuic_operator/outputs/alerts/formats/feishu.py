@@ -38,9 +38,9 @@ def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
 
 def render_post(content: Content) -> dict[str, Any]:
     lines: list[str] = []
-    is_single = len(content.alerts) == 1
     for alert in content.alerts:
-        lines += [] if is_single else [defang(alert.headline)]
+        if len(content.alerts) > 1:  # The headline of a single alert is the title.
+            lines.append(defang(alert.headline))
         lines += [f"{label}: {text}" for label, text in format_rows(alert, defang, str)]
     lines += content.notes
     return {

@@ -46,10 +46,9 @@ def check_http_status(response: Response) -> DeliveryResult:
     if 200 <= response.status < 300:
         return SENT
     error = f"HTTP {response.status}: {' '.join(response.body.split())}".rstrip(": ")
-    return DeliveryResult(
-        DeliveryStatus.RETRY if response.status in (408, 429) or response.status >= 500 else DeliveryStatus.REJECTED,
-        error,
-    )
+    if response.status in (408, 429) or response.status >= 500:
+        return DeliveryResult(DeliveryStatus.RETRY, error)
+    return DeliveryResult(DeliveryStatus.REJECTED, error)
 
 
 def check_error_code(
@@ -57,20 +56,26 @@ def check_error_code(
 ) -> DeliveryResult:
     """Classify an alert delivery by the error code in the JSON body, because chat bots return HTTP 200 on errors too."""
     by_status = check_http_status(response)
-    try:
-        body = json.loads(response.body)
-    except (ValueError, RecursionError):
-        body = None
-    code = next((body[name] for name in code_names if name in body), None) if isinstance(body, dict) else None
-    if not isinstance(code, int):
+    code, text = _read_error_code(response.body, code_names), " ".join(response.body.split())
+    if code is None and by_status.outcome is DeliveryStatus.SENT:
         # A 200 from a proxy or login page does not prove delivery.
-        missing_code = DeliveryResult(
-            DeliveryStatus.RETRY, f"no {code_names[0]} in the response: {' '.join(response.body.split())}"
-        )
-        return by_status if by_status.outcome is not DeliveryStatus.SENT else missing_code
-    if code == 0:
+        return DeliveryResult(DeliveryStatus.RETRY, f"no {code_names[0]} in the response: {text}")
+    if not code:
         return by_status
-    error = f"{code_names[0]} {code}: {' '.join(response.body.split())}"
+    error = f"{code_names[0]} {code}: {text}"
     # A gateway in front of the bot may return its own error codes.
-    retryable = code in retryable_codes or by_status.outcome is DeliveryStatus.RETRY
-    return DeliveryResult(DeliveryStatus.RETRY if retryable else DeliveryStatus.REJECTED, error)
+    if code in retryable_codes or by_status.outcome is DeliveryStatus.RETRY:
+        return DeliveryResult(DeliveryStatus.RETRY, error)
+    return DeliveryResult(DeliveryStatus.REJECTED, error)
+
+
+def _read_error_code(text: str, code_names: tuple[str, ...]) -> int | None:
+    try:
+        body = json.loads(text)
+    except (ValueError, RecursionError):
+        return None
+    for name in code_names:
+        if isinstance(body, dict) and name in body:
+            code = body[name]
+            return code if isinstance(code, int) else None
+    return None

@@ -34,26 +34,26 @@ def fit_message(message: Message, size: Callable[[Content], int], limit: int) ->
     """Return as much of the message as fits, so that `size(content)` is at most `limit`."""
     alerts = message.display_order
     texts = [render_alert(alert, message.language) for alert in alerts]
+    headlines = [text.without_details() for text in texts]
 
     def fit_prefix(entries: list[RenderedAlert], minimum: int) -> Content | None:
-        def prefix(count: int) -> Content:
-            return _build_content(message, entries[:count], count)
-
+        """Return the content with as many of the first entries as fit, or None if that is fewer than `minimum`."""
         counts = range(minimum, len(entries) + 1)
-        fitting = bisect_right(counts, limit, key=lambda count: size(prefix(count)))
-        return prefix(counts[fitting - 1]) if fitting else None
+        fitting = bisect_right(counts, limit, key=lambda count: size(_build_content(message, entries[:count])))
+        if not fitting:
+            return None
+        return _build_content(message, entries[: counts[fitting - 1]])
 
     if detailed := _select_detailed(message):
         # Details must not push another namespace out of the message.
         required = max(detailed[-1] + 1, len({alert.namespace for alert in alerts}))
         for limit_bytes in DETAILS_BYTES:
-            entries = [
-                _truncate_details(text, limit_bytes) if i in detailed else text.without_details()
-                for i, text in enumerate(texts)
-            ]
+            entries = list(headlines)
+            for index in detailed:
+                entries[index] = _truncate_details(texts[index], limit_bytes)
             if content := fit_prefix(entries, required):
                 return content
-    return fit_prefix([text.without_details() for text in texts], 1) or _build_content(message, [], 0)
+    return fit_prefix(headlines, 1) or _build_content(message, [])
 
 
 def _select_detailed(message: Message) -> list[int]:
@@ -67,16 +67,17 @@ def _select_detailed(message: Message) -> list[int]:
     return [index for index, alert in enumerate(message.display_order) if alert.namespace in selected]
 
 
-def _build_content(message: Message, shown: list[RenderedAlert], count: int) -> Content:
-    alerts = message.display_order
-    language = message.language
-    omitted = Counter(str(alert.kind) for alert in alerts[count:])
-    kinds = ", ".join(f"{number} {kind}" for kind, number in omitted.most_common())
-    notes = [MORE.translate(language).format(count=len(alerts) - count, kinds=kinds)] if omitted else []
+def _build_content(message: Message, shown: list[RenderedAlert]) -> Content:
+    alerts, language = message.display_order, message.language
+    notes = []
+    if omitted := Counter(str(alert.kind) for alert in alerts[len(shown) :]):
+        kinds = ", ".join(f"{number} {kind}" for kind, number in omitted.most_common())
+        notes.append(MORE.translate(language).format(count=omitted.total(), kinds=kinds))
     if message.dropped:
         notes.append(DROPPED.translate(language).format(count=message.dropped))
-    first = render_alert(alerts[0], language).headline
-    title = first if len(alerts) == 1 else f"{MANY.translate(language).format(count=len(alerts))}: {first}"
+    title = render_alert(alerts[0], language).headline
+    if len(alerts) > 1:
+        title = f"{MANY.translate(language).format(count=len(alerts))}: {title}"
     return Content(title=title, alerts=tuple(shown), notes=tuple(notes))
 
 

@@ -5,6 +5,7 @@ import hmac
 from datetime import datetime
 from typing import Any
 
+from ciuic_operator.model.status import timestamp
 from ciuic_operator.outputs.alerts.model import Alert, Message
 from ciuic_operator.outputs.alerts.redaction import Secrets
 from ciuic_operator.outputs.alerts.render import render_alert
@@ -41,7 +42,7 @@ def _serialize_alert(alert: Alert, language: str) -> dict[str, Any]:
         "namespace": alert.namespace,
         "job": alert.job,
         "jobUid": alert.job_uid,
-        "at": alert.at.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "at": timestamp(alert.at),
         "reason": alert.reason,
         "cause": alert.cause,
         "remedy": text.remedy and text.remedy[1],
