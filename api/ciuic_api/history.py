@@ -1,5 +1,11 @@
-"""Samples a job's metrics and keeps its history within a fixed size."""
+"""Samples a job's metrics and keeps its history within a fixed size.
 
+A `Sampler` turns reports into samples, and `extend_history` appends them to the stored ones. When there are too many,
+`downsample` merges old neighbors into one sample that has their mean and their peaks. The curves therefore always cover the
+whole run, and the newest part has every sample. The operator's records and the run's archive both use this module.
+"""
+
+import itertools
 import math
 import statistics
 from collections.abc import Iterable, Sequence
@@ -10,7 +16,7 @@ from msgspec.structs import replace
 from ciuic.protocol.named_values import MAX_VALUES, is_valid_name
 from ciuic_api.gpu_readings import Statistic, summarize_gpus
 from ciuic_api.records import Commit, GpuSample, History, Sample
-from ciuic_api.wire.messages import Metrics, Report
+from ciuic_api.wire.messages import Loss, Metrics, Report
 
 MAX_SAMPLES = 1200
 MAX_GPU_SAMPLES = 600
@@ -20,39 +26,42 @@ TIME_RESOLUTION_SECONDS = 0.011
 MAX_VALUE = 1e30
 """Larger metrics are omitted, so that their sum cannot overflow."""
 
-S = TypeVar("S", bound=Sample | GpuSample)
+AVERAGED_FIELDS = ("loss", "eval_loss", "learning_rate", "gradient_norm", "tokens_per_second", "steps_per_second")
+
+S = TypeVar("S", Sample, GpuSample)
 
 
-def round_metric(value: float | None) -> float | None:
+def round_metric(value: Loss | None) -> float | None:
     """Round to 5 significant digits, which compresses well. Return None for a value that cannot be plotted."""
-    return float(f"{value:.5g}") if value is not None and abs(value) < MAX_VALUE else None
+    if value is not None and abs(float(value)) < MAX_VALUE:
+        return float(f"{float(value):.5g}")
+    return None
 
 
 def shift_step(metrics: Metrics, report: Report, origin: int) -> Metrics:
     """Return the metrics of a report with the job's step. Counted steps begin at `origin` in the report's attempt."""
-    is_relative = not metrics.is_step_from_log and any(rank.relative_step for rank in report.ranks)
-    return replace(metrics, step=metrics.step + origin) if is_relative else metrics
+    if not metrics.is_step_from_log and any(rank.relative_step for rank in report.ranks):
+        return replace(metrics, step=metrics.step + origin)
+    return metrics
 
 
 def build_sample(time: float, attempt: int, metrics: Metrics, previous: Metrics | None) -> Sample:
     """Convert reported metrics to a sample. Agents repeat the evaluation loss and named values, so only new ones count."""
-    loss, eval_loss, gradient_norm = (
-        None if value is None else float(value) for value in (metrics.loss, metrics.eval_loss, metrics.gradient_norm)
-    )
-    is_new_evaluation = previous is None or previous.eval_loss != metrics.eval_loss
-    repeated = set(previous.values) if previous is not None else set()
-    values = {each.name: round_metric(float(each.value)) for each in metrics.values if each not in repeated}
+    previous = previous or Metrics(step=0)
+    is_new_evaluation = metrics.eval_loss != previous.eval_loss
+    repeated = set(previous.values)
+    values = {each.name: round_metric(each.value) for each in metrics.values if each not in repeated}
     return Sample(
         time=round(time, 2),
         attempt=attempt,
         step=metrics.step,
-        loss=round_metric(loss),
-        eval_loss=round_metric(eval_loss) if is_new_evaluation else None,
+        loss=round_metric(metrics.loss),
+        eval_loss=round_metric(metrics.eval_loss) if is_new_evaluation else None,
         learning_rate=round_metric(metrics.learning_rate),
-        gradient_norm=round_metric(gradient_norm),
+        gradient_norm=round_metric(metrics.gradient_norm),
         tokens_per_second=round_metric(metrics.tokens_per_second),
         steps_per_second=round_metric(metrics.steps_per_second),
-        nonfinite=loss is not None and not math.isfinite(loss),
+        nonfinite=metrics.loss is not None and not math.isfinite(float(metrics.loss)),
         values={name: value for name, value in values.items() if value is not None and is_valid_name(name)},
     )
 
@@ -69,21 +78,32 @@ class Sampler:
 
     def sample(self, now: float, report: Report, origin: int) -> list[Sample]:
         """Return the new samples of a report, oldest first. Counted steps begin at `origin`."""
-        samples, attempt = [], report.attempt
-        last_number = self._logged[2] if self._logged[:2] == (report.boot, attempt) else 0
+        samples = self._sample_logged_losses(now, report, origin)
+        if report.metrics is None:
+            return samples
+        previous, metrics = self.metrics, shift_step(report.metrics, report, origin)
+        if metrics == previous:
+            return samples
+        self.metrics = metrics
+        if report.logged_losses:
+            # Like a framework's loss, a logged one holds until the next, so that the curve has no gaps.
+            metrics = replace(metrics, loss=report.logged_losses[-1].loss)
+            now = self._advance(now)
+        sample = build_sample(now, report.attempt, metrics, previous)
+        self._time = sample.time
+        return [*samples, sample]
+
+    def _sample_logged_losses(self, now: float, report: Report, origin: int) -> list[Sample]:
+        boot, attempt, last_number = self._logged
+        if (boot, attempt) != (report.boot, report.attempt):
+            last_number = 0
+        samples = []
         for logged in report.logged_losses:
             if logged.number > last_number:
                 metrics = Metrics(step=logged.step, loss=logged.loss, is_step_from_log=logged.is_step_from_log)
                 time = self._advance(now - max(0.0, logged.seconds_ago))
-                samples.append(build_sample(time, attempt, shift_step(metrics, report, origin), None))
-                self._logged = report.boot, attempt, logged.number
-        if report.metrics is not None and (metrics := shift_step(report.metrics, report, origin)) != self.metrics:
-            # Like a framework's loss, a logged one holds until the next, so that the curve has no gaps.
-            held = replace(metrics, loss=report.logged_losses[-1].loss) if report.logged_losses else metrics
-            samples.append(
-                build_sample(self._advance(now) if report.logged_losses else now, attempt, held, self.metrics)
-            )
-            self.metrics, self._time = metrics, samples[-1].time
+                samples.append(build_sample(time, report.attempt, shift_step(metrics, report, origin), None))
+                self._logged = report.boot, report.attempt, logged.number
         return samples
 
     def _advance(self, time: float) -> float:
@@ -102,55 +122,67 @@ def build_gpu_sample(time: float, attempt: int, reports: Iterable[Report]) -> Gp
 
 
 def downsample(samples: Sequence[S], limit: int) -> list[S]:
-    """Return at most `limit` samples that cover the same time. The newest sixth of them is left unchanged.
-
-    Older samples are merged into groups of about equal weight. Groups end where an attempt ends, except for old attempts.
-    """
+    """Return at most `limit` samples that cover the same time. The newest sixth of them is left unchanged."""
     if len(samples) <= limit:
         return list(samples)
-    older, recent = samples[: -(limit // 6)], samples[-(limit // 6) :]
+    recent_count = limit // 6
+    older, recent = samples[:-recent_count], samples[-recent_count:]
+    return [*map(_merge_samples, _group_samples(older, limit)), *recent]
+
+
+def _group_samples(samples: Sequence[S], limit: int) -> list[list[S]]:
+    """Split samples into groups of about equal weight. Each of the latest attempts also begins a new group."""
     # Two adjacent groups exceed this weight, so there are at most 2/3 * limit groups, plus one per separate attempt.
-    max_weight = sum(sample.count for sample in older) / (limit // 3)
-    separate_attempts = set(sorted({sample.attempt for sample in older})[-(limit // 12) :])
-    groups: list[list[S]] = []
-    weight = 0
-    for sample in older:
-        ends_attempt = bool(groups) and sample.attempt != groups[-1][-1].attempt and sample.attempt in separate_attempts
-        if ends_attempt:
+    max_weight = sum(sample.count for sample in samples) / (limit // 3)
+    attempts = sorted({sample.attempt for sample in samples})
+    separate_attempts = set(attempts[-(limit // 12) :])
+    groups, weight = [[samples[0]]], samples[0].count
+    for previous, sample in itertools.pairwise(samples):
+        begins_attempt = sample.attempt != previous.attempt and sample.attempt in separate_attempts
+        if begins_attempt:
             separate_attempts.remove(sample.attempt)
-        if not groups or ends_attempt or weight + sample.count > max_weight:
+        if begins_attempt or weight + sample.count > max_weight:
             groups.append([])
             weight = 0
         groups[-1].append(sample)
         weight += sample.count
-    return [*map(_merge_samples, groups), *recent]
+    return groups
 
 
 def _merge_samples(group: Sequence[S]) -> S:
+    """Return one sample that summarizes a group. It has the time, the attempt and the step of the last one."""
+    last, counts = group[-1], [sample.count for sample in group]
     if len(group) == 1:
-        return group[0]
-    return replace(group[0], **{field: _merge_field(group, field) for field in group[0].__struct_fields__})
+        return last
+    if isinstance(last, GpuSample):
+        summaries = _merge_gpu_summaries([sample.summaries for sample in group], counts)
+        return replace(last, count=sum(counts), summaries=summaries)
+    means: dict[str, Any] = {field: _compute_mean(group, field) for field in AVERAGED_FIELDS}
+    return replace(
+        last,
+        count=sum(counts),
+        max_loss=_find_peak(group, "loss"),
+        max_gradient_norm=_find_peak(group, "gradient_norm"),
+        nonfinite=any(sample.nonfinite for sample in group),
+        values=_merge_named_values([sample.values for sample in group], counts),
+        **means,
+    )
 
 
-def _merge_field(group: Sequence[S], field: str) -> Any:
-    values = [getattr(sample, field) for sample in group]
-    if field in ("time", "attempt", "step"):
-        return values[-1]
-    if field == "count":
-        return sum(values)
-    if field == "values":
-        return _merge_named_values(values, [sample.count for sample in group])
-    if field == "summaries":
-        return _merge_gpu_summaries(values, [sample.count for sample in group])
-    if field.startswith("max_"):  # A single sample has only the value itself.
-        values += [getattr(sample, field.removeprefix("max_"), None) for sample in group]
-    known = [value for value in values if value is not None]
+def _compute_mean(group: Sequence[Sample], field: str) -> float | None:
+    """Return the weighted mean of a field over the samples that have it."""
+    known = [sample for sample in group if getattr(sample, field) is not None]
     if not known:
         return None
-    if field.startswith("max_") or field == "nonfinite":
-        return max(known)
-    weights = [sample.count for sample, value in zip(group, values, strict=True) if value is not None]
-    return round_metric(statistics.fmean(known, weights))
+    return round_metric(
+        statistics.fmean([getattr(sample, field) for sample in known], [sample.count for sample in known])
+    )
+
+
+def _find_peak(group: Sequence[Sample], field: str) -> float | None:
+    """Return the highest value of a field, including the peaks of samples that were merged earlier."""
+    values = [getattr(sample, name) for name in (f"max_{field}", field) for sample in group]
+    return max((value for value in values if value is not None), default=None)
 
 
 def _merge_named_values(samples: Sequence[dict[str, float]], counts: Sequence[int]) -> dict[str, float]:
@@ -179,25 +211,28 @@ def _merge_gpu_summaries(samples: Sequence[dict[str, float]], counts: Sequence[i
 def extend_history(stored: History, new: History) -> History:
     """Append new entries to a history. Entries that it already contains are ignored, so a write can be repeated."""
     last_attempt = stored.attempts[-1].attempt if stored.attempts else 0
-    attempts = (*stored.attempts, *(start for start in new.attempts if start.attempt > last_attempt))
+    new_attempts = [start for start in new.attempts if start.attempt > last_attempt]
     known = {(commit.attempt, commit.step) for commit in stored.checkpoints}
-    commits = (*stored.checkpoints, *(each for each in new.checkpoints if (each.attempt, each.step) not in known))
+    new_commits = [commit for commit in new.checkpoints if (commit.attempt, commit.step) not in known]
     return History(
         samples=_extend_samples(stored.samples, new.samples, MAX_SAMPLES),
         gpus=_extend_samples(stored.gpus, new.gpus, MAX_GPU_SAMPLES),
-        attempts=attempts[-MAX_ATTEMPTS:],
-        checkpoints=tuple(thin_commits(commits)),
+        attempts=(*stored.attempts, *new_attempts)[-MAX_ATTEMPTS:],
+        checkpoints=tuple(thin_commits([*stored.checkpoints, *new_commits])),
     )
 
 
 def _extend_samples(stored: Sequence[S], new: Sequence[S], limit: int) -> tuple[S, ...]:
     end = stored[-1].time if stored else -math.inf
-    return tuple(downsample([*stored, *(sample for sample in new if sample.time > end)], limit))
+    later = [sample for sample in new if sample.time > end]
+    return tuple(downsample([*stored, *later], limit))
 
 
 def thin_commits(commits: Sequence[Commit]) -> list[Commit]:
     """Drop the older checkpoints that are closest to their neighbors until the limit is met."""
     kept = list(commits)
     while len(kept) > MAX_CHECKPOINTS:
-        del kept[min(range(1, MAX_CHECKPOINTS * 3 // 4), key=lambda index: kept[index + 1].time - kept[index - 1].time)]
+        older = range(1, MAX_CHECKPOINTS * 3 // 4)
+        closest = min(older, key=lambda index: kept[index + 1].time - kept[index - 1].time)
+        del kept[closest]
     return kept
