@@ -50,7 +50,8 @@ def _remove_value(container: Any, path: tuple[int | str, ...]) -> bool:
     if not path or not isinstance(container, dict | list):
         return False
     key: Any = path[0]
-    if key not in (container if isinstance(container, dict) else range(len(container))):
+    keys = container if isinstance(container, dict) else range(len(container))
+    if key not in keys:
         return False
     if not _remove_value(container[key], path[1:]):
         del container[key]
@@ -65,7 +66,8 @@ class Truncated:
 
     def __get_pydantic_json_schema__(self, schema: Any, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         node = handler(schema)
-        return node | {"maxItems" if node.get("type") == "array" else "maxLength": self.length}
+        keyword = "maxItems" if node.get("type") == "array" else "maxLength"
+        return node | {keyword: self.length}
 
 
 OMIT_IF_EMPTY = Field(exclude_if=lambda value: not value)
@@ -88,10 +90,20 @@ def rules(*entries: dict[str, str]) -> dict[str, Any]:
     return {"x-kubernetes-validations": list(entries)}
 
 
+def with_rules(*entries: dict[str, str]) -> ConfigDict:
+    """Return the `model_config` of a model whose CEL rules relate several of its fields."""
+    return ConfigDict(json_schema_extra=rules(*entries))
+
+
+def checked(rule: str, message: str, *, max_length: int, min_length: int | None = None) -> Any:
+    """Declare a string field that must satisfy a CEL rule. The API server needs `max_length` to estimate the rule's cost."""
+    return Field(min_length=min_length, max_length=max_length, json_schema_extra=rules(cel(rule, message)))
+
+
 def bounded(field: str, low: int | float, high: int | float, remedy: str) -> Any:
     """Declare a numeric field with an inclusive range. A CEL rule enforces it, so that the error can include a remedy."""
     message = f"{field} must be from {low} to {high}; {remedy}"
-    rule = cel(f"self >= {_format_literal(low)} && self <= {_format_literal(high)}", message)
+    rule = cel(f"self >= {low} && self <= {high}", message)
     return Field(json_schema_extra={"minimum": low, "maximum": high} | rules(rule))
 
 
@@ -101,8 +113,7 @@ def directory_field(field: str) -> Any:
         f"{field} must be a directory in the pod, such as /data/x, or an S3 URI, such as s3://bucket/x; copy the files to"
         " one of these first"
     )
-    rule = cel("self.startsWith('/') || self.startsWith('s3://')", message)
-    return Field(min_length=1, max_length=1024, json_schema_extra=rules(rule))
+    return checked("self.startsWith('/') || self.startsWith('s3://')", message, min_length=1, max_length=1024)
 
 
 def find_range_errors(value: Schema) -> Iterator[str]:
@@ -110,11 +121,10 @@ def find_range_errors(value: Schema) -> Iterator[str]:
     for name, info in type(value).model_fields.items():
         field = getattr(value, name)
         extra: dict[str, Any] = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
+        is_bounded = isinstance(field, int | float) and "minimum" in extra
         if isinstance(field, Schema):
             yield from find_range_errors(field)
-        elif (
-            isinstance(field, int | float) and "minimum" in extra and not extra["minimum"] <= field <= extra["maximum"]
-        ):
+        elif is_bounded and not extra["minimum"] <= field <= extra["maximum"]:
             yield extra["x-kubernetes-validations"][0]["message"]
 
 
@@ -131,20 +141,18 @@ def describe_invalid_field(problem: Mapping[str, Any], *parents: str) -> str:
     if problem["type"] == "missing":
         return f"{field} is missing"
     value = repr(problem["input"])
-    return f"{field} is {value if len(value) <= 80 else f'{value[:77]}...'}: {detail[:1].lower()}{detail[1:]}"
+    if len(value) > 80:
+        value = f"{value[:77]}..."
+    return f"{field} is {value}: {detail[:1].lower()}{detail[1:]}"
 
 
 def without_nulls(value: Any) -> Any:
     """Remove keys with null values recursively, except in a model's `config`, where null is a meaningful value."""
-    if isinstance(value, dict):
-        return {
-            key: item if key == "config" else without_nulls(item) for key, item in value.items() if item is not None
-        }
-    return [without_nulls(item) for item in value] if isinstance(value, list) else value
-
-
-def _format_literal(number: int | float) -> str:
-    return str(number) if isinstance(number, int) else repr(float(number))
+    if isinstance(value, list):
+        return [without_nulls(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    return {key: item if key == "config" else without_nulls(item) for key, item in value.items() if item is not None}
 
 
 Name = Annotated[str, Field(min_length=1, max_length=253)]
@@ -161,7 +169,9 @@ def parse_quantity(text: str) -> Decimal:
     """Convert a Kubernetes quantity such as 500m or 4Gi to a number. Raises ValueError or ArithmeticError if it is invalid."""
     if text[-1:].isdecimal():
         return Decimal(text)
-    return Decimal(text[:-1]) / 1000 if text.endswith("m") else Decimal(quantity_bytes(text))
+    if text.endswith("m"):
+        return Decimal(text[:-1]) / 1000
+    return Decimal(quantity_bytes(text))
 
 
 def quantity_bytes(text: str) -> int:

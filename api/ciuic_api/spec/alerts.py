@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from ciuic_api.reasons import WARNINGS, Alerting, Reason
-from ciuic_api.schema import Schema, cel, rules
+from ciuic_api.schema import Schema, checked
 
 RECEIVER_NAME_MAX = 40
 
@@ -36,15 +36,11 @@ class AlertRoute(Schema):
 
     receiver: Annotated[
         str,
-        Field(
+        checked(
+            "self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')",
+            "alerts[].receiver may contain only lowercase letters, digits and dashes; use a name from the chart's"
+            " alerts.receivers, for example oncall",
             max_length=RECEIVER_NAME_MAX,
-            json_schema_extra=rules(
-                cel(
-                    "self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')",
-                    "alerts[].receiver may contain only lowercase letters, digits and dashes; use a name from the chart's"
-                    " alerts.receivers, for example oncall",
-                )
-            ),
         ),
     ]
     """Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted to other

@@ -3,9 +3,9 @@
 import enum
 from typing import Annotated
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
-from ciuic_api.schema import Quantity, Schema, bounded, cel, rules
+from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, with_rules
 from ciuic_api.wire.agent_config import TRANSFER_CONCURRENCY
 
 S3_URI_PATTERN = "s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?"
@@ -15,16 +15,12 @@ CHECKPOINT_URI_PATTERN = f"({S3_URI_PATTERN}|{PVC_SCHEME}[a-z0-9]([a-z0-9.-]*[a-
 
 _PathPattern = Annotated[
     str,
-    Field(
+    checked(
+        "!self.startsWith('/') && !self.startsWith('./') && !self.endsWith('/')",
+        "a pattern must be a name or a path relative to checkpoint.directory, without a leading ./ or a slash at"
+        " either end; for example, use step-* or runs/cache",
         min_length=1,
         max_length=256,
-        json_schema_extra=rules(
-            cel(
-                "!self.startsWith('/') && !self.startsWith('./') && !self.endsWith('/')",
-                "a pattern must be a name or a path relative to checkpoint.directory, without a leading ./ or a slash at"
-                " either end; for example, use step-* or runs/cache",
-            )
-        ),
     ),
 ]
 
@@ -34,14 +30,10 @@ class S3(Schema):
 
     endpoint: Annotated[
         str | None,
-        Field(
+        checked(
+            "self.startsWith('http://') || self.startsWith('https://')",
+            "checkpoint.s3.endpoint must begin with http:// or https://; for example, use http://minio:9000",
             max_length=1024,
-            json_schema_extra=rules(
-                cel(
-                    "self.startsWith('http://') || self.startsWith('https://')",
-                    "checkpoint.s3.endpoint must begin with http:// or https://; for example, use http://minio:9000",
-                )
-            ),
         ),
     ] = None
     """The URL of an S3-compatible store. Defaults to AWS S3."""
@@ -99,33 +91,27 @@ class Checkpoint(Schema):
     """Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies to the
     checkpoints that the script saves in `directory`."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps)"
-                " || self.memory.everySteps < 1 || self.everySteps % self.memory.everySteps == 0",
-                "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;"
-                " change one of the two",
-            ),
-            cel(
-                "!has(self.pattern) || has(self.directory)",
-                "checkpoint.pattern names the checkpoints in checkpoint.directory; set that too, or remove the pattern",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            "!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps)"
+            " || self.memory.everySteps < 1 || self.everySteps % self.memory.everySteps == 0",
+            "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;"
+            " change one of the two",
+        ),
+        cel(
+            "!has(self.pattern) || has(self.directory)",
+            "checkpoint.pattern names the checkpoints in checkpoint.directory; set that too, or remove the pattern",
+        ),
     )
 
     path: Annotated[
         str | None,
-        Field(
+        checked(
+            f"self.matches('^{CHECKPOINT_URI_PATTERN}$')",
+            "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters;"
+            " for example, use s3://my-bucket/deepseek-ckpts. For a volume, use pvc://my-claim/deepseek-ckpts."
+            " For OSS, COS, OBS and other compatible stores, use s3:// and set checkpoint.s3.endpoint",
             max_length=1024,
-            json_schema_extra=rules(
-                cel(
-                    f"self.matches('^{CHECKPOINT_URI_PATTERN}$')",
-                    "checkpoint.path must begin with s3:// and name a bucket of 3 to 63 lowercase characters;"
-                    " for example, use s3://my-bucket/deepseek-ckpts. For a volume, use pvc://my-claim/deepseek-ckpts."
-                    " For OSS, COS, OBS and other compatible stores, use s3:// and set checkpoint.s3.endpoint",
-                )
-            ),
         ),
     ] = None
     """The checkpoint location: `s3://bucket/prefix` for an S3-compatible store, or `pvc://claim/directory` for a
@@ -133,16 +119,12 @@ class Checkpoint(Schema):
     `command` that saves to a directory can do without it. Its checkpoints then last only as long as that directory."""
     run: Annotated[
         str | None,
-        Field(
+        checked(
+            "self.matches('^[A-Za-z0-9][A-Za-z0-9._/-]*$') && !self.endsWith('/')",
+            "checkpoint.run may contain only letters, digits, dots, dashes, underscores and slashes, and must not end"
+            " with a slash; for example, use team-a/moe-16b",
             min_length=1,
             max_length=256,
-            json_schema_extra=rules(
-                cel(
-                    "self.matches('^[A-Za-z0-9][A-Za-z0-9._/-]*$') && !self.endsWith('/')",
-                    "checkpoint.run may contain only letters, digits, dots, dashes, underscores and slashes, and must not end"
-                    " with a slash; for example, use team-a/moe-16b",
-                )
-            ),
         ),
     ] = None
     """The name of the training run that owns the checkpoints. A run outlives the job, so a new job can resume it.
@@ -150,14 +132,10 @@ class Checkpoint(Schema):
     and stops if an unfinished run was trained with other settings. With an explicit name, it always continues."""
     directory: Annotated[
         str | None,
-        Field(
+        checked(
+            "self.matches('^/[^/]')",
+            "checkpoint.directory must be an absolute path other than /; for example, use /output",
             max_length=1024,
-            json_schema_extra=rules(
-                cel(
-                    "self.matches('^/[^/]')",
-                    "checkpoint.directory must be an absolute path other than /; for example, use /output",
-                )
-            ),
         ),
     ] = None
     """The directory in which a `command` saves its checkpoints, on each pod's own disk or on a shared volume. Complete
@@ -172,16 +150,12 @@ class Checkpoint(Schema):
     pattern with a slash is matched against the path relative to the checkpoint directory, and any other against each name."""
     completion_marker: Annotated[
         str | None,
-        Field(
+        checked(
+            "!self.startsWith('/') && !self.endsWith('/')",
+            "checkpoint.completionMarker must be a file name or a path relative to checkpoint.directory; for"
+            " example, use step-*/DONE",
             min_length=1,
             max_length=256,
-            json_schema_extra=rules(
-                cel(
-                    "!self.startsWith('/') && !self.endsWith('/')",
-                    "checkpoint.completionMarker must be a file name or a path relative to checkpoint.directory; for"
-                    " example, use step-*/DONE",
-                )
-            ),
         ),
     ] = None
     """The file that the script writes last in each save: a name or a glob pattern, such as `DONE` or `step-*/meta.json`. It is

@@ -15,14 +15,14 @@ import enum
 from collections.abc import Mapping
 from typing import Annotated, Any
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
 from ciuic.protocol.accelerators import CUSTOM, VENDORS, Vendor, serialize_vendor
 from ciuic.protocol.records import MAX_ADAPTER_NAME_CHARACTERS, MAX_ADAPTERS
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.launchers import LaunchMode, find_launcher, is_rank_command
 from ciuic_api.schedulers.adapter import Request
-from ciuic_api.schema import Schema, bounded, cel, rules
+from ciuic_api.schema import Schema, bounded, cel, checked, with_rules
 from ciuic_api.spec.pod.settings import Cache, Memory, Network, PreflightPolicy
 from ciuic_api.spec.pod.template import ENV_SCHEMA, POD_TEMPLATE_SCHEMA, RESOURCES_SCHEMA, build_effective_template
 from ciuic_api.training.spec import Training
@@ -54,15 +54,11 @@ class CustomAccelerator(Schema):
 
     resource: Annotated[
         str | None,
-        Field(
+        checked(
+            "self.matches('^[a-z0-9.-]+/[A-Za-z0-9._-]+$')",
+            "customAccelerator.resource must be an extended resource as `kubectl describe node` shows it, for example"
+            " example.com/npu",
             max_length=253,
-            json_schema_extra=rules(
-                cel(
-                    "self.matches('^[a-z0-9.-]+/[A-Za-z0-9._-]+$')",
-                    "customAccelerator.resource must be an extended resource as `kubectl describe node` shows it, for example"
-                    " example.com/npu",
-                )
-            ),
         ),
     ] = None
     """The Kubernetes extended resource to request once per rank. By default, no resource is requested."""
@@ -134,89 +130,87 @@ class RunPolicy(Schema):
 
 
 class JobSpec(Schema):
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "has(self.training) != has(self.command)",
-                "exactly one of training and command must be given: training for the built-in trainer,"
-                " command for a custom script",
-            ),
-            cel(
-                "has(self.command) || !has(self.args) && !(self.launchMode in ['PerNode', 'Ray'])",
-                "args and launchMode: PerNode or Ray require command; set it (the image's ENTRYPOINT is not used), or remove them",
-            ),
-            cel(
-                "!has(self.checkpoint) || has(self.training)"
-                " || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100)"
-                " && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10"
-                " && self.checkpoint.memory.peers == 0 && !has(self.checkpoint.memory.sizeLimit))",
-                "checkpoint.everySteps and checkpoint.memory apply only to training, because a command decides when it"
-                " saves; remove them",
-            ),
-            cel(
-                "!has(self.checkpoint) || !has(self.checkpoint.directory) || !has(self.training)",
-                "checkpoint.directory cannot be combined with training, which saves checkpoints to memory; remove it",
-            ),
-            cel(
-                "!has(self.checkpoint) || !has(self.checkpoint.exclude) || !has(self.training)",
-                "checkpoint.exclude applies only to a command that saves to a directory; remove it",
-            ),
-            cel(
-                "!has(self.checkpoint) || !has(self.checkpoint.completionMarker) && !has(self.checkpoint.resumeArgs)"
-                " || !has(self.training)",
-                "checkpoint.completionMarker and checkpoint.resumeArgs apply only to a command that saves to a directory;"
-                " remove them",
-            ),
-            cel(
-                "!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)",
-                "checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set"
-                " checkpoint.memory.everySteps instead",
-            ),
-            cel(
-                "!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume",
-                "checkpoint.automaticResume has no effect with training, because the built-in trainer always resumes;"
-                " remove it",
-            ),
-            cel(
-                "!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values)"
-                " || size(self.training.rankWeights.values) == self.nodes * self.ranksPerNode",
-                "training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values",
-            ),
-            cel(
-                "!has(self.training) || self.training.expertParallel <= 1"
-                " || self.nodes * self.ranksPerNode % self.training.expertParallel == 0",
-                "training.expertParallel must divide nodes x ranksPerNode; lower it, or change the number of ranks",
-            ),
-            cel(
-                "!has(self.training) || has(self.cache) || !(has(self.training.data.sources)"
-                " ? self.training.data.sources.exists(s, s.path.startsWith('s3://'))"
-                " : self.training.data.path.startsWith('s3://'))",
-                "cache is required for training.data in S3, because shards are downloaded to a local disk; add cache: {}"
-                " to use an emptyDir volume",
-            ),
-            cel(
-                "!has(self.training) || self.training.accumulation.mode != 'Dynamic' || !has(self.accelerator)"
-                " || self.accelerator == 'nvidia' || has(self.training.accumulation.prometheus)",
-                "training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only; for other accelerators, set"
-                " training.accumulation.prometheus",
-            ),
-            cel(
-                "has(self.training) || self.startupHook != 'Disabled' || !has(self.watchdog)"
-                " || !has(self.watchdog.replaceStragglers)",
-                "watchdog.replaceStragglers has no effect with startupHook: Disabled, because the hook measures the"
-                " ranks of a command; remove one of them",
-            ),
-            cel(
-                "!has(self.disabledAdapters) || has(self.command) && self.startupHook != 'Disabled'",
-                "disabledAdapters has no effect with training or startupHook: Disabled, which load no adapter; remove it",
-            ),
-            CUSTOM_ACCELERATOR_RULE,
-            cel(
-                "has(self.command) || !has(self.code) && !has(self.packageIndex)",
-                "code and packageIndex require command, because the built-in trainer installs nothing; remove them",
-            ),
-            *ELASTIC_RULES,
-        )
+    model_config = with_rules(
+        cel(
+            "has(self.training) != has(self.command)",
+            "exactly one of training and command must be given: training for the built-in trainer,"
+            " command for a custom script",
+        ),
+        cel(
+            "has(self.command) || !has(self.args) && !(self.launchMode in ['PerNode', 'Ray'])",
+            "args and launchMode: PerNode or Ray require command; set it (the image's ENTRYPOINT is not used), or remove them",
+        ),
+        cel(
+            "!has(self.checkpoint) || has(self.training)"
+            " || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100)"
+            " && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10"
+            " && self.checkpoint.memory.peers == 0 && !has(self.checkpoint.memory.sizeLimit))",
+            "checkpoint.everySteps and checkpoint.memory apply only to training, because a command decides when it"
+            " saves; remove them",
+        ),
+        cel(
+            "!has(self.checkpoint) || !has(self.checkpoint.directory) || !has(self.training)",
+            "checkpoint.directory cannot be combined with training, which saves checkpoints to memory; remove it",
+        ),
+        cel(
+            "!has(self.checkpoint) || !has(self.checkpoint.exclude) || !has(self.training)",
+            "checkpoint.exclude applies only to a command that saves to a directory; remove it",
+        ),
+        cel(
+            "!has(self.checkpoint) || !has(self.checkpoint.completionMarker) && !has(self.checkpoint.resumeArgs)"
+            " || !has(self.training)",
+            "checkpoint.completionMarker and checkpoint.resumeArgs apply only to a command that saves to a directory;"
+            " remove them",
+        ),
+        cel(
+            "!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)",
+            "checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set"
+            " checkpoint.memory.everySteps instead",
+        ),
+        cel(
+            "!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume",
+            "checkpoint.automaticResume has no effect with training, because the built-in trainer always resumes;"
+            " remove it",
+        ),
+        cel(
+            "!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values)"
+            " || size(self.training.rankWeights.values) == self.nodes * self.ranksPerNode",
+            "training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values",
+        ),
+        cel(
+            "!has(self.training) || self.training.expertParallel <= 1"
+            " || self.nodes * self.ranksPerNode % self.training.expertParallel == 0",
+            "training.expertParallel must divide nodes x ranksPerNode; lower it, or change the number of ranks",
+        ),
+        cel(
+            "!has(self.training) || has(self.cache) || !(has(self.training.data.sources)"
+            " ? self.training.data.sources.exists(s, s.path.startsWith('s3://'))"
+            " : self.training.data.path.startsWith('s3://'))",
+            "cache is required for training.data in S3, because shards are downloaded to a local disk; add cache: {}"
+            " to use an emptyDir volume",
+        ),
+        cel(
+            "!has(self.training) || self.training.accumulation.mode != 'Dynamic' || !has(self.accelerator)"
+            " || self.accelerator == 'nvidia' || has(self.training.accumulation.prometheus)",
+            "training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only; for other accelerators, set"
+            " training.accumulation.prometheus",
+        ),
+        cel(
+            "has(self.training) || self.startupHook != 'Disabled' || !has(self.watchdog)"
+            " || !has(self.watchdog.replaceStragglers)",
+            "watchdog.replaceStragglers has no effect with startupHook: Disabled, because the hook measures the"
+            " ranks of a command; remove one of them",
+        ),
+        cel(
+            "!has(self.disabledAdapters) || has(self.command) && self.startupHook != 'Disabled'",
+            "disabledAdapters has no effect with training or startupHook: Disabled, which load no adapter; remove it",
+        ),
+        CUSTOM_ACCELERATOR_RULE,
+        cel(
+            "has(self.command) || !has(self.code) && !has(self.packageIndex)",
+            "code and packageIndex require command, because the built-in trainer installs nothing; remove them",
+        ),
+        *ELASTIC_RULES,
     )
 
     class_name: Annotated[str | None, Field(max_length=253)] = None

@@ -17,11 +17,11 @@ from fnmatch import fnmatchcase
 from itertools import chain
 from typing import Annotated, Any
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
 from ciuic_api import GROUP, VERSION
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, CONTAINER, Resource
-from ciuic_api.schema import Name, Schema, bounded, cel, parse_quantity, rules, without_nulls
+from ciuic_api.schema import Name, Schema, bounded, cel, parse_quantity, with_rules, without_nulls
 
 from .checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3
 from .job import CUSTOM_ACCELERATOR_RULE, Accelerator, CustomAccelerator
@@ -54,17 +54,15 @@ NamespacePatterns = Annotated[
 class ClassStore(Schema):
     """The store of each job that names no other. Its Secret and S3 settings are never used for another store."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                f"self.path.matches('^{CHECKPOINT_URI_PATTERN}$')",
-                "checkpoint.path must name a bucket or a volume; for example, use s3://my-bucket/runs or pvc://my-claim/runs",
-            ),
-            cel(
-                f"!self.path.startsWith('{PVC_SCHEME}') || !has(self.secretName) && !has(self.s3)",
-                "checkpoint.secretName and checkpoint.s3 have no effect with a volume; remove them",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            f"self.path.matches('^{CHECKPOINT_URI_PATTERN}$')",
+            "checkpoint.path must name a bucket or a volume; for example, use s3://my-bucket/runs or pvc://my-claim/runs",
+        ),
+        cel(
+            f"!self.path.startsWith('{PVC_SCHEME}') || !has(self.secretName) && !has(self.s3)",
+            "checkpoint.secretName and checkpoint.s3 have no effect with a volume; remove them",
+        ),
     )
 
     path: Annotated[str, Field(max_length=1024)]
@@ -86,7 +84,7 @@ class ClassRunPolicy(Schema):
 class ClassSpec(Schema):
     """A class lists the namespaces that may use it, and default settings for their jobs. These mean the same as in a job."""
 
-    model_config = ConfigDict(json_schema_extra=rules(CUSTOM_ACCELERATOR_RULE))
+    model_config = with_rules(CUSTOM_ACCELERATOR_RULE)
 
     namespaces: NamespacePatterns = ()
     """The namespaces whose jobs may name this class, besides those in `defaultFor`. `*` matches any text, as in `team-*`."""

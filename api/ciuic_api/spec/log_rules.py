@@ -7,10 +7,10 @@ import enum
 from collections.abc import Iterable
 from typing import Annotated, Any
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, is_valid_name
-from ciuic_api.schema import Schema, bounded, cel, rules
+from ciuic_api.schema import Schema, bounded, cel, with_rules
 from ciuic_api.signatures import SIGNATURES
 
 from .patterns import MAX_JOB_COST, check_pattern, list_group_names
@@ -38,13 +38,11 @@ class LogRule(Schema):
     """A rule that triggers when a log line matches a pattern. With expectWithinSeconds or recurEverySeconds, it triggers
     when no matching line appears in time."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "!has(self.stopPattern) || has(self.expectWithinSeconds) || has(self.recurEverySeconds)",
-                "watchdog.logRules[].stopPattern requires expectWithinSeconds or recurEverySeconds; set one of them, or"
-                " remove stopPattern",
-            )
+    model_config = with_rules(
+        cel(
+            "!has(self.stopPattern) || has(self.expectWithinSeconds) || has(self.recurEverySeconds)",
+            "watchdog.logRules[].stopPattern requires expectWithinSeconds or recurEverySeconds; set one of them, or"
+            " remove stopPattern",
         )
     )
 

@@ -4,21 +4,17 @@ from typing import Annotated
 
 from pydantic import Field
 
-from ciuic_api.schema import Name, Schema, cel, rules
+from ciuic_api.schema import Name, Schema, checked
 
 DIGEST_PREFIX = "sha256:"
 
 IndexUrl = Annotated[
     str,
-    Field(
+    checked(
+        "self.matches('^https?://[^/@ $]+(/[^ $]*)?$')",
+        "packageIndex needs URLs that begin with http:// or https:// and contain no credentials, such as"
+        " https://mirror.example.com/simple; put a user name and password in packageIndex.secretName",
         max_length=1024,
-        json_schema_extra=rules(
-            cel(
-                "self.matches('^https?://[^/@ $]+(/[^ $]*)?$')",
-                "packageIndex needs URLs that begin with http:// or https:// and contain no credentials, such as"
-                " https://mirror.example.com/simple; put a user name and password in packageIndex.secretName",
-            )
-        ),
     ),
 ]
 
@@ -29,28 +25,20 @@ class Code(Schema):
 
     digest: Annotated[
         str,
-        Field(
+        checked(
+            f"self.matches('^{DIGEST_PREFIX}[0-9a-f]{{64}}$')",
+            "code.digest must be sha256: followed by 64 hexadecimal digits; `kubectl deepseek run` sets it",
             max_length=71,
-            json_schema_extra=rules(
-                cel(
-                    f"self.matches('^{DIGEST_PREFIX}[0-9a-f]{{64}}$')",
-                    "code.digest must be sha256: followed by 64 hexadecimal digits; `kubectl deepseek run` sets it",
-                )
-            ),
         ),
     ]
     """The SHA-256 digest of the uncompressed snapshot. It is part of the run's fingerprint."""
     requirements: Annotated[
         str | None,
-        Field(
+        checked(
+            "!self.matches('^/|(^|/)[.][.](/|$)')",
+            "code.requirements must be a relative path inside the snapshot; for example, use requirements.txt",
             min_length=1,
             max_length=1024,
-            json_schema_extra=rules(
-                cel(
-                    "!self.matches('^/|(^|/)[.][.](/|$)')",
-                    "code.requirements must be a relative path inside the snapshot; for example, use requirements.txt",
-                )
-            ),
         ),
     ] = None
     """The file in the snapshot that is installed once in each pod: a pip requirements file, pyproject.toml with its uv.lock, or

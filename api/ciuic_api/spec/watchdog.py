@@ -3,10 +3,10 @@
 import enum
 from typing import Annotated, Any
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
 from ciuic.protocol.phases import Phase
-from ciuic_api.schema import Schema, bounded, cel, rules
+from ciuic_api.schema import Schema, bounded, cel, with_rules
 
 from .log_rules import MAX_LOG_RULES, LogRule
 
@@ -115,18 +115,16 @@ class Watchdog(Schema):
     """Failure detection and recovery settings. Setting this field, or the label ciuic.io/watchdog: "true", enables
     automatic restarts."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "!has(self.logRules) || self.logRules.all(a, self.logRules.exists_one(b, b.name == a.name))",
-                "watchdog.logRules must have different names; rename one",
-            ),
-            cel(
-                "!has(self.exitCodeRules) || self.exitCodeRules.all(a,"
-                " a.codes.all(code, self.exitCodeRules.exists_one(b, code in b.codes)))",
-                "watchdog.exitCodeRules has the same code in two rules; remove it from one",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            "!has(self.logRules) || self.logRules.all(a, self.logRules.exists_one(b, b.name == a.name))",
+            "watchdog.logRules must have different names; rename one",
+        ),
+        cel(
+            "!has(self.exitCodeRules) || self.exitCodeRules.all(a,"
+            " a.codes.all(code, self.exitCodeRules.exists_one(b, code in b.codes)))",
+            "watchdog.exitCodeRules has the same code in two rules; remove it from one",
+        ),
     )
 
     notify_only: Annotated[tuple[Detector, ...], Field(max_length=len(Detector))] = ()

@@ -4,9 +4,9 @@ import enum
 import math
 from typing import Annotated
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
-from ciuic_api.schema import Schema, bounded, cel, rules
+from ciuic_api.schema import Schema, bounded, cel, checked, with_rules
 
 
 class AccumulationMode(enum.StrEnum):
@@ -50,15 +50,11 @@ class LoadQueries(Schema):
 
     url: Annotated[
         str,
-        Field(
+        checked(
+            "self.startsWith('http://') || self.startsWith('https://')",
+            "training.accumulation.prometheus.url must begin with http:// or https://; for example, use"
+            " http://prometheus.monitoring:9090",
             max_length=1024,
-            json_schema_extra=rules(
-                cel(
-                    "self.startsWith('http://') || self.startsWith('https://')",
-                    "training.accumulation.prometheus.url must begin with http:// or https://; for example, use"
-                    " http://prometheus.monitoring:9090",
-                )
-            ),
         ),
     ]
     """The URL of a Prometheus server that the training pods can reach."""
@@ -71,21 +67,19 @@ class LoadQueries(Schema):
 class Accumulation(Schema):
     """Sets the number of gradient accumulation steps, and how it changes during training."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "!has(self.stages) || self.stages.map(stage, stage.fromStep).isSorted()",
-                "training.accumulation.stages must be sorted by fromStep; sort them",
-            ),
-            cel(
-                f"!has(self.stages) || self.mode == 'ByStep' || ({_HAS_DEFAULT_STAGES})",
-                "training.accumulation.stages has no effect without mode ByStep; set it, or remove the stages",
-            ),
-            cel(
-                "!has(self.prometheus) || self.mode == 'Dynamic'",
-                "training.accumulation.prometheus has no effect without mode Dynamic; set it, or remove prometheus",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            "!has(self.stages) || self.stages.map(stage, stage.fromStep).isSorted()",
+            "training.accumulation.stages must be sorted by fromStep; sort them",
+        ),
+        cel(
+            f"!has(self.stages) || self.mode == 'ByStep' || ({_HAS_DEFAULT_STAGES})",
+            "training.accumulation.stages has no effect without mode ByStep; set it, or remove the stages",
+        ),
+        cel(
+            "!has(self.prometheus) || self.mode == 'Dynamic'",
+            "training.accumulation.prometheus has no effect without mode Dynamic; set it, or remove prometheus",
+        ),
     )
 
     steps: Annotated[

@@ -6,9 +6,9 @@ import math
 from fractions import Fraction
 from typing import Annotated, NamedTuple, Self
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
-from ciuic_api.schema import Schema, bounded, cel, rules
+from ciuic_api.schema import Schema, bounded, cel, with_rules
 
 MAX_LAYER_GROUPS = 16
 """The maximum number of layer groups with their own learning rate. Each needs 2 parameter groups (with and without weight
@@ -87,21 +87,19 @@ class LearningRate(Schema):
     """The learning rate rises linearly to `peak` during warmup, then follows `schedule` until the last step. After
     warmup, the scheduled rate is at least `peak * minRatio`."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "!has(self.warmupRatio) || self.warmupSteps == 10",
-                "training.learningRate.warmupSteps has no effect when warmupRatio is set; remove one of them",
-            ),
-            cel(
-                "!has(self.multiStep) || self.schedule == 'MultiStep'",
-                "training.learningRate.multiStep has no effect without schedule MultiStep; set it, or remove multiStep",
-            ),
-            cel(
-                "!has(self.decay) || self.schedule == 'WarmupStableDecay'",
-                "training.learningRate.decay has no effect without schedule WarmupStableDecay; set it, or remove decay",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            "!has(self.warmupRatio) || self.warmupSteps == 10",
+            "training.learningRate.warmupSteps has no effect when warmupRatio is set; remove one of them",
+        ),
+        cel(
+            "!has(self.multiStep) || self.schedule == 'MultiStep'",
+            "training.learningRate.multiStep has no effect without schedule MultiStep; set it, or remove multiStep",
+        ),
+        cel(
+            "!has(self.decay) || self.schedule == 'WarmupStableDecay'",
+            "training.learningRate.decay has no effect without schedule WarmupStableDecay; set it, or remove decay",
+        ),
     )
 
     peak: Annotated[float, bounded("training.learningRate.peak", 0, 10, "6e-3 suits the tiny model")] = 6e-3

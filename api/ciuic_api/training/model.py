@@ -7,7 +7,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer
 from pydantic.alias_generators import to_camel
 
-from ciuic_api.schema import Schema, bounded, cel, rules
+from ciuic_api.schema import Schema, bounded, cel, checked, rules
 
 
 class ScoringFunc(enum.StrEnum):
@@ -54,9 +54,8 @@ class Architecture:
         Recomputation is not counted."""
         dense, mixture = self._layer_parameters()
         unused = (self.n_routed_experts - self.num_experts_per_tok) * 3 * self.hidden_size * self.moe_intermediate_size
-        weights = self.first_k_dense_replace * dense + (self.num_hidden_layers - self.first_k_dense_replace) * (
-            mixture - unused
-        )
+        mixture_layers = self.num_hidden_layers - self.first_k_dense_replace
+        weights = self.first_k_dense_replace * dense + mixture_layers * (mixture - unused)
         head = self.qk_rope_head_dim + self.qk_nope_head_dim + self.v_head_dim
         attention = self.num_hidden_layers * self.num_attention_heads * head * sequence_length
         return 6 * (weights + self.vocab_size * self.hidden_size + attention)
@@ -341,6 +340,10 @@ def _extend_schema(schema: dict[str, Any]) -> None:
         schema["properties"][to_camel(name)]["description"] += f" Presets: {preset_values}."
 
 
+def _size_field(name: str, low: float, high: float) -> Any:
+    return bounded(f"training.model.{name}", low, high, "omit it to use the preset's value")
+
+
 class Model(Schema):
     """The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose a DeepSeek preset and
     optionally override individual sizes, which are named as in config.json but in camelCase. For any other causal language
@@ -351,78 +354,46 @@ class Model(Schema):
     preset: Preset | None = None
     """A published DeepSeek architecture, with multi-head latent attention and mixture-of-experts (MoE) layers. Defaults
     to Tiny, a test model that trains on two CPU cores."""
-    vocab_size: Annotated[
-        int | None, bounded("training.model.vocabSize", 256, 4194304, "omit it to use the preset's value")
-    ] = None
+    vocab_size: Annotated[int | None, _size_field("vocabSize", 256, 4194304)] = None
     """The vocabulary size of the model. It must be at least that of the data's tokenizer."""
-    hidden_size: Annotated[
-        int | None, bounded("training.model.hiddenSize", 8, 65536, "omit it to use the preset's value")
-    ] = None
+    hidden_size: Annotated[int | None, _size_field("hiddenSize", 8, 65536)] = None
     """The dimension of the hidden states."""
-    num_hidden_layers: Annotated[
-        int | None, bounded("training.model.numHiddenLayers", 1, 512, "omit it to use the preset's value")
-    ] = None
+    num_hidden_layers: Annotated[int | None, _size_field("numHiddenLayers", 1, 512)] = None
     """The total number of decoder layers, both dense and MoE."""
-    first_k_dense_replace: Annotated[
-        int | None, bounded("training.model.firstKDenseReplace", 0, 512, "omit it to use the preset's value")
-    ] = None
+    first_k_dense_replace: Annotated[int | None, _size_field("firstKDenseReplace", 0, 512)] = None
     """The number of initial layers that use a dense MLP instead of experts."""
-    num_attention_heads: Annotated[
-        int | None, bounded("training.model.numAttentionHeads", 1, 1024, "omit it to use the preset's value")
-    ] = None
+    num_attention_heads: Annotated[int | None, _size_field("numAttentionHeads", 1, 1024)] = None
     """The number of attention heads per layer."""
     q_lora_rank: Annotated[int | None, bounded("training.model.qLoraRank", 0, 65536, "0 selects a full projection")] = (
         None
     )
     """The rank of the low-rank query projection. 0 selects a full projection."""
-    kv_lora_rank: Annotated[
-        int | None, bounded("training.model.kvLoraRank", 1, 65536, "omit it to use the preset's value")
-    ] = None
+    kv_lora_rank: Annotated[int | None, _size_field("kvLoraRank", 1, 65536)] = None
     """The rank of the low-rank key and value projection."""
-    qk_rope_head_dim: Annotated[
-        int | None, bounded("training.model.qkRopeHeadDim", 2, 1024, "omit it to use the preset's value")
-    ] = None
+    qk_rope_head_dim: Annotated[int | None, _size_field("qkRopeHeadDim", 2, 1024)] = None
     """The number of dimensions per query and key head that use rotary position embeddings."""
-    qk_nope_head_dim: Annotated[
-        int | None, bounded("training.model.qkNopeHeadDim", 1, 1024, "omit it to use the preset's value")
-    ] = None
+    qk_nope_head_dim: Annotated[int | None, _size_field("qkNopeHeadDim", 1, 1024)] = None
     """The number of dimensions per query and key head that have no position embedding."""
-    v_head_dim: Annotated[
-        int | None, bounded("training.model.vHeadDim", 1, 1024, "omit it to use the preset's value")
-    ] = None
+    v_head_dim: Annotated[int | None, _size_field("vHeadDim", 1, 1024)] = None
     """The dimension of each value head."""
-    intermediate_size: Annotated[
-        int | None, bounded("training.model.intermediateSize", 1, 1048576, "omit it to use the preset's value")
-    ] = None
+    intermediate_size: Annotated[int | None, _size_field("intermediateSize", 1, 1048576)] = None
     """The intermediate dimension of a dense MLP."""
-    moe_intermediate_size: Annotated[
-        int | None, bounded("training.model.moeIntermediateSize", 1, 1048576, "omit it to use the preset's value")
-    ] = None
+    moe_intermediate_size: Annotated[int | None, _size_field("moeIntermediateSize", 1, 1048576)] = None
     """The intermediate dimension of each expert."""
-    n_routed_experts: Annotated[
-        int | None, bounded("training.model.nRoutedExperts", 2, 4096, "omit it to use the preset's value")
-    ] = None
+    n_routed_experts: Annotated[int | None, _size_field("nRoutedExperts", 2, 4096)] = None
     """The number of experts per MoE layer that the router chooses from."""
-    n_shared_experts: Annotated[
-        int | None, bounded("training.model.nSharedExperts", 1, 64, "omit it to use the preset's value")
-    ] = None
+    n_shared_experts: Annotated[int | None, _size_field("nSharedExperts", 1, 64)] = None
     """The number of experts per MoE layer that process every token."""
-    num_experts_per_tok: Annotated[
-        int | None, bounded("training.model.numExpertsPerTok", 1, 64, "omit it to use the preset's value")
-    ] = None
+    num_experts_per_tok: Annotated[int | None, _size_field("numExpertsPerTok", 1, 64)] = None
     """The number of routed experts that are selected for each token."""
-    n_group: Annotated[int | None, bounded("training.model.nGroup", 1, 256, "omit it to use the preset's value")] = None
+    n_group: Annotated[int | None, _size_field("nGroup", 1, 256)] = None
     """The number of groups that the routed experts are divided into."""
-    topk_group: Annotated[
-        int | None, bounded("training.model.topkGroup", 1, 256, "omit it to use the preset's value")
-    ] = None
+    topk_group: Annotated[int | None, _size_field("topkGroup", 1, 256)] = None
     """The number of expert groups that each token can be routed to."""
     scoring_func: ScoringFunc | None = None
     """The scoring function of the expert router. With `sigmoid` (DeepSeek-V3), a per-expert bias balances the load; see
     biasUpdateRate. With `softmax` (DeepSeek-V2), only training.auxLossCoefficient balances it."""
-    routed_scaling_factor: Annotated[
-        float | None, bounded("training.model.routedScalingFactor", 0.01, 1000, "omit it to use the preset's value")
-    ] = None
+    routed_scaling_factor: Annotated[float | None, _size_field("routedScalingFactor", 0.01, 1000)] = None
     """The factor by which the output of the routed experts is scaled."""
     bias_update_rate: Annotated[float | None, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = None
     """The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free load balancing). It
@@ -444,18 +415,14 @@ class Model(Schema):
 
     pretrained: Annotated[
         str | None,
-        Field(
+        checked(
+            f"(self.startsWith('/') || self.startsWith('s3://') || self.matches('^{HUB_ID_PATTERN}$'))"
+            f" || self.matches('^{MODELSCOPE_SCHEME}{HUB_ID_PATTERN}$')",
+            "training.model.pretrained must be a Hugging Face model ID, such as Qwen/Qwen3-8B, a ModelScope ID, such"
+            " as modelscope://Qwen/Qwen3-8B, a directory in the pod,"
+            " such as /models/x, or an S3 URI, such as s3://bucket/x; change it to one of these",
             min_length=1,
             max_length=1024,
-            json_schema_extra=rules(
-                cel(
-                    f"(self.startsWith('/') || self.startsWith('s3://') || self.matches('^{HUB_ID_PATTERN}$'))"
-                    f" || self.matches('^{MODELSCOPE_SCHEME}{HUB_ID_PATTERN}$')",
-                    "training.model.pretrained must be a Hugging Face model ID, such as Qwen/Qwen3-8B, a ModelScope ID, such"
-                    " as modelscope://Qwen/Qwen3-8B, a directory in the pod,"
-                    " such as /models/x, or an S3 URI, such as s3://bucket/x; change it to one of these",
-                )
-            ),
         ),
     ] = None
     """The model to start from: a Hugging Face model ID, `modelscope://owner/name`, a directory that is mounted with
@@ -497,7 +464,7 @@ class Model(Schema):
 
     def max_sequence_length(self) -> int:
         """Return the longest sequence, in tokens, that `sequenceLength: auto` can select for this model."""
-        configured = (self.config.model_extra or {}).get("max_position_embeddings") if self.config is not None else None
+        configured = getattr(self.config, "max_position_embeddings", None)
         return configured if isinstance(configured, int) else PRESET_SEQUENCE_LENGTH
 
     def dimensions(self, expert_parallel: int = 1) -> ModelDimensions:

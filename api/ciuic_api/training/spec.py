@@ -6,9 +6,9 @@ The defaults describe a tiny test model that trains on two CPU cores.
 import enum
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, ConfigDict, Field
+from pydantic import BeforeValidator, Field
 
-from ciuic_api.schema import Schema, bounded, cel, directory_field, rules
+from ciuic_api.schema import Schema, bounded, cel, checked, directory_field, rules, with_rules
 
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
@@ -41,14 +41,15 @@ EXPORT_DIRECTORY = "export"
 
 def data_path_field(field: str) -> Any:
     """Declare a field that must be an absolute path, an S3 URI or the ID of a dataset on a hub."""
-    rule = cel(
+    return checked(
         "(self.startsWith('/') || self.startsWith('s3://')) || self.contains('/')"
         f" && self.matches('^({MODELSCOPE_SCHEME})?{HUB_ID_PATTERN}$')"
         " && !self.matches('[.](jsonl?|parquet|csv|txt|gz|zst)$')",
         f"{field} must be a directory in the pod, such as /data/x, an S3 URI, such as s3://bucket/x, or a dataset ID, such as"
         " owner/name or modelscope://owner/name; for a local file, start the job with `kubectl deepseek run -f`",
+        min_length=1,
+        max_length=1024,
     )
-    return Field(min_length=1, max_length=1024, json_schema_extra=rules(rule))
 
 
 def _build_hub_rule(field: str) -> dict[str, str]:
@@ -63,19 +64,17 @@ class Columns(Schema):
     """Names the columns of raw records, as `columns` does in LLaMA-Factory. The common names are recognized without it. Set
     `text`, or `messages`, or `prompt` and `response`."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "!has(self.text) || !(has(self.messages) || has(self.prompt) || has(self.query) || has(self.response)"
-                " || has(self.reasoning) || has(self.history) || has(self.system) || has(self.tools))",
-                "columns.text is for plain text, so the other columns have no effect; remove either",
-            ),
-            cel(
-                "!has(self.messages) || !(has(self.prompt) || has(self.query) || has(self.response) || has(self.history))",
-                "columns.messages is the whole conversation, so prompt, query, response and history have no effect; remove"
-                " either",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            "!has(self.text) || !(has(self.messages) || has(self.prompt) || has(self.query) || has(self.response)"
+            " || has(self.reasoning) || has(self.history) || has(self.system) || has(self.tools))",
+            "columns.text is for plain text, so the other columns have no effect; remove either",
+        ),
+        cel(
+            "!has(self.messages) || !(has(self.prompt) || has(self.query) || has(self.response) || has(self.history))",
+            "columns.messages is the whole conversation, so prompt, query, response and history have no effect; remove"
+            " either",
+        ),
     )
 
     text: ColumnName = None
@@ -101,7 +100,7 @@ class Columns(Schema):
 class Source(Schema):
     """One dataset in a weighted mixture. All datasets must use the same tokenizer."""
 
-    model_config = ConfigDict(json_schema_extra=rules(_build_hub_rule("training.data.sources[]")))
+    model_config = with_rules(_build_hub_rule("training.data.sources[]"))
 
     path: Annotated[str, data_path_field("training.data.sources[].path")]
     """The location of the dataset, in the same format as `training.data.path`."""
@@ -167,22 +166,20 @@ class Data(Schema):
     attention does not cross between them.
     """
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                f"!has(self.sources) || self.path == '{SAMPLE_DATA_PATH}'",
-                "training.data.path has no effect when sources is set; move it into sources or remove it",
-            ),
-            cel(
-                "!has(self.sources) || self.sources.exists(s, s.weight > 0)",
-                "training.data.sources needs a weight above 0; raise one of them",
-            ),
-            cel(
-                "self.heldOutEvery != 1",
-                "training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more",
-            ),
-            _build_hub_rule("training.data"),
-        )
+    model_config = with_rules(
+        cel(
+            f"!has(self.sources) || self.path == '{SAMPLE_DATA_PATH}'",
+            "training.data.path has no effect when sources is set; move it into sources or remove it",
+        ),
+        cel(
+            "!has(self.sources) || self.sources.exists(s, s.weight > 0)",
+            "training.data.sources needs a weight above 0; raise one of them",
+        ),
+        cel(
+            "self.heldOutEvery != 1",
+            "training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more",
+        ),
+        _build_hub_rule("training.data"),
     )
 
     path: Annotated[str, data_path_field("training.data.path")] = SAMPLE_DATA_PATH
@@ -248,25 +245,23 @@ class TrackerKind(enum.StrEnum):
 class Evaluation(Schema):
     """Configures periodic evaluation of the loss on held-out data."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "!has(self.everyEpochs) || self.everySteps == 20",
-                "training.eval.everySteps has no effect when everyEpochs is set; remove one of them",
-            ),
-            cel(
-                "!has(self.full) || !self.full || self.batches == 4",
-                "training.eval.batches has no effect when full is true; remove one of them",
-            ),
-            cel(
-                "self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))",
-                "training.eval.everySteps 0 turns evaluation off, so its other fields have no effect; remove them",
-            ),
-            cel(
-                "!has(self.split) || has(self.path) && !self.path.startsWith('/') && !self.path.startsWith('s3://')",
-                "training.eval.split applies only if eval.path is a dataset ID; remove it",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            "!has(self.everyEpochs) || self.everySteps == 20",
+            "training.eval.everySteps has no effect when everyEpochs is set; remove one of them",
+        ),
+        cel(
+            "!has(self.full) || !self.full || self.batches == 4",
+            "training.eval.batches has no effect when full is true; remove one of them",
+        ),
+        cel(
+            "self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))",
+            "training.eval.everySteps 0 turns evaluation off, so its other fields have no effect; remove them",
+        ),
+        cel(
+            "!has(self.split) || has(self.path) && !self.path.startsWith('/') && !self.path.startsWith('s3://')",
+            "training.eval.split applies only if eval.path is a dataset ID; remove it",
+        ),
     )
 
     path: Annotated[str | None, data_path_field("training.eval.path")] = None
@@ -407,12 +402,10 @@ class RankWeights(Schema):
     proportion, so a fast rank gets more than microBatchSize samples and needs more memory. The sample order and the mean
     loss do not change."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "has(self.values) == (self.mode == 'Fixed')",
-                "training.rankWeights needs either values or mode: Auto; set exactly one of the two",
-            )
+    model_config = with_rules(
+        cel(
+            "has(self.values) == (self.mode == 'Fixed')",
+            "training.rankWeights needs either values or mode: Auto; set exactly one of the two",
         )
     )
 
@@ -451,92 +444,90 @@ class Training(Schema):
     """Configures the built-in DeepSpeed ZeRO-3 trainer. The defaults suit the Tiny test model. For any other model, set
     at least sequenceLength, learningRate and data."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel("has(self.steps) != has(self.epochs)", LENGTH_REQUIRED),
-            cel(
-                "has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)",
-                "training.lora and training.freeze need a model to start from; set training.model.pretrained, or remove them",
-            ),
-            cel(
-                "has(self.lora) || has(self.freeze) || !has(self.model.trainableParameters)",
-                "training.model.trainableParameters has no effect without training.lora or training.freeze; remove it",
-            ),
-            cel(
-                f"!{_EXPORTS_ADAPTER} || !has(self.export.dtype) || self.export.dtype != 'fp8'",
-                "training.export.dtype fp8 applies only to complete models; remove it, or set export.format to Merged",
-            ),
-            cel(
-                f"!{_EXPORTS_ADAPTER} || !has(self.model.config)",
-                "training.export.format Adapter would lose the changes of model.config; set it to Merged",
-            ),
-            cel(
-                f"!{_EXPORTS_ADAPTER} || !has(self.model.biasUpdateRate) || self.model.biasUpdateRate == 0.0",
-                "training.export.format Adapter would lose the updated router biases; set it to Merged, or remove"
-                " model.biasUpdateRate",
-            ),
-            cel(
-                "has(self.lora) || !has(self.export) || !has(self.export.format)",
-                "training.export.format has no effect without training.lora; remove it",
-            ),
-            cel(
-                "!has(self.epochs) || self.accumulation.mode != 'Dynamic'",
-                "training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode",
-            ),
-            cel(
-                "!has(self.rankWeights) || (type(self.microBatchSize) == int"
-                " && self.microBatchSize > 1) || has(self.deepspeed)",
-                "training.rankWeights requires a microBatchSize above 1, because each rank gets at least"
-                " one sample; raise microBatchSize, or remove rankWeights",
-            ),
-            cel(
-                "type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'",
-                "training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to a number, or"
-                " remove accumulation.mode",
-            ),
-            cel(
-                "type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
-                " || has(self.deepspeed)",
-                "training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples per rank"
-                " and optimizer step, for example 16",
-            ),
-            cel(
-                "(!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) ||"
-                " self.model.parameters <= 100000000) || self.learningRate.peak <= 0.002",
-                "training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million parameters,"
-                " and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite",
-            ),
-            cel(
-                f"has(self.data.sources) || self.data.path != '{SAMPLE_DATA_PATH}' || !{_HAS_REAL_MODEL}",
-                DATA_REQUIRED,
-            ),
-            cel(f"has(self.sequenceLength) || !{_HAS_REAL_MODEL}", SEQUENCE_LENGTH_REQUIRED),
-            cel(
-                "!has(self.export) || !has(self.export.path) || !has(self.model.pretrained)"
-                " || self.export.path != self.model.pretrained",
-                "training.export.path would overwrite model.pretrained; choose another path",
-            ),
-            cel(
-                "!has(self.profile) || !has(self.steps) || self.profile.fromStep <= self.steps",
-                "training.profile.fromStep must not exceed steps; lower it",
-            ),
-            cel(
-                "size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeed)",
-                "training.linearPrecision.bf16 requires precision fp8; set that, or remove the list",
-            ),
-            cel(
-                "!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config)"
-                " || !has(self.model.config.model_type) || self.model.config.model_type in ['deepseek_v2', 'deepseek_v3']",
-                "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it",
-            ),
-            cel(
-                "self.expertParallel <= 1 || (has(self.model.pretrained) && !has(self.model.preset))"
-                " || (!has(self.model.config) &&"
-                f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
-                "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;"
-                " lower it",
-            ),
-        )
+    model_config = with_rules(
+        cel("has(self.steps) != has(self.epochs)", LENGTH_REQUIRED),
+        cel(
+            "has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)",
+            "training.lora and training.freeze need a model to start from; set training.model.pretrained, or remove them",
+        ),
+        cel(
+            "has(self.lora) || has(self.freeze) || !has(self.model.trainableParameters)",
+            "training.model.trainableParameters has no effect without training.lora or training.freeze; remove it",
+        ),
+        cel(
+            f"!{_EXPORTS_ADAPTER} || !has(self.export.dtype) || self.export.dtype != 'fp8'",
+            "training.export.dtype fp8 applies only to complete models; remove it, or set export.format to Merged",
+        ),
+        cel(
+            f"!{_EXPORTS_ADAPTER} || !has(self.model.config)",
+            "training.export.format Adapter would lose the changes of model.config; set it to Merged",
+        ),
+        cel(
+            f"!{_EXPORTS_ADAPTER} || !has(self.model.biasUpdateRate) || self.model.biasUpdateRate == 0.0",
+            "training.export.format Adapter would lose the updated router biases; set it to Merged, or remove"
+            " model.biasUpdateRate",
+        ),
+        cel(
+            "has(self.lora) || !has(self.export) || !has(self.export.format)",
+            "training.export.format has no effect without training.lora; remove it",
+        ),
+        cel(
+            "!has(self.epochs) || self.accumulation.mode != 'Dynamic'",
+            "training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode",
+        ),
+        cel(
+            "!has(self.rankWeights) || (type(self.microBatchSize) == int"
+            " && self.microBatchSize > 1) || has(self.deepspeed)",
+            "training.rankWeights requires a microBatchSize above 1, because each rank gets at least"
+            " one sample; raise microBatchSize, or remove rankWeights",
+        ),
+        cel(
+            "type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'",
+            "training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to a number, or"
+            " remove accumulation.mode",
+        ),
+        cel(
+            "type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
+            " || has(self.deepspeed)",
+            "training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples per rank"
+            " and optimizer step, for example 16",
+        ),
+        cel(
+            "(!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) ||"
+            " self.model.parameters <= 100000000) || self.learningRate.peak <= 0.002",
+            "training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million parameters,"
+            " and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite",
+        ),
+        cel(
+            f"has(self.data.sources) || self.data.path != '{SAMPLE_DATA_PATH}' || !{_HAS_REAL_MODEL}",
+            DATA_REQUIRED,
+        ),
+        cel(f"has(self.sequenceLength) || !{_HAS_REAL_MODEL}", SEQUENCE_LENGTH_REQUIRED),
+        cel(
+            "!has(self.export) || !has(self.export.path) || !has(self.model.pretrained)"
+            " || self.export.path != self.model.pretrained",
+            "training.export.path would overwrite model.pretrained; choose another path",
+        ),
+        cel(
+            "!has(self.profile) || !has(self.steps) || self.profile.fromStep <= self.steps",
+            "training.profile.fromStep must not exceed steps; lower it",
+        ),
+        cel(
+            "size(self.linearPrecision.bf16) == 0 || self.precision == 'fp8' || has(self.deepspeed)",
+            "training.linearPrecision.bf16 requires precision fp8; set that, or remove the list",
+        ),
+        cel(
+            "!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config)"
+            " || !has(self.model.config.model_type) || self.model.config.model_type in ['deepseek_v2', 'deepseek_v3']",
+            "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it",
+        ),
+        cel(
+            "self.expertParallel <= 1 || (has(self.model.pretrained) && !has(self.model.preset))"
+            " || (!has(self.model.config) &&"
+            f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
+            "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;"
+            " lower it",
+        ),
     )
 
     steps: Annotated[int | None, bounded("training.steps", 1, 10**9, "it is the number of optimizer steps")] = None
@@ -660,9 +651,9 @@ class Training(Schema):
             "eval.saveBest": self.eval.save_best,
             "checkpointEveryEpochs": self.checkpoint_every_epochs,
         }
-        name = next((name for name, value in settings.items() if value), None)
-        if name is not None and not uploads:
-            return f"training.{name} needs checkpoints in the store; set checkpoint.path and checkpoint.everySteps"
+        for name, value in settings.items():
+            if value and not uploads:
+                return f"training.{name} needs checkpoints in the store; set checkpoint.path and checkpoint.everySteps"
         return None
 
     def get_micro_batch_size(self) -> int:

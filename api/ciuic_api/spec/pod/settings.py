@@ -3,9 +3,9 @@
 import enum
 from typing import Annotated
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
-from ciuic_api.schema import Quantity, Schema, bounded, cel, rules
+from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, with_rules
 from ciuic_api.wire.preflight import PreflightMode
 
 
@@ -20,39 +20,37 @@ class RdmaMode(enum.StrEnum):
 class Rdma(Schema):
     """Configures RDMA devices for the training pods."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "self.mode != 'SharedDevice' || has(self.resourceName)",
-                "network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,"
-                " for example rdma/hca_shared_devices_a",
-            ),
-            cel(
-                "self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)",
-                "network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the virtual"
-                " functions and their NetworkAttachmentDefinition",
-            ),
-            cel(
-                "!(self.mode in ['None', 'DRA']) || !has(self.resourceName)",
-                "network.rdma.resourceName has no effect with mode None or DRA; set mode: SharedDevice or remove it",
-            ),
-            cel(
-                "has(self.resourceName) || self.count == 1",
-                "network.rdma.count has no effect without resourceName; remove it",
-            ),
-            cel(
-                "(self.mode == 'DRA') == has(self.resourceClaimTemplateName)",
-                "network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither",
-            ),
-            cel(
-                "self.mode != 'HostNetwork' || !has(self.networks)",
-                "network.rdma.networks has no effect with mode HostNetwork; remove it",
-            ),
-            cel(
-                "self.mode != 'None' || !self.require && !has(self.runAsRoot)",
-                "network.rdma.require and runAsRoot have no effect with mode None; set a mode or remove them",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            "self.mode != 'SharedDevice' || has(self.resourceName)",
+            "network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,"
+            " for example rdma/hca_shared_devices_a",
+        ),
+        cel(
+            "self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)",
+            "network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the virtual"
+            " functions and their NetworkAttachmentDefinition",
+        ),
+        cel(
+            "!(self.mode in ['None', 'DRA']) || !has(self.resourceName)",
+            "network.rdma.resourceName has no effect with mode None or DRA; set mode: SharedDevice or remove it",
+        ),
+        cel(
+            "has(self.resourceName) || self.count == 1",
+            "network.rdma.count has no effect without resourceName; remove it",
+        ),
+        cel(
+            "(self.mode == 'DRA') == has(self.resourceClaimTemplateName)",
+            "network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither",
+        ),
+        cel(
+            "self.mode != 'HostNetwork' || !has(self.networks)",
+            "network.rdma.networks has no effect with mode HostNetwork; remove it",
+        ),
+        cel(
+            "self.mode != 'None' || !self.require && !has(self.runAsRoot)",
+            "network.rdma.require and runAsRoot have no effect with mode None; set a mode or remove them",
+        ),
     )
 
     mode: RdmaMode = RdmaMode.NONE
@@ -78,16 +76,11 @@ class Network(Schema):
 
     interface: Annotated[
         str | None,
-        Field(
+        checked(
+            "self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$') && !self.startsWith('=^')",
+            "network.interface must be auto, or interface names as in NCCL_SOCKET_IFNAME, for example ib0, =eth1,eth2"
+            " or ^docker",
             max_length=255,
-            json_schema_extra=rules(
-                cel(
-                    "self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$')"
-                    " && !self.startsWith('=^')",
-                    "network.interface must be auto, or interface names as in NCCL_SOCKET_IFNAME, for example ib0, =eth1,eth2"
-                    " or ^docker",
-                )
-            ),
         ),
     ] = None
     """The network interface for collective operations. `auto` measures the interfaces and selects the fastest that
@@ -128,21 +121,19 @@ class Cache(Schema):
     ciuic-tokens directory, which jobs on the same node can share. The least recently used shards are evicted to stay
     below `size` and below 90% disk usage."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "self.medium != 'HostPath' || has(self.path)",
-                "cache.path is required with medium HostPath; set it to a directory on the node's local disk",
-            ),
-            cel(
-                "self.medium != 'EmptyDir' || !has(self.path)",
-                "cache.path has no effect with medium EmptyDir; set medium: HostPath or remove it",
-            ),
-            cel(
-                "self.medium != 'HostPath' || !has(self.size)",
-                "cache.size has no effect with medium HostPath: a hostPath volume has no size limit; remove it",
-            ),
-        )
+    model_config = with_rules(
+        cel(
+            "self.medium != 'HostPath' || has(self.path)",
+            "cache.path is required with medium HostPath; set it to a directory on the node's local disk",
+        ),
+        cel(
+            "self.medium != 'EmptyDir' || !has(self.path)",
+            "cache.path has no effect with medium EmptyDir; set medium: HostPath or remove it",
+        ),
+        cel(
+            "self.medium != 'HostPath' || !has(self.size)",
+            "cache.size has no effect with medium HostPath: a hostPath volume has no size limit; remove it",
+        ),
     )
 
     medium: CacheMedium = CacheMedium.EMPTY_DIR
@@ -150,11 +141,8 @@ class Cache(Schema):
     outlives the pod. The chart's trainer image runs as root to write to it, unless podTemplate selects a user."""
     path: Annotated[
         str | None,
-        Field(
-            max_length=1024,
-            json_schema_extra=rules(
-                cel("self.startsWith('/')", "cache.path must be an absolute path, for example /mnt/nvme0/cache")
-            ),
+        checked(
+            "self.startsWith('/')", "cache.path must be an absolute path, for example /mnt/nvme0/cache", max_length=1024
         ),
     ] = None
     """The directory on the node for a HostPath cache."""
@@ -165,12 +153,10 @@ class Cache(Schema):
 class PreflightPolicy(Schema):
     """The checks that run before the first attempt and after a pod is replaced. In-place restarts skip them."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            cel(
-                "!has(self.mode) || self.mode != 'Off' || !has(self.benchmark) || !self.benchmark",
-                "preflight.benchmark has no effect with mode Off; set mode: Warn or remove it",
-            )
+    model_config = with_rules(
+        cel(
+            "!has(self.mode) || self.mode != 'Off' || !has(self.benchmark) || !self.benchmark",
+            "preflight.benchmark has no effect with mode Off; set mode: Warn or remove it",
         )
     )
 
