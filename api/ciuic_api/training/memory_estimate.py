@@ -4,6 +4,7 @@ The estimate models ZeRO-3. It excludes the internal buffers of collective and v
 """
 
 import enum
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -89,9 +90,12 @@ class Estimate:
 
     def __str__(self) -> str:
         parts = (f"{name} {format_bytes(size)}" for name, size in self._parts().items())
-        host = f"; on the host {format_bytes(self.on_host)}" if self.on_host else ""
-        disk = f"; on disk {format_bytes(self.on_disk)}" if self.on_disk else ""
-        return f"{format_bytes(self.device)} per rank ({', '.join(parts)}){host}{disk}"
+        text = f"{format_bytes(self.device)} per rank ({', '.join(parts)})"
+        if self.on_host:
+            text += f"; on the host {format_bytes(self.on_host)}"
+        if self.on_disk:
+            text += f"; on disk {format_bytes(self.on_disk)}"
+        return text
 
     def _parts(self) -> dict[str, int]:
         names = ("weights", "gradients", "optimizer", "buckets", "gathered", "activations")
@@ -161,55 +165,85 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
     Set `dense_mask` for an accelerator without variable-length attention.
     """
     model = training.model.dimensions(training.expert_parallel)
-    is_fp32 = training.precision is Precision.FP32 or (cpu and training.precision is Precision.AUTO)
-    element_bytes = 4 if is_fp32 else 2
     config = training.deepspeed_config()
     zero = config.resolve_zero(model.hidden_size)
-    weights_at, optimizer_at = zero.offload_param.device, zero.offload_optimizer.device
-    gathers = _partitions_weights(training)
-    share = -(-model.parameters // world_size)
-    weights = (share if gathers else share + model.parameters) * element_bytes
+    is_fp32 = training.precision is Precision.FP32 or (cpu and training.precision is Precision.AUTO)
+    element_bytes = 4 if is_fp32 else 2
+
+    # The rank's part of the training state.
+    weights = math.ceil(model.parameters / world_size) * element_bytes
+    if not _partitions_weights(training):
+        weights += model.parameters * element_bytes
     if zero.zero_hpz_partition_size > 1:
         weights += model.parameters // zero.zero_hpz_partition_size * element_bytes
     trainable = training.count_trainable_parameters(model.parameters)
-    trained_share = -(-trainable // world_size)
+    trained_share = math.ceil(trainable / world_size)
     gradients, optimizer = trained_share * GRADIENT_BYTES, trained_share * STATE_BYTES
+
+    # Offloading moves it away from the device. NVMe offload also stages weights and gradients on the host.
+    on_host = on_disk = 0
+    if zero.offload_param.device is not OffloadDevice.NONE:
+        on_host += weights
+        if zero.offload_param.device is OffloadDevice.NVME:
+            on_disk += weights
+        weights = 0
+    if zero.offload_optimizer.device is not OffloadDevice.NONE:
+        on_host += gradients
+        if zero.offload_optimizer.device is OffloadDevice.NVME:
+            on_disk += optimizer + gradients
+        else:
+            on_host += optimizer + gradients
+        gradients = optimizer = 0
+
+    # The memory that a step needs in addition.
     accumulates = training.get_micro_steps() > 1 or training.accumulation.mode is not AccumulationMode.FIXED
-    local_gradients = trainable * GRADIENT_BYTES * (zero.stage < 2 and accumulates)
+    if zero.stage < 2 and accumulates:
+        gradients += trainable * GRADIENT_BYTES
     bucket = min(int(zero.reduce_bucket_size or BUCKET_ELEMENTS), model.parameters)
     reduction_bytes = 4 if config.settings.communication_data_type == "fp32" else 2
-
-    tokens = count_micro_batch_tokens(training)
     has_mask = training.document_masking and (cpu or dense_mask or is_fp32 or training.deterministic)
-    mask = has_mask * estimate_mask_bytes(training, element_bytes)
+    gathered, activations = _estimate_pass_bytes(training, element_bytes, has_mask=has_mask, cpu=cpu)
+
+    host_overhead = PROCESS_BYTES
+    if training.model.pretrained is not None:
+        host_overhead += LOADING_BYTES * model.largest_weight // world_size
+    return Estimate(
+        weights=weights,
+        gradients=gradients,
+        optimizer=optimizer,
+        buckets=(bucket + max(bucket, model.largest_weight)) * reduction_bytes,
+        gathered=gathered,
+        activations=activations,
+        on_host=on_host,
+        on_disk=on_disk,
+        host_overhead=0 if cpu else host_overhead,
+        shard=estimate_shard_bytes(trainable, world_size),
+    )
+
+
+def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:
+    """Return `Estimate.gathered` and `Estimate.activations`. The backward pass peaks in the largest layer or in the loss."""
+    model = training.model.dimensions(training.expert_parallel)
+    tokens = count_micro_batch_tokens(training)
     embedding = model.vocabulary_size * model.hidden_size
     layer = 2 * element_bytes * tokens * model.layer_activations
     loss = estimate_logits_bytes(min(tokens * model.vocabulary_size, MAX_LOGITS_PER_CHUNK), element_bytes)
     if tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
         loss += embedding * GRADIENT_BYTES  # The head's gradient is summed over the chunks in fp32.
-    peaks_in_layer = layer + 2 * element_bytes * model.layer_parameters > loss + 2 * element_bytes * embedding
-    has_weight_gradients = training.lora is None
-    loading = (training.model.pretrained is not None) * LOADING_BYTES * model.largest_weight // world_size
-    return Estimate(
-        weights=weights * (weights_at is OffloadDevice.NONE),
-        gradients=gradients * (optimizer_at is OffloadDevice.NONE) + local_gradients,
-        optimizer=optimizer * (optimizer_at is OffloadDevice.NONE),
-        buckets=(bucket + max(bucket, model.largest_weight)) * reduction_bytes,
-        gathered=(has_weight_gradients + gathers)
-        * element_bytes
-        * (model.layer_parameters if peaks_in_layer else embedding),
-        activations=tokens * model.layers * model.hidden_size * element_bytes
-        + (layer if peaks_in_layer else loss)
-        + mask
-        + _estimate_kept_bytes(training, element_bytes, layer + mask, cpu=cpu),
-        on_host=weights * (weights_at is not OffloadDevice.NONE)  # NVMe offload also stages weights on the host.
-        + (optimizer + gradients) * (optimizer_at is OffloadDevice.CPU)
-        + gradients * (optimizer_at is not OffloadDevice.NONE),
-        on_disk=weights * (weights_at is OffloadDevice.NVME)
-        + (optimizer + gradients) * (optimizer_at is OffloadDevice.NVME),
-        host_overhead=0 if cpu else PROCESS_BYTES + loading,
-        shard=estimate_shard_bytes(trainable, world_size),
-    )
+    if layer + 2 * element_bytes * model.layer_parameters > loss + 2 * element_bytes * embedding:
+        peak, peak_parameters = layer, model.layer_parameters
+    else:
+        peak, peak_parameters = loss, embedding
+
+    gathered = 0
+    if training.lora is None:  # The weights have gradients.
+        gathered += peak_parameters * element_bytes
+    if _partitions_weights(training):
+        gathered += peak_parameters * element_bytes
+
+    layer_inputs = tokens * model.layers * model.hidden_size * element_bytes
+    mask = estimate_mask_bytes(training, element_bytes) if has_mask else 0
+    return gathered, layer_inputs + peak + mask + _estimate_kept_bytes(training, element_bytes, layer + mask, cpu=cpu)
 
 
 def _estimate_kept_bytes(training: "Training", element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
@@ -268,10 +302,12 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
     """
     # Larger sizes must not push the snapshots out of memory, so these are placed next to the smallest sizes first.
     layout = budget.place_snapshots(budget.estimate(training, world_size))
-    budget = replace(budget, host=budget.host - (layout.memory_bytes if layout else 0), snapshots=None)
-    capacity_bytes = budget.host if budget.device is None else budget.device
-    usable_bytes = int(AUTO_MEMORY_FRACTION * capacity_bytes)
-    usable = replace(budget, host=usable_bytes) if budget.cpu else replace(budget, device=usable_bytes)
+    snapshot_bytes = layout.memory_bytes if layout else 0
+    budget = replace(budget, host=budget.host - snapshot_bytes, snapshots=None)
+    if budget.device is None:
+        usable = replace(budget, host=int(AUTO_MEMORY_FRACTION * budget.host))
+    else:
+        usable = replace(budget, device=int(AUTO_MEMORY_FRACTION * budget.device))
     if training.sequence_length == "auto":
         lengths = _candidate_lengths(min(longest, training.model.max_sequence_length()))
         training = _select_first_fit(
@@ -327,7 +363,8 @@ def suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget
     if _fits(sized(samples, length), world_size, budget):
         shorter = f" and a sequenceLength of {length}" if length < training.get_sequence_length() else ""
         suggestions.append(f"a microBatchSize of {samples}{shorter}")
-    for offloads in OFFLOADS[:1] if budget.cpu else OFFLOADS:  # CPU training has no separate memory to offload to.
+    choices = OFFLOADS[:1] if budget.cpu else OFFLOADS  # CPU training has no separate memory to offload to.
+    for offloads in choices:
         if _fits(_with_stage_3(training, offloads), world_size, budget):
             suggestions.append(f"{_format_zero_settings(training, offloads)} in training.deepspeed.zero_optimization")
             break
@@ -362,11 +399,12 @@ def find_memory_error(training: "Training", world_size: int, budget: MemoryBudge
         return message
     needed = budget.estimate(training, world_size)
     if not (exceeded := budget.describe_exceeded_limits(needed)):
-        return None if budget.has_room_for_snapshots(needed) else budget.describe_snapshot_shortage(needed)
-    suggestions = " or ".join(suggest_remedies(training, world_size, budget))
-    remedy = (
-        f"it would fit with {suggestions}" if suggestions else "choose a smaller model, or more ranks with more memory"
-    )
+        if budget.has_room_for_snapshots(needed):
+            return None
+        return budget.describe_snapshot_shortage(needed)
+    remedy = "choose a smaller model, or more ranks with more memory"
+    if suggestions := suggest_remedies(training, world_size, budget):
+        remedy = f"it would fit with {' or '.join(suggestions)}"
     return f"training needs about {needed}, but each rank has only {exceeded}; {remedy}"
 
 
