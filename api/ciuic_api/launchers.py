@@ -3,7 +3,7 @@
 import enum
 import re
 from collections.abc import Iterator, Sequence
-from itertools import dropwhile, takewhile
+from itertools import dropwhile, pairwise, takewhile
 
 
 class LaunchMode(enum.StrEnum):
@@ -43,8 +43,9 @@ _SHELL_TOKEN = re.compile(r"""#[^\n]*|[;&|\n]|(?:[^\s;&|'"\\]|\\.|'[^']*'?|"(?:[
 def find_launcher(command: Sequence[str]) -> str | None:
     """Return the launcher that a command runs directly or through `sh -c`, or None. Script files are not read."""
     for words in _list_simple_commands(command):
-        program, subcommand, *_ = *dropwhile(_is_wrapper, words), "", ""
-        for name in (_get_basename(program), f"{_get_basename(program)} {subcommand}"):
+        remaining = dropwhile(_is_wrapper, words)
+        program, subcommand = _get_basename(next(remaining, "")), next(remaining, "")
+        for name in (program, f"{program} {subcommand}"):
             if name in LAUNCHERS and subcommand not in ("--help", "-h", "--version"):
                 return name
     return None
@@ -55,7 +56,7 @@ def is_rank_command(command: Sequence[str]) -> bool:
     if any(re.search(r"\$[({]?LOCAL_RANK\b", word) for word in command):
         return True
     wrappers = [_get_basename(word) for word in takewhile(_is_wrapper, command)]
-    program, *_ = *command[len(wrappers) :], ""
+    program = next(dropwhile(_is_wrapper, command), "")
     return program.endswith(".py") or any(name.startswith("python") for name in wrappers)
 
 
@@ -100,7 +101,8 @@ def _list_simple_commands(command: Sequence[str]) -> Iterator[Sequence[str]]:
     if not command or _get_basename(command[0]) not in SHELLS:
         yield command
         return
-    _, script, *_ = *dropwhile(lambda word: not re.fullmatch(r"-[a-z]*c", word), command), "", ""
+    scripts = (word for option, word in pairwise(command) if re.fullmatch(r"-[a-z]*c", option))
+    script = next(scripts, "")
     words: list[str] = []
     for token in _SHELL_TOKEN.findall(script.replace("\\\n", "")):
         if token.startswith("<<") or token in ("if", "case"):

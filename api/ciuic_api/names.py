@@ -126,8 +126,9 @@ class Resource:
 
     def path(self, namespace: str | None = None, name: str | None = None, subresource: str | None = None) -> str:
         root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
-        parts = [root, *(["namespaces", namespace] if namespace else []), self.plural]
-        return "/".join(parts + [part for part in (name, subresource) if part])
+        if namespace:
+            root += f"/namespaces/{namespace}"
+        return "/".join(filter(None, (root, self.plural, name, subresource)))
 
 
 def format_group_name(job_name: str, job_uid: str) -> str:

@@ -59,7 +59,10 @@ def format_marker(position: Position, attempt: int) -> str:
 def parse_marker(text: str) -> tuple[Position, int] | None:
     """Return the position and attempt of the next line, or None if `text` is an ordinary line."""
     match = _MARKER.fullmatch(text)
-    return (Position(int(match[1]), int(match[2])), int(match[3])) if match else None
+    if match is None:
+        return None
+    boot, number, attempt = map(int, match.groups())
+    return Position(boot, number), attempt
 
 
 def has_position(text: str) -> bool:

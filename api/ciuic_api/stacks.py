@@ -32,9 +32,10 @@ def group_stacks(stacks: Iterable[Stack], suspect: int | None = None) -> list[St
 
 
 def _describe_last_collectives(stacks: Sequence[Stack]) -> str:
-    calls = (max(stack.collectives, key=lambda call: call.number) for stack in stacks if stack.collectives)
-    texts = {
-        f"{call.operation[:MAX_OPERATION_CHARACTERS]} #{call.number}{' (completed)' if call.completed else ''}"
-        for call in calls
-    }
+    texts = set()
+    for stack in stacks:
+        if stack.collectives:
+            last = max(stack.collectives, key=lambda call: call.number)
+            suffix = " (completed)" if last.completed else ""
+            texts.add(f"{last.operation[:MAX_OPERATION_CHARACTERS]} #{last.number}{suffix}")
     return " or ".join(sorted(texts)[:MAX_COLLECTIVES])

@@ -77,12 +77,10 @@ class _Owner:
     buffered_bytes: int = 0
 
 
-class _ClientErrorFilter(logging.Filter):
-    """Drops the tracebacks of malformed and interrupted requests, with which any client could fill the log."""
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        error = record.exc_info[1] if record.exc_info else None
-        return not isinstance(error, _CLIENT_ERRORS)
+def _is_server_error(record: logging.LogRecord) -> bool:
+    """Drop the tracebacks of malformed and interrupted requests, with which any client could fill the log."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not isinstance(error, _CLIENT_ERRORS)
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
@@ -91,7 +89,7 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
     return not (isinstance(error, RuntimeError) and str(record.msg).startswith("Fatal error on SSL protocol"))
 
 
-log.addFilter(_ClientErrorFilter())
+log.addFilter(_is_server_error)
 logging.getLogger("asyncio").addFilter(_is_worth_logging)
 
 
@@ -326,7 +324,8 @@ class Listener:
             SILENCE_CHECK_SECONDS, self._close_silent_connections
         )
         for connection in [entry for tenant in self._tenants.values() for entry in tenant.connections]:
-            connection.silent_checks += connection.transport is not None  # A thread has its own timeout.
+            if connection.transport is not None:  # A thread has its own timeout.
+                connection.silent_checks += 1
             if connection.silent_checks > MAX_SILENT_CHECKS:
                 self.forget(connection)
                 connection.abort()
@@ -348,7 +347,8 @@ class Listener:
             del self._anonymous[connection]
             self._anonymous_bytes -= connection.buffered_bytes
         if not owner.connections:
-            del (self._tenants if connection.is_trusted else self._sources)[owner.name]
+            owners = self._tenants if connection.is_trusted else self._sources
+            del owners[owner.name]
 
 
 class ThreadedListener(Listener):

@@ -48,13 +48,10 @@ class Kai(Scheduler[Group]):
         return super().get_fixed_settings(request) | labels
 
     def read_group(self, body: Json, **identity: Any) -> Group:
-        conditions = (body.get("status") or {}).get("schedulingConditions") or ()
-        messages = [
-            reason.get("message", "")
-            for condition in conditions
-            if (condition.get("type"), condition.get("status")) == ("UnschedulableOnNodePool", "True")
-            for reason in condition.get("reasons") or [condition]
-        ]
+        messages = []
+        for condition in (body.get("status") or {}).get("schedulingConditions") or ():
+            if (condition.get("type"), condition.get("status")) == ("UnschedulableOnNodePool", "True"):
+                messages += [reason.get("message", "") for reason in condition.get("reasons") or [condition]]
         return Group(size=body["spec"].get("minMember", 0), message=" ".join(messages) or None, **identity)
 
     async def build_group(self, context: Context) -> Json:

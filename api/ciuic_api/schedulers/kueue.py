@@ -336,9 +336,8 @@ def _explain_wait(spec: Json, status: Json) -> str | None:
     if not find_condition(status, "QuotaReserved"):
         return find_condition(status, "QuotaReserved", "False").get("message")
     checks = [check for check in status.get("admissionChecks", ()) if check["state"] != "Ready"]
-    return (
-        "; ".join(f"admission check {c['name']} is {c['state']}: {c['message']}".rstrip(": ") for c in checks) or None
-    )
+    messages = [f"admission check {check['name']} is {check['state']}: {check['message']}" for check in checks]
+    return "; ".join(message.rstrip(": ") for message in messages) or None
 
 
 def _list_assigned_nodes(topology: Json) -> Iterator[str]:

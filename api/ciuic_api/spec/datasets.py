@@ -55,15 +55,13 @@ def find_dataset_errors(entries: Sequence[str], template: dict[str, Any], *, has
             continue
         subject = f"spec.datasets (--data) puts a dataset at {dataset.path:.200}"
         mount = max(filter(directory.is_relative_to, mounts), key=len, default=None)
+        needs_own_volume = mount is None and not directory.is_relative_to(DATASETS_PATH)
+        covered = [other for other in taken if other.is_relative_to(path)]
         if mount is not None and not mounts[mount]:
             yield f"{subject}, on the volume at {mount:.200}, whose files it could overwrite; use another path"
-        elif other := next((other for other in taken if other.is_relative_to(path)), None):
-            yield f"{subject}, but {other!s:.200} is already in use; give the dataset its own directory"
-        elif (
-            mount is None
-            and not directory.is_relative_to(DATASETS_PATH)
-            and _SYSTEM_DIRECTORY.fullmatch(str(directory))
-        ):
+        elif covered:
+            yield f"{subject}, but {covered[0]!s:.200} is already in use; give the dataset its own directory"
+        elif needs_own_volume and _SYSTEM_DIRECTORY.fullmatch(str(directory)):
             yield f"{subject}, which would hide the image's directory {directory!s:.200}; use a path below /data"
         elif any(path.is_relative_to(other) for other in taken if str(other) not in mounts):
             yield f"{subject}, which is inside another dataset; give the dataset its own directory"

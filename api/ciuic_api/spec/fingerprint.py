@@ -141,7 +141,8 @@ def _list_command_items(command: Sequence[str]) -> Iterator[str]:
             yield word
             continue
         if not (_is_length_or_size(name) and re.fullmatch(r"[\d.e_]+;?", value)):
-            yield f"{name}{' ' if name.startswith('-') else '='}{_show(name, value)}"
+            separator = " " if name.startswith("-") else "="
+            yield f"{name}{separator}{_show(name, value)}"
 
 
 def _is_length_or_size(name: str) -> bool:
@@ -164,14 +165,13 @@ def _list_settings(field: str, value: Any) -> Iterator[tuple[str, list[str]]]:
     elif isinstance(value, enum.Enum | bool | int | float):
         yield field, [str(value)]
     else:
-        yield (
-            field,
-            [_hash(json.dumps(value, sort_keys=True, default=lambda item: item.model_dump(exclude_defaults=True)))],
-        )
+        text = json.dumps(value, sort_keys=True, default=lambda item: item.model_dump(exclude_defaults=True))
+        yield field, [_hash(text)]
 
 
 def _show(name: str, value: str) -> str:
-    return value if _PUBLIC_VALUE.fullmatch(value) and not _SECRET_NAME.search(name) else _hash(value)
+    is_public = _PUBLIC_VALUE.fullmatch(value) and not _SECRET_NAME.search(name)
+    return value if is_public else _hash(value)
 
 
 def _hash(text: str) -> str:

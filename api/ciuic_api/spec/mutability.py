@@ -30,15 +30,11 @@ def _build_immutability_rule(dotted: str, once_complete: bool = False) -> dict[s
     )
     if dotted in _EXCEPTIONS:
         rule = f"({rule}) || {_EXCEPTIONS[dotted]}"
+    cause = f"{dotted} cannot be changed"
     if once_complete:
         rule = f"({rule}) || {_IS_NOT_COMPLETE}"
-        message = (
-            f"{dotted} cannot be changed after the job has completed; delete the job and apply it again"
-            f" {_describe_resume(dotted)}"
-        )
-    else:
-        message = f"{dotted} cannot be changed; delete the job and apply it again {_describe_resume(dotted)}"
-    return cel(rule, message, field_path=".spec")
+        cause += " after the job has completed"
+    return cel(rule, f"{cause}; delete the job and apply it again {_describe_resume(dotted)}", field_path=".spec")
 
 
 def _build_data_path_rule() -> dict[str, str]:

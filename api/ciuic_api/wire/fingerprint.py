@@ -28,7 +28,9 @@ def describe_differences(stored: Fingerprint, current: Fingerprint) -> tuple[str
             elif operation == "insert":
                 differences.append(f"{field}: {added} was added")
     omitted = len(differences) - MAX_DIFFERENCES
-    return (*differences[:MAX_DIFFERENCES], f"and {omitted} more") if omitted > 0 else tuple(differences)
+    if omitted > 0:
+        differences[MAX_DIFFERENCES:] = [f"and {omitted} more"]
+    return tuple(differences)
 
 
 def omit_field(differences: Sequence[str], field: str) -> tuple[str, ...]:
@@ -38,4 +40,6 @@ def omit_field(differences: Sequence[str], field: str) -> tuple[str, ...]:
 
 def _quote(items: Sequence[str]) -> str:
     text = " ".join(items)
-    return f"`{text}`" if len(text) <= MAX_SIDE_CHARACTERS else f"`{text[:MAX_SIDE_CHARACTERS]}...`"
+    if len(text) > MAX_SIDE_CHARACTERS:
+        text = f"{text[:MAX_SIDE_CHARACTERS]}..."
+    return f"`{text}`"

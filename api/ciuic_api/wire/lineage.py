@@ -50,8 +50,10 @@ def derive_run_id(job_uid: str) -> str:
 
 def select_run_id(job_uid: str, restored: CheckpointId | None, attempts: Iterable[Attempt]) -> str:
     """Return the run ID of the attempt that wrote the restored checkpoint, or else the job's own."""
-    inherited = next((link.run_id for link in attempts if restored and link.attempt == restored.attempt), None)
-    return inherited if inherited and inherited.isalnum() else derive_run_id(job_uid)
+    inherited = [link.run_id or "" for link in attempts if restored and link.attempt == restored.attempt]
+    if inherited and inherited[0].isalnum():
+        return inherited[0]
+    return derive_run_id(job_uid)
 
 
 def find_fork_steps(tip: int, attempts: Iterable[Attempt]) -> dict[int, int | None]:

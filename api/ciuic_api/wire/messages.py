@@ -73,14 +73,17 @@ OutputLine = Annotated[str, limit(MAX_OUTPUT_LINE_CHARACTERS, is_detail=True)]
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The base class of all messages between agents and the operator."""
+    """The base class of all messages between agents and the operator. Fields that have their default are not sent.
+
+    Subclasses inherit `omit_defaults`. They repeat `kw_only`, which msgspec does not inherit, and `frozen` for type checkers.
+    """
 
 
 LOADING_PHASES = (Phase.INIT, Phase.DATA, Phase.RESTORE)
 """A rank in one of these phases may not have loaded its checkpoint shard yet."""
 
 
-class StepTiming(Message, frozen=True, kw_only=True, omit_defaults=True):
+class StepTiming(Message, frozen=True, kw_only=True):
     """The medians of the steps that the startup hook has recently sampled in one rank."""
 
     workload: Int64 = 0
@@ -96,7 +99,7 @@ class StepTiming(Message, frozen=True, kw_only=True, omit_defaults=True):
     usual_step_seconds: Seconds = 0.0
 
 
-class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RankState(Message, frozen=True, kw_only=True):
     rank: Int64
     phase: Phase = Phase.INIT
     step: Int64 = 0
@@ -128,7 +131,7 @@ class RankState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the main thread of a custom script has ended while its process is still running."""
 
 
-class PhaseTime(Message, frozen=True, kw_only=True, omit_defaults=True):
+class PhaseTime(Message, frozen=True, kw_only=True):
     """Statistics of the time between progress updates in one training phase, for the ranks of one pod."""
 
     phase: Phase
@@ -140,7 +143,7 @@ class PhaseTime(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The longest recent save or evaluation. For steps, it is the longest single slow step between two normal ones."""
 
 
-class Collective(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Collective(Message, frozen=True, kw_only=True):
     """A collective operation as recorded by PyTorch's flight recorder on one rank."""
 
     group: Name
@@ -152,7 +155,7 @@ class Collective(Message, frozen=True, kw_only=True, omit_defaults=True):
     completed: bool = False
 
 
-class Transfer(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Transfer(Message, frozen=True, kw_only=True):
     """An unfinished send or receive, as recorded by PyTorch's flight recorder on one rank."""
 
     is_send: bool = False
@@ -160,7 +163,7 @@ class Transfer(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The global rank at the other end, if it is known."""
 
 
-class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Stack(Message, frozen=True, kw_only=True):
     """The stack trace and process state of a stalled rank."""
 
     rank: Int64
@@ -181,14 +184,14 @@ class Stack(Message, frozen=True, kw_only=True, omit_defaults=True):
     transfers: Annotated[tuple[Transfer, ...], limit(8)] = ()
 
 
-class RankOutput(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RankOutput(Message, frozen=True, kw_only=True):
     """The last lines that a stalled or failed rank printed, with secrets removed."""
 
     rank: Int64
     lines: Annotated[tuple[OutputLine, ...], limit(MAX_OUTPUT_LINES, keeps_end=True, is_detail=True)] = ()
 
 
-class Diagnostics(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Diagnostics(Message, frozen=True, kw_only=True):
     """A summary of the diagnostics that an agent collected after a stall or a rank failure."""
 
     attempt: Int64
@@ -201,7 +204,7 @@ class Diagnostics(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The s3:// URI of the full diagnostics. It is empty if they could not be uploaded."""
 
 
-class AgentFailure(Message, frozen=True, kw_only=True, omit_defaults=True):
+class AgentFailure(Message, frozen=True, kw_only=True):
     """A failure that prevents the current attempt from continuing in this pod."""
 
     reason: Name
@@ -232,7 +235,7 @@ class StoreState(enum.StrEnum):
     """The credentials are wrong, the bucket is missing, or the run cannot be used. The user must fix this."""
 
 
-class Owner(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Owner(Message, frozen=True, kw_only=True):
     uid: Name
     cluster: Name
     namespace: Name = ""
@@ -240,7 +243,7 @@ class Owner(Message, frozen=True, kw_only=True, omit_defaults=True):
     attempt: Int64 = 0
 
 
-class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RunState(Message, frozen=True, kw_only=True):
     """The owner, attempts and checkpoints of the run in the store, as scanned by the agent in slot 0."""
 
     store: StoreState
@@ -274,7 +277,7 @@ class RunState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The highest attempt that has uploaded anything to the run. It is only looked up before the job's first attempt."""
 
 
-class RestoreWait(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RestoreWait(Message, frozen=True, kw_only=True):
     """A checkpoint download is slow or temporarily failing. The agent keeps trying and starts no ranks meanwhile."""
 
     seconds: Seconds
@@ -293,7 +296,7 @@ class WarningReason(enum.StrEnum):
     DIVERGING = "Diverging"
 
 
-class RankWarning(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RankWarning(Message, frozen=True, kw_only=True):
     """A warning from a rank for the user."""
 
     reason: Name
@@ -306,7 +309,7 @@ Loss = float | Literal["nan", "inf", "-inf"]
 """Non-finite loss values are sent as strings because JSON cannot represent them as numbers."""
 
 
-class NamedValue(Message, frozen=True, kw_only=True, omit_defaults=True):
+class NamedValue(Message, frozen=True, kw_only=True):
     """The latest value of a metric that the script or a log rule has named."""
 
     name: Annotated[str, limit(MAX_NAME_CHARACTERS)]
@@ -315,7 +318,7 @@ class NamedValue(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The step at which it was reported. It tells a new, equal value from a repeated report."""
 
 
-class Metrics(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Metrics(Message, frozen=True, kw_only=True):
     """Training metrics from the latest step that rank 0 completed."""
 
     step: Int64
@@ -335,7 +338,7 @@ class Metrics(Message, frozen=True, kw_only=True, omit_defaults=True):
 MAX_LOGGED_LOSSES = 32
 
 
-class LoggedLoss(Message, frozen=True, kw_only=True, omit_defaults=True):
+class LoggedLoss(Message, frozen=True, kw_only=True):
     """A number in the log that looks like the training loss. It is only drawn, and no decision may depend on it."""
 
     number: Int64
@@ -361,7 +364,7 @@ class StoredCheckpoints(Message, frozen=True, kw_only=True):
     size_bytes: Int64
 
 
-class UploadState(Message, frozen=True, kw_only=True, omit_defaults=True):
+class UploadState(Message, frozen=True, kw_only=True):
     committed: CheckpointId | None = None
     """The latest checkpoint that this agent committed to the store in the current attempt. Only slot 0 commits."""
     pending: Int64 = 0
@@ -392,7 +395,7 @@ class LoadFailure(Message, frozen=True, kw_only=True):
     fingerprint: Name
 
 
-class ResumeEvidence(Message, frozen=True, kw_only=True, omit_defaults=True):
+class ResumeEvidence(Message, frozen=True, kw_only=True):
     """Everything that one pod has observed about whether the script continues from the restored checkpoint."""
 
     checkpoint: CheckpointId
@@ -419,7 +422,7 @@ class ResumeEvidence(Message, frozen=True, kw_only=True, omit_defaults=True):
     state_cause: Sentence = ""
 
 
-class ScriptCheckpoint(Message, frozen=True, kw_only=True, omit_defaults=True):
+class ScriptCheckpoint(Message, frozen=True, kw_only=True):
     """A checkpoint in a script's directory, as the script would be told about it after a restart."""
 
     path: Text
@@ -430,7 +433,7 @@ class ScriptCheckpoint(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the script was seen to train, or the save was declared to be a checkpoint. Otherwise it may be any result."""
 
 
-class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
+class CheckpointUse(Message, frozen=True, kw_only=True):
     """Whether a custom script saves and loads the checkpoints that the job manages."""
 
     running_seconds: Seconds = 0.0
@@ -457,7 +460,7 @@ class CheckpointUse(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the script has finished and has left no file there."""
 
 
-class SaveReport(Message, frozen=True, kw_only=True, omit_defaults=True):
+class SaveReport(Message, frozen=True, kw_only=True):
     """The answer of a script's training loop to requests for saves, and the state of its automatic saves."""
 
     stop: StopSave = StopSave.IMPOSSIBLE
@@ -479,7 +482,7 @@ class SaveReport(Message, frozen=True, kw_only=True, omit_defaults=True):
     training_seconds: Seconds = 0.0
 
 
-class Preparation(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Preparation(Message, frozen=True, kw_only=True):
     """The progress of a pod that is getting the job's code and installing its requirements."""
 
     message: Sentence = ""
@@ -504,7 +507,7 @@ class AgentState(enum.StrEnum):
     """All of the pod's ranks in the current attempt have exited, successfully or not."""
 
 
-class GpuFault(Message, frozen=True, kw_only=True, omit_defaults=True):
+class GpuFault(Message, frozen=True, kw_only=True):
     """One error that the NVIDIA driver reports for a GPU of the pod, a failed GPU probe, or an unresponsive driver."""
 
     gpu: Int64
@@ -531,7 +534,7 @@ class Throttle(enum.StrEnum):
     """The GPU is at its power limit, which is normal under a heavy load."""
 
 
-class GpuUsage(Message, frozen=True, kw_only=True, omit_defaults=True):
+class GpuUsage(Message, frozen=True, kw_only=True):
     """The latest metrics of one GPU. A value that the driver does not provide is None. See `gpu_readings.py`."""
 
     busy_percent: Int64 | None = None
@@ -550,7 +553,7 @@ class GpuUsage(Message, frozen=True, kw_only=True, omit_defaults=True):
     """How long every sample has shown almost full utilization."""
 
 
-class LogPattern(Message, frozen=True, kw_only=True, omit_defaults=True):
+class LogPattern(Message, frozen=True, kw_only=True):
     """The part of a rule in spec.watchdog.logRules that an agent needs to match log lines."""
 
     name: str
@@ -560,7 +563,7 @@ class LogPattern(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the agent also reports that no log line has matched the pattern."""
 
 
-class LogObservation(Message, frozen=True, kw_only=True, omit_defaults=True):
+class LogObservation(Message, frozen=True, kw_only=True):
     """The matches of one log rule in the output of this pod's ranks during the current attempt."""
 
     name: Name
@@ -582,7 +585,7 @@ class LogObservation(Message, frozen=True, kw_only=True, omit_defaults=True):
     """A line matched the rule's stop pattern."""
 
 
-class Listener(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Listener(Message, frozen=True, kw_only=True):
     """The endpoint at which an agent accepts connections from its peers."""
 
     address: Name
@@ -593,7 +596,7 @@ class Listener(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Snapshots are served on this port of the same address."""
 
 
-class Peer(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Peer(Message, frozen=True, kw_only=True):
     """A peer pod to which the agent sends heartbeats."""
 
     slot: Int64
@@ -602,7 +605,7 @@ class Peer(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The peer's endpoint, or None if it has not reported since the operator started. Agents then keep the last one."""
 
 
-class PeerHealth(Message, frozen=True, kw_only=True, omit_defaults=True):
+class PeerHealth(Message, frozen=True, kw_only=True):
     incarnation: Int64
     unreachable_seconds: Seconds
     """How long the peer has not answered heartbeats, or 0 if it answered the last one."""
@@ -615,7 +618,7 @@ class Transport(enum.StrEnum):
     SOCKET = "Socket"
 
 
-class TransportUse(Message, frozen=True, kw_only=True, omit_defaults=True):
+class TransportUse(Message, frozen=True, kw_only=True):
     """The transport that this pod's ranks use in the current attempt."""
 
     transport: Transport
@@ -625,14 +628,14 @@ class TransportUse(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the adapters write directly to GPU memory, or None if NCCL's log does not show it."""
 
 
-class EntryScript(Message, frozen=True, kw_only=True, omit_defaults=True):
+class EntryScript(Message, frozen=True, kw_only=True):
     """The script that a command names, as it was when the attempt started in this pod."""
 
     path: Name
     digest: Annotated[str, limit(64)]
 
 
-class Launch(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Launch(Message, frozen=True, kw_only=True):
     """Describes how a custom command has started its own workers in this pod."""
 
     launcher: Name = ""
@@ -645,14 +648,14 @@ class Launch(Message, frozen=True, kw_only=True, omit_defaults=True):
     """Whether a program has crashed for lack of the variables that only workers get."""
 
 
-class ForkPoint(Message, frozen=True, kw_only=True, omit_defaults=True):
+class ForkPoint(Message, frozen=True, kw_only=True):
     """Whether a pod can fork the ranks of the next attempt from parents that have done their imports."""
 
     obstacle: Text | None = None
     """A sentence that says why it cannot."""
 
 
-class Actor(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Actor(Message, frozen=True, kw_only=True):
     """A Ray actor that has died or raised an error."""
 
     name: Name
@@ -670,7 +673,7 @@ class Actor(Message, frozen=True, kw_only=True, omit_defaults=True):
         return f"The Ray actor {self.name} (pid {self.pid})"
 
 
-class RayState(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RayState(Message, frozen=True, kw_only=True):
     """The state of a pod whose work is done by Ray. Each of its ranks then shows the state of the whole pod."""
 
     dead_actors: Annotated[tuple[Actor, ...], limit(16)] = ()
@@ -679,7 +682,7 @@ class RayState(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The actor that the error of the failed driver names."""
 
 
-class Report(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Report(Message, frozen=True, kw_only=True):
     """The complete observed state of a pod, which its agent sends to the operator. It also serves as a heartbeat."""
 
     boot: Name
@@ -791,7 +794,7 @@ class Tier(enum.StrEnum):
     """There was no checkpoint to restore. This value only appears in the failure history."""
 
 
-class Holder(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Holder(Message, frozen=True, kw_only=True):
     """The place of one pod's part of an automatic save."""
 
     tier: Tier
@@ -799,7 +802,7 @@ class Holder(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The pod that has it. This is None for the store, and until the pod has reconnected to the operator."""
 
 
-class Restore(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Restore(Message, frozen=True, kw_only=True):
     checkpoint: CheckpointId
     tier: Tier
     """The source of this pod's shards: its own memory, a peer's replica, or the store. The agent falls back to the store if a
@@ -812,7 +815,7 @@ class Restore(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The place of each slot's part of an automatic save. It is omitted once the pod has started its ranks."""
 
 
-class Handoff(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Handoff(Message, frozen=True, kw_only=True):
     """The final snapshot of a terminating pod, which a spare copies before it takes over the slot."""
 
     slot: int
@@ -820,7 +823,7 @@ class Handoff(Message, frozen=True, kw_only=True, omit_defaults=True):
     source: Listener
 
 
-class PinOrders(Message, frozen=True, kw_only=True, omit_defaults=True):
+class PinOrders(Message, frozen=True, kw_only=True):
     """The verdicts on a script's restored checkpoints, by which slot 0 pins and releases them."""
 
     pending: CheckpointId | None = None
@@ -832,7 +835,7 @@ class PinOrders(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The script has diverged after this step. Only the agent knows which checkpoint up to it has reached the store."""
 
 
-class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
+class RetentionPolicy(Message, frozen=True, kw_only=True):
     """Specifies which checkpoints are retained in the store, as set in `spec.checkpoint.keep`."""
 
     last: int = 3
@@ -840,7 +843,7 @@ class RetentionPolicy(Message, frozen=True, kw_only=True, omit_defaults=True):
     pins: PinOrders = PinOrders()
 
 
-class FinalState(Message, frozen=True, kw_only=True, omit_defaults=True):
+class FinalState(Message, frozen=True, kw_only=True):
     """The state, reason and message of a job that has finished or is being suspended."""
 
     state: str
@@ -848,7 +851,7 @@ class FinalState(Message, frozen=True, kw_only=True, omit_defaults=True):
     message: str = ""
 
 
-class Directive(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Directive(Message, frozen=True, kw_only=True):
     """The complete desired state of a pod, which the operator sends to its agent."""
 
     attempt: int

@@ -62,9 +62,8 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
 
 
 def _have_snapshots_changed(before: Report, after: Report) -> bool:
-    return (before.local_checkpoints, before.replica_checkpoints) != (
-        after.local_checkpoints,
-        after.replica_checkpoints,
+    return (
+        before.local_checkpoints != after.local_checkpoints or before.replica_checkpoints != after.replica_checkpoints
     )
 
 

@@ -143,8 +143,10 @@ def apply_mode(findings: tuple[PreflightProblem, ...], mode: PreflightMode) -> t
     """Return the findings unchanged for Require, as warnings for Warn, and only the enforced ones for Off."""
     if mode is PreflightMode.REQUIRE:
         return findings
-    return tuple(
-        finding if finding.enforced else msgspec.structs.replace(finding, severity=Severity.WARNING)
-        for finding in findings
-        if finding.enforced or mode is PreflightMode.WARN
-    )
+    applied = []
+    for finding in findings:
+        if finding.enforced:
+            applied.append(finding)
+        elif mode is PreflightMode.WARN:
+            applied.append(msgspec.structs.replace(finding, severity=Severity.WARNING))
+    return tuple(applied)
