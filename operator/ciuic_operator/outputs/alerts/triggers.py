@@ -169,10 +169,9 @@ def _find_repeated_steps(job: Job, before: JobStatus, failures: Sequence[Failure
     # The job may ignore the restored checkpoint, so only the loss that its first step revealed counts.
     if failed_step is None or failures[-1].lost_steps is None:
         return None, None
+    failed_step = get_current_step(before) or failed_step
     if job.status.approximate_step:
         failed_step = failures[-1].step
-    else:
-        failed_step = get_current_step(before) or failed_step
     return failed_step, failed_step - failures[-1].lost_steps
 
 
