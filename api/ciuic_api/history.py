@@ -28,7 +28,7 @@ MAX_VALUE = 1e30
 
 AVERAGED_FIELDS = ("loss", "eval_loss", "learning_rate", "gradient_norm", "tokens_per_second", "steps_per_second")
 
-S = TypeVar("S", Sample, GpuSample)
+S = TypeVar("S", bound=Sample | GpuSample)
 
 
 def round_metric(value: Loss | None) -> float | None:
@@ -149,15 +149,15 @@ def _group_samples(samples: Sequence[S], limit: int) -> list[list[S]]:
     return groups
 
 
-def _merge_samples(group: Sequence[S]) -> S:
-    """Return one sample that summarizes a group. It has the time, the attempt and the step of the last one."""
+def _merge_samples(group: Sequence[Any]) -> Any:
+    """Return one Sample or GpuSample that summarizes a group. It has the time, the attempt and the step of the last one."""
     last, counts = group[-1], [sample.count for sample in group]
     if len(group) == 1:
         return last
     if isinstance(last, GpuSample):
         summaries = _merge_gpu_summaries([sample.summaries for sample in group], counts)
         return replace(last, count=sum(counts), summaries=summaries)
-    means: dict[str, Any] = {field: _compute_mean(group, field) for field in AVERAGED_FIELDS}
+    means = {field: _compute_mean(group, field) for field in AVERAGED_FIELDS}
     return replace(
         last,
         count=sum(counts),

@@ -1,7 +1,7 @@
 """Fakes for the executor's dependencies that record every call."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -55,7 +55,7 @@ class Cluster(Kube):
 
         self.sender = EventRecorder(self.create_event, lambda: NOW, lambda: self.now)
 
-    def execute(self) -> Callable[[World, str, Plan], Coroutine[Any, Any, float]]:
+    def execute(self) -> Executor:
         executor = Executor(
             kube=self,
             jobs=self.jobs,
@@ -70,7 +70,7 @@ class Cluster(Kube):
             clock=lambda: self.now,
         )
         self.now += 100  # the process has been running for a while
-        return executor.execute
+        return executor
 
     def _do(self, what: str, call: str) -> None:
         if call in self.failing:
@@ -155,7 +155,7 @@ class Cluster(Kube):
     async def apply_plan(self, plan: Plan, execute: Executor | None = None, world: World | None = None) -> float:
         sending = asyncio.create_task(self.sender.run())
         try:
-            return await (execute or self.execute())(world or self.world, self.version, plan)
+            return await (execute or self.execute()).execute(world or self.world, self.version, plan)
         finally:
             await self.sender.flush()
             sending.cancel()

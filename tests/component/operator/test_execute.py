@@ -51,7 +51,7 @@ async def test_after_a_conflict_nothing_is_done() -> None:
     stale = cluster.world
     cluster.body = job_body("u", 6)
     with pytest.raises(Conflict):
-        await cluster.execute()(stale, "5", plan(CreatePod(slot=0, incarnation=0), urgent=True, attempt=2))
+        await cluster.execute().execute(stale, "5", plan(CreatePod(slot=0, incarnation=0), urgent=True, attempt=2))
     assert cluster.done == [] and cluster.published == {}
 
 
@@ -228,7 +228,7 @@ async def test_event_failure_does_not_block_the_executor(monkeypatch: pytest.Mon
     monkeypatch.setattr(events, "RETRY_SECONDS", 0.0)
     cluster = Cluster(failing={"create_event": Unavailable("no answer")})
     sending = asyncio.create_task(cluster.sender.run())
-    seconds = await cluster.execute()(
+    seconds = await cluster.execute().execute(
         cluster.world, cluster.version, plan(EmitEvent(reason=Reason.TRAINING, message="m"), recheck=7.0)
     )
     assert seconds == 7.0 and cluster.events == []
@@ -417,7 +417,7 @@ def test_only_one_pod_is_tried_after_a_refusal() -> None:
 @pytest.mark.parametrize(("namespace", "large_jobs"), [("team", 1), ("other", 8)])
 async def test_small_job_does_not_wait_for_large_jobs(namespace: str, large_jobs: int) -> None:
     cluster = Cluster()
-    execute, world = cluster.execute(), cluster.world
+    execute, world = cluster.execute().execute, cluster.world
     large = replace(world, job=replace(world.job, name="large", namespace=namespace))
     await asyncio.gather(
         *(execute(large, cluster.version, creation_plan(300, first=300 * index)) for index in range(large_jobs)),

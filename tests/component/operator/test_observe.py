@@ -268,7 +268,7 @@ class TestOwner:
         for uid, alive in (("first", False), ("second", None), ("third", None)):
             sources.agent("tiny-0-0", run=owned(uid))
             assert (await sources.collect()).world.owner_alive is alive and sources.lists == 1
-        sources.observe.forget("u")
+        sources.observer.forget("u")
         assert (await sources.collect()).world.owner_alive is False and sources.lists == 2
 
     async def test_only_slot_zero_reports_the_owner(self) -> None:
@@ -342,7 +342,7 @@ class TestStartupWarnings:
     async def test_events_of_a_deleted_job_are_dropped(self) -> None:
         sources = self.waiting()
         await sources.collect()
-        sources.observe.forget("u")
+        sources.observer.forget("u")
         sources.warnings = ()
         assert (await sources.collect()).world.startup_warnings == {}
 

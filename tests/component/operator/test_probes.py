@@ -62,9 +62,9 @@ def test_metrics_export_the_recorded_values() -> None:
     metrics.record_error(ValueError())
     metrics.record_rejection("malformed")
     metrics.add_receiver("oncall")
-    metrics.alerts_sent("oncall", 3)
-    metrics.alerts_dropped("oncall", 2)
-    metrics.alert_failed("oncall")
+    metrics.record_alerts("oncall", "sent", 3)
+    metrics.record_alerts("oncall", "dropped", 2)
+    metrics.record_alerts("oncall", "failed", 1)
     text = metrics.text().decode()
     lines = set(text.splitlines())
     assert {
