@@ -6,7 +6,7 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -297,7 +297,7 @@ async def test_acquire_retries_errors(error: Exception) -> None:
     await asyncio.wait_for(acquiring, 2)
 
 
-class UnreliableLink(Kube):
+class UnreliableLink:
     """One process's connection to the server. Requests and responses are delayed or lost, sometimes for a long time."""
 
     def __init__(self, server: Server, rng: random.Random) -> None:
@@ -328,7 +328,7 @@ async def test_two_processes_never_hold_the_lease_at_once(seed: int) -> None:
     clock = asyncio.get_running_loop().time
     leases = [
         Lease(
-            UnreliableLink(server, rng),
+            cast(Kube, UnreliableLink(server, rng)),
             release="ns/a",
             pod_name="name",
             pod_uid=uid,
