@@ -23,7 +23,12 @@ ANNOTATION_AGENT_SERVER = "ciuic.io/agent-server"
 ANNOTATION_AGENT_SERVER_CA = "ciuic.io/agent-server-ca"
 """A pod annotation with the CA certificates that the agent trusts. The operator updates it during a rotation."""
 
-NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
+OBJECT_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
+"""Matches the name of a Kubernetes object, such as a node or a job. Check a name with it before it becomes part of a URL."""
+
+QUOTA_EXCEEDED_TEXT = "exceeded quota"
+POD_SECURITY_TEXT = "violates PodSecurity"
+"""The API server has no reason codes for these two rejections of a pod, so they are recognized by their text."""
 
 LABEL_JOB = "ciuic.io/job"
 LABEL_JOB_UID = "ciuic.io/job-uid"

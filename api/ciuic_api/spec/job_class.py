@@ -199,7 +199,7 @@ def _find_pod_error(spec: Json) -> str | None:
 def pin_class(job: Json, job_class: JobClass) -> Json:
     """Return the job with a status that records the class. A job that has another store never gets that of the class."""
     settings = dict(job_class.settings)
-    own_path = _find_store_path(job)
+    own_path = find_store_path(job)
     if own_path and own_path.rstrip("/") != job_class.store.get("path", "").rstrip("/"):
         settings.pop("checkpoint", None)
     status = copy.deepcopy(job.get("status") or {})
@@ -222,7 +222,8 @@ def awaits_class(job: Mapping[str, Any]) -> bool:
     return is_new or "classError" in status.get("internal", {})
 
 
-def _find_store_path(job: Json) -> str | None:
+def find_store_path(job: Json) -> str | None:
+    """Return the store that a job names in its spec, a label or an annotation."""
     path: str | None = (job["spec"].get("checkpoint") or {}).get("path")
     for section in ("labels", "annotations"):
         path = path or (job.get("metadata", {}).get(section) or {}).get(ANNOTATION_CHECKPOINT_PATH)

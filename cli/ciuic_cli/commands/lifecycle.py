@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
-from ciuic_api.names import NODE_NAME, default_run
+from ciuic_api.names import OBJECT_NAME, default_run
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
@@ -366,7 +366,7 @@ def avoid_node(
     summary = summarize_job(job, cluster.list_pods(job))
     if summary.state == State.COMPLETE:
         raise ClientError(f"{name} has finished ({summary.state}); it will not create new pods")
-    if not NODE_NAME.fullmatch(node):
+    if not OBJECT_NAME.fullmatch(node):
         raise ClientError(f"{node!r} is not a valid node name; `kubectl get nodes` lists the nodes")
     if undo:
         _allow_node(cluster, job, node)

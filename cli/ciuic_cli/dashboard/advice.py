@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from ciuic_api.names import NODE_NAME
+from ciuic_api.names import OBJECT_NAME
 from ciuic_api.reasons import Reason, suggest_command
 from ciuic_api.records import Incident, RankTable
 from deepseekjob.cluster.job_summary import JobSummary
@@ -31,7 +31,7 @@ def suggest_for_incident(
     on_node = sum(each.problem.get("node") == node and each.is_failure for each in incidents)
     # Failures on the only node of a job say nothing about that node.
     has_other_nodes = ranks is not None and any(pod.node not in (None, node) for pod in ranks.pods)
-    if node and NODE_NAME.fullmatch(node) and on_node > 1 and has_other_nodes and not job.is_finished:
+    if node and OBJECT_NAME.fullmatch(node) and on_node > 1 and has_other_nodes and not job.is_finished:
         command = f"kubectl deepseek avoid-node {job.name} {node} {target}"
         if outcome is IncidentState.RECOVERED:
             steps[0] = {"kind": "repeated"}

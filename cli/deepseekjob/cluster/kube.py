@@ -28,7 +28,7 @@ from ciuic_api.names import (
     LABEL_INCARNATION,
     LABEL_JOB,
     LABEL_JOB_UID,
-    NODE_NAME,
+    OBJECT_NAME,
 )
 from ciuic_api.spec.job_class import CLASSES, ClassError, JobClass, apply_class, awaits_class, pin_class, select_class
 from ciuic_api.status.job import flatten_fields
@@ -187,7 +187,7 @@ class Cluster:
 
     def read_secret(self, name: str) -> dict[str, str]:
         """Return the Base64-decoded data of a Secret."""
-        if not NODE_NAME.fullmatch(name):  # A job could reach another namespace with `../`.
+        if not OBJECT_NAME.fullmatch(name):  # A job could reach another namespace with `../`.
             raise ClientError(f"{name!r} is not the name of a Secret; correct checkpoint.secretName or --store-secret")
         body = self.get_object(f"/api/v1/namespaces/{self.namespace}/secrets/{name}")
         return {

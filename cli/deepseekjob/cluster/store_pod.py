@@ -17,6 +17,7 @@ from datetime import datetime
 import msgspec
 
 from ciuic_api import names
+from ciuic_api.names import QUOTA_EXCEEDED_TEXT
 from ciuic_store.backends.base import StoreUnreachableError
 from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
 from deepseekjob.notices import report_hint, report_warning
@@ -233,7 +234,7 @@ def _create_pod(cluster: Cluster, location: RunLocation, manifest: Json, role: s
         return str(cluster.create_pod(manifest)["metadata"]["name"])
     except ApiRejectedError as error:
         message = f"a temporary pod for the store was refused: {error}"
-        if "exceeded quota" in str(error):  # The API server has no code for it.
+        if QUOTA_EXCEEDED_TEXT in str(error):
             message += f"; {QUOTA_REMEDY}"
         raise ClientError(message) from error
 

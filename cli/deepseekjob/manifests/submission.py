@@ -5,8 +5,9 @@ from contextlib import suppress
 from pydantic import ValidationError
 
 from ciuic_api import KIND
-from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG
+from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.job_class import find_store_path
 from ciuic_api.spec.validation import find_missing_store_error
 from ciuic_api.status.job import TERMINAL, State
 from deepseekjob.cluster.job_summary import has_watchdog, is_suspended, read_status
@@ -83,10 +84,10 @@ def _report_settings(job: Json) -> None:
 def _check_with_class(cluster: Cluster, job: Json) -> None:
     """Raise ClientError if a new job cannot get its class, or cannot run with it."""
     job_class = cluster.find_class(job["spec"].get("className"))
-    metadata, effective = job["metadata"], merge_class(job, job_class)
+    effective = merge_class(job, job_class)
     if job_class.name:
         validate_job(effective, f"with class {job_class.name}")
-    if not any(ANNOTATION_CHECKPOINT_PATH in (metadata.get(section) or {}) for section in ("labels", "annotations")):
+    if find_store_path(job) is None:
         with suppress(ValidationError):  # The API server decides about unknown fields.
             if error := find_missing_store_error(parse_spec(effective)):
                 raise ClientError(error)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path, PurePath
 
-from ciuic_api.names import NODE_NAME
+from ciuic_api.names import OBJECT_NAME
 from ciuic_api.schema import parse_quantity
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.spec.watchdog import MAX_RESTARTS
@@ -43,7 +43,7 @@ def check_values(task: Task) -> Task:
     _check_count("--max-restarts", task.max_restarts, 0, MAX_RESTARTS)
     if task.time_limit is not None:
         parse_time_limit(task.time_limit)
-    if task.resume is not None and not (isinstance(task.resume, str) and NODE_NAME.fullmatch(task.resume)):
+    if task.resume is not None and not (isinstance(task.resume, str) and OBJECT_NAME.fullmatch(task.resume)):
         raise ClientError(
             f"--resume is {task.resume!r}, but it takes the name of a job; `kubectl deepseek list` shows them. Put an"
             " option of your script after --"

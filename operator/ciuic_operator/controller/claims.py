@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
 from ciuic_api.device_claims import CLAIM_TEMPLATES, CLAIMS, DEVICE_CLASSES, VERSIONS, get_driver_name
-from ciuic_api.names import Resource
+from ciuic_api.names import OBJECT_NAME, Resource
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import TERMINAL, Revision
@@ -23,7 +23,6 @@ GetObject = Callable[[Resource, str | None, str], Awaitable[JsonObject]]
 """Reads an object, given its resource, namespace and name."""
 REFRESH_SECONDS = 5.0
 MAX_CLAIMS = 32
-OBJECT_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 
 
 class ClaimError(ValueError):

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
-from ciuic_api.names import LABEL_INCARNATION, LABEL_SLOT, SPARE, pod_name, slot_label
+from ciuic_api.names import LABEL_INCARNATION, LABEL_SLOT, POD_SECURITY_TEXT, SPARE, pod_name, slot_label
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.messages import Directive
 from ciuic_operator.model.plan import (
@@ -66,8 +66,6 @@ MAX_CONCURRENT_CREATIONS = 32
 CREATION_BUDGET_SECONDS = 30.0
 """One reconcile pass creates pods for at most this long and leaves the rest to the next, as admission webhooks can be slow."""
 MAX_REFUSAL_CHARACTERS = 600
-POD_SECURITY_TEXT = "violates PodSecurity"
-"""The API server gives these rejections no reason code of their own. If the text changes, they are treated like a full quota."""
 LIMIT_RANGE_TEXTS = (" usage per ", " ratio per ")
 
 PROGRESS_FIELDS = (

@@ -311,7 +311,7 @@ def _find_s3_input(spec: JobSpec) -> str | None:
 def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], str | None]:
     """Parse the avoid-nodes annotation. Return its valid node names, and an error if any are invalid or there are too many."""
     nodes = names.parse_node_names(annotations.get(names.ANNOTATION_AVOID, ""))
-    valid = tuple(name for name in nodes if names.NODE_NAME.fullmatch(name))[:MAX_AVOIDED_NODES]
+    valid = tuple(name for name in nodes if names.OBJECT_NAME.fullmatch(name))[:MAX_AVOIDED_NODES]
     if len(nodes) > MAX_AVOIDED_NODES:
         detail = f"lists {len(nodes)} nodes"
     elif invalid := [name for name in nodes if name not in valid]:

@@ -6,7 +6,7 @@ The cause quotes the scheduler or the kubelet. Their text selects only the remed
 import re
 from typing import NamedTuple
 
-from ciuic_api.names import AGENT_INIT_CONTAINER
+from ciuic_api.names import AGENT_INIT_CONTAINER, POD_SECURITY_TEXT, QUOTA_EXCEEDED_TEXT
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import Accelerator, JobSpec
 from ciuic_operator.model.world import Pod, World
@@ -36,8 +36,8 @@ OBJECT_REMEDIES = {
 REJECTION_REMEDIES = {
     r"must specify (limits|requests)\.": "Set these amounts in resources.{0} of the job or its class. The quota requires them.",
     r"must specify (cpu|memory)": "Set these amounts in resources.requests of the job or its class. The quota requires them.",
-    r"exceeded quota": "Lower the job's resources, stop another job, or ask an administrator for more quota.",
-    r"violates PodSecurity": (
+    QUOTA_EXCEEDED_TEXT: "Lower the job's resources, stop another job, or ask an administrator for more quota.",
+    POD_SECURITY_TEXT: (
         "Set the named fields in the podTemplate of the job or its class. For an image that runs as root, set"
         " podTemplate.spec.securityContext.runAsUser to another user, such as 65532."
     ),

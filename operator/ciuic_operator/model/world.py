@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.capabilities import Capabilities
-from ciuic_api.names import SPARE
+from ciuic_api.names import QUOTA_EXCEEDED_TEXT, SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.schedulers import select_schedulers
 from ciuic_api.schedulers.adapter import AnyScheduler, Group, Request
@@ -659,7 +659,7 @@ class World:
     @property
     def exceeds_quota(self) -> bool:
         """Return whether a ResourceQuota has refused the last pod. The API server has no reason code for that."""
-        return "exceeded quota" in self.pod_rejection
+        return QUOTA_EXCEEDED_TEXT in self.pod_rejection
 
     @property
     def is_quota_bound(self) -> bool:
