@@ -116,7 +116,7 @@ class _CreationBatch:
     errors: list[KubeError] = field(default_factory=list)
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Executor:
     """Applies the plans of all jobs, and shares the rate of status writes and pod creations between them."""
 

@@ -345,7 +345,7 @@ class JobIntake:
         namespace.budget.consume(max(0.0, 1000 * (self._cpu_clock() - started_at) - free_milliseconds))
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Resync:
     """Compares the cache with a list of all jobs every minute, to find what kopf's watch has missed."""
 

@@ -102,7 +102,7 @@ class CreationErrors:
         self._rejections.pop(job_uid, None)
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Observer:
     """Builds the World of a job from the caches, the agent server and a few lookups in the API server."""
 

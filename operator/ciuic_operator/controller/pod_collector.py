@@ -53,7 +53,7 @@ def decide_removal(record: PodRecord, *, has_agent_exited: bool, is_node_lost: b
     return ON_LOST_NODE if pod.deleting and is_node_lost else None
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class PodCollector:
     find_pod: Callable[[str], PodRecord | None]
     is_node_lost: Callable[[str], bool]

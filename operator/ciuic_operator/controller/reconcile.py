@@ -134,7 +134,7 @@ class TurnQueue:
             asyncio.get_running_loop().call_soon(self._grant_routine_turns)
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Reconciler:
     """Starts, wakes and ends the reconcile loop of each job."""
 

@@ -138,7 +138,7 @@ class GroupCache:
             raise Gone(str(error)) from error  # The next list records the error.
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class GroupController:
     """Observes and changes the groups of all jobs, and makes new pods members of them."""
 

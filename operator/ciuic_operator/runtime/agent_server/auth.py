@@ -76,7 +76,7 @@ class Refused(OperatorError):
         self.peer = peer
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class Authenticator:
     """Decides whether a connection may act for a pod.
 

@@ -120,7 +120,7 @@ def _build_frame_error(error: object, peer: Peer) -> Refused:
     return Refused(400, "malformed", f"invalid WebSocket frame: {error}", str(peer))
 
 
-@dataclass(kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False, repr=False)
 class AgentServer:
     """Holds the connection, the latest report and the latest directive of each agent."""
 
