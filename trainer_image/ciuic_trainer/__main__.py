@@ -66,10 +66,11 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
             from .trainer import train
 
             try:
-                return 0 if train(env, training, stop_requested) else STOPPED_EXIT_CODE
+                is_complete = train(env, training, stop_requested)
             except DivergedError as error:
                 Sender(env.messages_socket).send(RollbackRequested(env.rank, error.rollback))
                 raise
+            return 0 if is_complete else STOPPED_EXIT_CODE
         except TrainerError as error:
             print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + str(error), file=sys.stderr, flush=True)
             return PEER_FAILED_EXIT_CODE if isinstance(error, PeerDamagedError) else FAILED_EXIT_CODE
@@ -125,7 +126,9 @@ def stand_by(directory: Path, modules: Sequence[str]) -> None:
     forking.stand_by(directory)
     gc.enable()
     threads = os.environ.get("OMP_NUM_THREADS", "1").split(",")[0]
-    sys.modules["torch"].set_num_threads(max(1, int(threads)) if threads.isdecimal() else 1)
+    if not threads.isdecimal():
+        threads = "1"
+    sys.modules["torch"].set_num_threads(max(1, int(threads)))
 
 
 def exit_immediately(code: int) -> NoReturn:

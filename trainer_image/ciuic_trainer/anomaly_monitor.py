@@ -4,13 +4,13 @@ All ranks see the same loss, gradient norm and verdict, so they all run the same
 """
 
 import torch
-import torch.distributed
 
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic_api.wire.messages import Rollback, WarningReason
 from ciuic_trainer.checkpoints.state import TrainState
 from ciuic_trainer.data.batch import read_micro_batch
 from ciuic_trainer.data.sampler import SampleOrder
+from ciuic_trainer.engine.device import gather_from_ranks
 from ciuic_trainer.errors import DivergedError, TrainerError
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import (
@@ -23,7 +23,6 @@ from ciuic_trainer.optim.guards import (
     StepHealth,
     StepStart,
     build_rollback,
-    classify_step,
     find_bad_micro_batches,
     is_normal_loss,
     reset_spike_baseline,
@@ -43,9 +42,6 @@ class AnomalyMonitor:
         self._config = stepper.training.guards
         self._sender = sender
         self._log = log
-
-    def classify(self, state: GuardState, loss: float, norm: float) -> StepHealth:
-        return classify_step(self._config, state, loss, norm)
 
     def after_step(self, train: TrainState, order: SampleOrder, cursor: int, result: StepResult) -> GuardState:
         """Diagnose the step that just ran on the samples starting at `cursor`, and return the new guard state.
@@ -80,49 +76,54 @@ class AnomalyMonitor:
                 f"step {train.step}: only this rank had non-finite losses for {FAULTY_RANK_STEPS} consecutive steps;"
                 " its device is probably faulty"
             )
-        if state.consecutive_bad_steps > SKIPS_ALLOWED and result.verdict.finite:
-            recomputed_loss = self._stepper.recompute_loss(
-                order, state.last_good_step.cursor, state.last_good_step.micro_steps
-            )
-            if is_normal_loss(self._config, state, recomputed_loss):
-                self._log.info(
-                    f"step {train.step}: the loss remains high at {result.loss:.6g}, but is normal"
-                    f" ({recomputed_loss:.6g}) on earlier"
-                    " samples; the data has changed and the model is intact, so training continues"
-                )
+        if state.consecutive_bad_steps > SKIPS_ALLOWED:
+            if result.verdict.finite and self._has_data_changed(train.step, state, order, result.loss):
                 train.reduce_on_plateau = reset_loss_history(train.reduce_on_plateau)
                 return reset_spike_baseline(state)
-        if state.consecutive_bad_steps > SKIPS_ALLOWED:
-            message = (
-                f"steps {train.step - SKIPS_ALLOWED} to {train.step} were all skipped, the last with {result.verdict}, loss"
-                f" {result.loss:.6g}"
-            )
-            if location:
-                message += f", first non-finite value in {location}"
-            if env.rolls_back:
-                raise self._build_divergence_error(train, message, state.suspect_step)
-            if (state.consecutive_bad_steps - SKIPS_ALLOWED - 1) % RECENT_STEPS == 0:  # The warning expires.
-                self._report(WarningReason.DIVERGING, f"Training has diverged: {message}.")
+            self._handle_divergence(train, state, result, location)
         exclusion_limit = max(MAX_EXCLUDED_SAMPLES, BAD_MICRO_BATCHES * max(self._stepper.rank_batch_sizes))
         if len(state.excluded_samples) > exclusion_limit:
             message = f"step {train.step}: more than {exclusion_limit} samples cause non-finite losses; check the training data"
             raise DivergedError(message, Rollback(message=message))
         return state
 
+    def _has_data_changed(self, step: int, state: GuardState, order: SampleOrder, loss: float) -> bool:
+        """Return whether the loss is still normal on earlier samples, so that the high `loss` comes from the data."""
+        earlier = state.last_good_step
+        recomputed_loss = self._stepper.recompute_loss(order, earlier.cursor, earlier.micro_steps)
+        if not is_normal_loss(self._config, state, recomputed_loss):
+            return False
+        self._log.info(
+            f"step {step}: the loss remains high at {loss:.6g}, but is normal ({recomputed_loss:.6g}) on earlier"
+            " samples; the data has changed and the model is intact, so training continues"
+        )
+        return True
+
+    def _handle_divergence(self, train: TrainState, state: GuardState, result: StepResult, location: str) -> None:
+        """Raise DivergedError if the job rolls back, and otherwise warn."""
+        message = (
+            f"steps {train.step - SKIPS_ALLOWED} to {train.step} were all skipped, the last with {result.verdict}, loss"
+            f" {result.loss:.6g}"
+        )
+        if location:
+            message += f", first non-finite value in {location}"
+        if self._stepper.env.rolls_back:
+            raise self._build_divergence_error(train, message, state.suspect_step)
+        if (state.consecutive_bad_steps - SKIPS_ALLOWED - 1) % RECENT_STEPS == 0:  # The warning expires.
+            self._report(WarningReason.DIVERGING, f"Training has diverged: {message}.")
+
     def _build_divergence_error(self, train: TrainState, message: str, since: StepStart) -> DivergedError:
         env = self._stepper.env
-        restored = env.restore.step if env.restore is not None else 0
-        recently_rolled_back = bool(env.skips) and train.step - restored <= RECENT_STEPS
-        return DivergedError(
-            message, build_rollback(since, train.consumed_samples, message, restored if recently_rolled_back else None)
-        )
+        restored_step = env.restore.step if env.restore is not None else 0
+        if env.skips and train.step - restored_step <= RECENT_STEPS:  # The last rollback did not go far enough.
+            return DivergedError(message, build_rollback(since, train.consumed_samples, message, restored_step))
+        return DivergedError(message, build_rollback(since, train.consumed_samples, message))
 
     def _find_cause(self, order: SampleOrder, cursor: int, result: StepResult) -> tuple[dict[int, int], str]:
         """Return the samples that caused a non-finite step, mapped to their ranks, and where the first NaN or Inf arose."""
         stepper = self._stepper
         finite = result.micro_losses.isfinite().to(torch.uint8)
-        ranks = [torch.empty_like(finite) for _ in range(stepper.env.world_size)]
-        torch.distributed.all_gather(ranks, finite)
+        ranks = gather_from_ranks(finite)
         micro_batches = [(rank, micro) for rank, flags in enumerate(ranks) for micro in range(len(flags))]
         bad_batches = [
             micro_batches[number]
@@ -135,9 +136,10 @@ class AnomalyMonitor:
             for position in split.get_positions(cursor, micro_step, rank)
         }
         if result.verdict is StepHealth.GRADIENT_NOT_FINITE:
-            scale = stepper.engine.loss_scale
-            scaled = f" under a loss scale of {scale:g} (training.deepspeed.fp16)" if scale != 1 else ""
-            return samples, f"the gradient of {result.bad_gradient}{scaled}"
+            gradient, scale = f"the gradient of {result.bad_gradient}", stepper.engine.loss_scale
+            if scale != 1:
+                gradient += f" under a loss scale of {scale:g} (training.deepspeed.fp16)"
+            return samples, gradient
         positions = result.positions[int(finite.argmin())]
         batch = read_micro_batch(stepper.samples, order, cursor, positions).move(stepper.device.copy_from_host)
         location = find_nonfinite_output(stepper.engine, batch.model_inputs(), stepper.device.torch)

@@ -19,7 +19,9 @@ def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEn
     if training.sequence_length == "auto" and env.restore is not None:
         saved_length = read_run_metadata(env, env.restore).sequence_length
         training = training.model_copy(update={"sequence_length": saved_length})
-    splits = list(Split) if training.eval.every_steps and training.eval.path is None else [Split.TRAIN]
+    splits = [Split.TRAIN]
+    if training.eval.every_steps and training.eval.path is None:
+        splits.append(Split.HELD_OUT)
     longest = max_sequence_length(sources, splits)
     if env.min_world_size < env.world_size:
         # Check the smallest size of an elastic job now, instead of failing when a node is lost.

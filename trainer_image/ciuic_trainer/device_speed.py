@@ -8,12 +8,11 @@ floating-point rounding and break bitwise reproducibility.
 import statistics
 
 import torch
-import torch.distributed
 
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.engine.adapter import Engine
-from ciuic_trainer.engine.device import Device
+from ciuic_trainer.engine.device import Device, gather_from_ranks
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.model.build import compute_loss_sum
 
@@ -38,7 +37,6 @@ def measure_rank_speeds(engine: Engine, compute_timer: ComputeTimer, training: T
         seconds.append(compute_timer.seconds())
     engine.train()
     local_seconds = torch.tensor([statistics.median(seconds[1:])], device=device.torch)
-    ranks = [torch.empty_like(local_seconds) for _ in range(torch.distributed.get_world_size())]
-    torch.distributed.all_gather(ranks, local_seconds)
+    ranks = gather_from_ranks(local_seconds)
     fastest = min(float(duration) for duration in ranks)
     return [max(1, round(SPEED_LEVELS * fastest / float(duration))) for duration in ranks]

@@ -78,7 +78,7 @@ def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Devic
             "stage": 3,
             "overlap_comm": not device.is_cpu,
             "reduce_bucket_size": min(bucket, training.count_trainable_parameters(parameters)),
-            "stage3_prefetch_bucket_size": bucket if not device.is_cpu else 0,
+            "stage3_prefetch_bucket_size": 0 if device.is_cpu else bucket,
             "stage3_param_persistence_threshold": 0,  # Shard all parameters, including small ones.
             "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # The default keeps up to 1e9 elements gathered.
             "memory_efficient_linear": False,  # It would not free the weights of experts, unlike recomputation.
@@ -112,8 +112,32 @@ def build_engine(
     If `fresh` is false, the trained weights are placeholders that the caller must overwrite from a checkpoint.
     """
     import_lazy_modules()
-    dtype = precision.dtype
-    config = build_deepspeed_config(training, dtype, device)
+    config = build_deepspeed_config(training, precision.dtype, device)
+    model = _build_partitioned_model(training, device, precision.dtype, pretrained, config)
+
+    if pretrained is not None:  # Indexers can get no gradient, so weight decay would only shrink them.
+        freeze_indexers(model)
+    freeze_parameters(model, training.freeze)
+    adapted_layers = select_adapted_layers(model, training.lora) if training.lora else []
+    if pretrained is not None and (adapted_layers or not all(weight.requires_grad for weight in model.parameters())):
+        fresh = True  # Checkpoints do not contain frozen weights.
+    deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
+    _fill_weights(model, training.seed, device, precision.dtype, pretrained, fresh=fresh)
+
+    in_fp32, in_bf16 = select_layers(model, training.linear_precision)
+    compute_in_fp32(model, in_fp32)
+    if precision.fp8:
+        length = training.get_sequence_length()
+        compute_in_fp8(model, exclude=in_fp32 | in_bf16, sequence_length=length, emulate=device.is_cpu)
+    if training.lora is not None:
+        add_adapters(model, training.lora, adapted_layers, training.seed)
+    return _initialize_engine(model, training, device, config)
+
+
+def _build_partitioned_model(
+    training: Training, device: Device, dtype: torch.dtype, pretrained: Pretrained | None, config: dict[str, Any]
+) -> Any:
+    """Build the model with each parameter partitioned over the ranks. Its matrices are uninitialized."""
     if pretrained is None:
         model_config = build_transformers_config(training.model, training.get_sequence_length())
     else:
@@ -135,38 +159,26 @@ def build_engine(
             distribute_experts(model, training.expert_parallel)
     if training.activation_checkpointing is ActivationCheckpointing.NEVER:
         model.activation_checkpointing_disable()
-    if pretrained is not None:  # Indexers can get no gradient, so weight decay would only shrink them.
-        freeze_indexers(model)
-    freeze_parameters(model, training.freeze)
-    adapted_layers = select_adapted_layers(model, training.lora) if training.lora else []
-    if pretrained is not None and (adapted_layers or not all(weight.requires_grad for weight in model.parameters())):
-        fresh = True  # Checkpoints do not contain frozen weights.
-    deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
+    return model
+
+
+def _fill_weights(
+    model: Any, seed: int, device: Device, dtype: torch.dtype, pretrained: Pretrained | None, *, fresh: bool
+) -> None:
+    """Give the model random or pretrained weights if `fresh`, and otherwise placeholders."""
     reset_buffers(model, device.torch)
     for buffer in model.buffers():  # Different processors may round the initial values differently.
         torch.distributed.broadcast(buffer, 0)
     if pretrained is None:
-        initialize_weights(model, training.seed, fresh=fresh)
+        initialize_weights(model, seed, fresh=fresh)
         verify_initialization(model, device.torch, dtype, matrices=fresh)
-    else:
-        verify_dtypes(model, dtype)
-        prepare_for_loading(model)
-        if not fresh:
-            initialize_weights(model, training.seed, fresh=False)
-    if pretrained is not None and fresh:
+        return
+    verify_dtypes(model, dtype)
+    prepare_for_loading(model)
+    if fresh:
         load_pretrained_weights(model, pretrained.open_weights(), pretrained.read_block_size())
-    in_fp32, in_bf16 = select_layers(model, training.linear_precision)
-    compute_in_fp32(model, in_fp32)
-    if precision.fp8:
-        compute_in_fp8(
-            model,
-            exclude=in_fp32 | in_bf16,
-            sequence_length=training.get_sequence_length(),
-            emulate=device.is_cpu,
-        )
-    if training.lora is not None:
-        add_adapters(model, training.lora, adapted_layers, training.seed)
-    return _initialize_engine(model, training, device, config)
+    else:
+        initialize_weights(model, seed, fresh=False)
 
 
 def _initialize_engine(model: torch.nn.Module, training: Training, device: Device, config: dict[str, Any]) -> Engine:

@@ -35,21 +35,19 @@ def measure_available_memory(device: Device, env: RankEnv) -> MemoryBudget:
     """Return the host, device and disk bytes available per rank, as the minimum over all ranks. All ranks must call this."""
     host = cgroup_memory.measure_capacity_bytes(env.memory_limit_bytes) // env.local_world_size
     disk = _measure_snapshot_disk(env) // env.local_world_size
-    minimum_bytes = torch.tensor(
-        [host, host if device.is_cpu else device.module.mem_get_info()[1], disk], device=device.torch
-    )
+    device_bytes = host if device.is_cpu else device.module.mem_get_info()[1]
+    minimum_bytes = torch.tensor([host, device_bytes, disk], device=device.torch)
     torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
     on_host, on_device, on_disk = minimum_bytes.tolist()
-    snapshots = SnapshotSpace(
-        has_peer=env.memory_peers > 0,
-        volume_bytes=env.memory_tier_bytes // env.local_world_size if env.memory_tier_bytes else None,
-        disk_bytes=on_disk,
-    )
+    snapshots = None
+    if env.checkpoint_every_steps or env.memory_every_steps:
+        volume_bytes = env.memory_tier_bytes // env.local_world_size if env.memory_tier_bytes else None
+        snapshots = SnapshotSpace(has_peer=env.memory_peers > 0, volume_bytes=volume_bytes, disk_bytes=on_disk)
     return MemoryBudget(
         host=on_host,
         device=None if device.is_cpu else on_device,
         dense_mask=not device.has_varlen_attention,
-        snapshots=snapshots if env.checkpoint_every_steps or env.memory_every_steps else None,
+        snapshots=snapshots,
     )
 
 

@@ -6,7 +6,7 @@ device go through `Device.copy_from_host`, because `torch.tensor(..., device=...
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass
 
 import torch
@@ -61,6 +61,8 @@ class StepResult:
 
 @dataclass(frozen=True, kw_only=True)
 class Stepper:
+    """Holds everything that an optimizer step needs. The position in the data and all other loop state stay in the trainer."""
+
     engine: Engine
     step_hook: OptimizerStepHook
     compute_timer: ComputeTimer
@@ -73,6 +75,73 @@ class Stepper:
     device: Device
     progress: ProgressWriter
     stop_requested: Callable[[], bool]
+
+    def run_step(self, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier) -> StepResult:
+        """Run one optimizer step on the samples starting at `cursor`. All ranks must call this.
+
+        The update is skipped on all ranks if `classify` rejects the step's loss or gradient norm.
+        """
+        # Read all micro-batches first, because the loss is scaled by the number of labels in the whole step.
+        start_time = time.perf_counter()
+        positions = self.list_positions(cursor, micro_steps)
+        batches = [read_micro_batch(self.samples, order, cursor, part) for part in positions]
+        data_seconds = time.perf_counter() - start_time
+        labels = self.count_labels(batches, micro_steps)
+
+        micro_losses = self._accumulate_gradients(batches, positions, labels, micro_steps)
+
+        # One collective sums the loss and the stop requests, so all ranks stop after the same step.
+        sums = torch.stack((micro_losses.sum(), self._build_scalar(float(self.stop_requested()))))
+        torch.distributed.all_reduce(sums)
+        mean = sums[0] / labels
+        load = self.balance.reduce_load()
+        mean_loss = float(mean)
+        self.progress.set_compute_seconds(self.compute_timer.record_step(data_seconds / len(batches)))
+
+        # Clip the gradients and update the weights, unless the step is rejected.
+        self.step_hook.step(lambda norm: classify(mean_loss, norm))
+        self.balance.update(applied=self.step_hook.verdict is StepHealth.GOOD)
+        # This read must follow the update: DeepSpeed gathers the next weights on a stream that does not wait for it.
+        stop = bool(sums[1])
+        return StepResult(
+            loss=mean_loss,
+            gradient_norm=self.step_hook.norm,
+            verdict=self.step_hook.verdict,
+            stop=stop,
+            micro_steps=micro_steps,
+            positions=positions,
+            micro_losses=micro_losses,
+            bad_gradient=self.step_hook.bad_gradient,
+            load=load,
+            data_seconds=data_seconds,
+        )
+
+    def _accumulate_gradients(
+        self, batches: Sequence[Batch], positions: Sequence[range], labels: torch.Tensor, micro_steps: int
+    ) -> torch.Tensor:
+        """Run a forward and a backward pass for each micro-batch, and return their token-summed losses."""
+        # The balance loss is a sum over all tokens, including those without a label.
+        balance_weight = labels / self.tokens_per_step(micro_steps)
+        # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
+        scale = self._build_scalar(self.env.world_size) / labels
+        micro_losses = torch.zeros(len(batches), device=self.device.torch)
+        for micro_step, batch in enumerate(batches):
+            loss = self._forward(batch, has_samples=bool(positions[micro_step]), is_timed=micro_step == 0)
+            objective = (loss + balance_weight * self.balance.take_loss()) * scale
+            self.engine.backward(objective, last=micro_step == len(batches) - 1)
+            micro_losses[micro_step] = loss.detach()
+            self.progress.micro_step(micro_step + 1)
+        return micro_losses
+
+    def _forward(self, batch: Batch, *, has_samples: bool, is_timed: bool) -> torch.Tensor:
+        """Return a micro-batch's token-summed loss. One without samples only lets this rank take part in the collectives."""
+        on_device = batch.move(self.device.copy_from_host)
+        with ExitStack() as observers:
+            if has_samples:
+                observers.enter_context(self.balance.forward(on_device.padding))
+            if is_timed:
+                observers.enter_context(self.compute_timer.measure())
+            return compute_loss_sum(self.engine, on_device)
 
     def samples_per_step(self, micro_steps: int) -> int:
         """Return the global batch size for a number of micro-steps at the job's full size."""
@@ -112,47 +181,3 @@ class Stepper:
         self.engine.train()
         torch.distributed.all_reduce(total)
         return float(total) / float(self.count_labels(batches, micro_steps))
-
-    def run_step(self, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier) -> StepResult:
-        """Run one optimizer step on the samples starting at `cursor`. The update is skipped if `classify` rejects the step."""
-        start_time = time.perf_counter()
-        positions = self.list_positions(cursor, micro_steps)
-        batches = [read_micro_batch(self.samples, order, cursor, part) for part in positions]
-        data_seconds = time.perf_counter() - start_time
-        labels = self.count_labels(batches, micro_steps)
-        # The balance loss is a sum over all tokens, including those without a label.
-        balance_weight = labels / self.tokens_per_step(micro_steps)
-        # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
-        scale = self._build_scalar(self.env.world_size) / labels
-        micro_losses = torch.zeros(len(batches), device=self.device.torch)
-        for micro_step, batch in enumerate(batches):
-            timing = self.compute_timer.measure() if micro_step == 0 else nullcontext()
-            on_device = batch.move(self.device.copy_from_host)
-            with self.balance.forward(on_device.padding) if positions[micro_step] else nullcontext(), timing:
-                loss = compute_loss_sum(self.engine, on_device)
-            objective = (loss + balance_weight * self.balance.take_loss()) * scale
-            self.engine.backward(objective, last=micro_step == len(batches) - 1)
-            micro_losses[micro_step] = loss.detach()
-            self.progress.micro_step(micro_step + 1)
-        sums = torch.stack((micro_losses.sum(), self._build_scalar(float(self.stop_requested()))))
-        torch.distributed.all_reduce(sums)
-        mean = sums[0] / labels
-        load = self.balance.reduce_load()
-        mean_loss = float(mean)
-        self.progress.set_compute_seconds(self.compute_timer.record_step(data_seconds / len(batches)))
-        self.step_hook.step(lambda norm: classify(mean_loss, norm))
-        self.balance.update(applied=self.step_hook.verdict is StepHealth.GOOD)
-        # This read must follow the update: DeepSpeed gathers the next weights on a stream that does not wait for it.
-        stop = bool(sums[1])
-        return StepResult(
-            loss=mean_loss,
-            gradient_norm=self.step_hook.norm,
-            verdict=self.step_hook.verdict,
-            stop=stop,
-            micro_steps=micro_steps,
-            positions=positions,
-            micro_losses=micro_losses,
-            bad_gradient=self.step_hook.bad_gradient,
-            load=load,
-            data_seconds=data_seconds,
-        )

@@ -71,7 +71,7 @@ from ciuic_trainer.optim.dynamic_accumulation import (
     read_prometheus_load,
     update_accumulation,
 )
-from ciuic_trainer.optim.guards import advance_past_skips, apply_rollbacks, reset_spike_baseline
+from ciuic_trainer.optim.guards import advance_past_skips, apply_rollbacks, classify_step, reset_spike_baseline
 from ciuic_trainer.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
@@ -123,18 +123,8 @@ class Trainer:
         join_process_group(env, self.device)
         self.model_spec = training.model
         restored = read_run_metadata(env, env.restore) if env.restore else None
-        training = self._setup_pretrained(training, restored.pretrained_revision if restored else None)
-        model_dir = self.pretrained.directory if self.pretrained else None
-        self.data = JobData(training, model_dir, env, self.log.info)
-        self.sources = self.data.sources
-        self.validation = open_validation_data(training, model_dir, env, self.log.info)
-        if (
-            self.validation is None
-            and training.eval.every_steps
-            and not any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources)
-        ):
-            self.log.info("data: no records are held out, so the model is not evaluated")
-            training = training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
+        training = self._setup_pretrained(training, restored)
+        training = self._open_data(training)
         if error := training.find_checkpoint_error(uploads=env.checkpoint_every_steps > 0):
             raise ConfigurationError(error)
         self._setup_memory(training)
@@ -155,21 +145,10 @@ class Trainer:
             with progress.phase(Phase.RESTORE):
                 self.state, rng_restored = self.checkpoints.restore(self.env.restore)
                 self.progress.restored(self.state.step)
+        self._setup_evaluation()
         training = self.training
-        self.evaluation = Evaluation(
-            self.held_out,
-            training.seed,
-            None if training.eval.full else training.eval.batches,
-            training.get_micro_batch_size(),
-            self.env,
-            self.device,
-        )
         samples_per_step = self.stepper.samples_per_step(training.get_micro_steps())
         apply_spec_changes(self.state, training, self.env.skips, samples_per_step, self.evaluation.samples)
-        eval_data = compute_data_digest(self.validation.sources) if self.validation else ""
-        if eval_data != self.state.eval_data:  # Losses on different data are not comparable.
-            self.state.best_eval_loss = self.state.best_eval_step = self.state.best_checkpoint_loss = None
-            self.state.eval_data = eval_data
         self.last_batch_size = samples_per_step
         self.order = build_sample_order(self.samples.sizes, training.seed, self.state.mixture)
         self._resolve_steps()
@@ -199,27 +178,29 @@ class Trainer:
         """Run one optimizer step and advance the state. Raises DivergedError if the job must roll back."""
         state, training = self.state, self.training
         start_time = time.monotonic()
-        count = self._count_micro_steps()
-        rates = set_learning_rates(self.engine, training, state.step + 1, compute_lr_factor(state, training, count))
-        batch_size = self.stepper.samples_per_step(count)
+
+        # Choose the batch size, the learning rates and the samples. Samples that have caused a bad step are left out.
+        micro_steps = self._count_micro_steps()
+        lr_factor = compute_lr_factor(state, training, micro_steps)
+        rates = set_learning_rates(self.engine, training, state.step + 1, lr_factor)
+        batch_size = self.stepper.samples_per_step(micro_steps)
         self.order = replace(self.order, excluded_samples=frozenset(state.guard.excluded_samples))
         state.guard, cursor = advance_past_skips(state.guard, state.consumed_samples, batch_size)
-        result = self.stepper.run_step(self.order, cursor, count, partial(self.anomaly_monitor.classify, state.guard))
+
+        # Run the forward and backward passes and the update.
+        classify = partial(classify_step, training.guards, state.guard)
+        result = self.stepper.run_step(self.order, cursor, micro_steps, classify)
         seconds = time.monotonic() - start_time
 
-        previous_epoch = self.order.epoch(state.consumed_samples)
-        state.step += 1
-        self.last_batch_size = batch_size
-        state.trained_samples += batch_size
-        state.consumed_samples = cursor + batch_size
-        if self.order.epoch(state.consumed_samples) != previous_epoch:
-            self._seed_epoch()
+        # A skipped step also counts, and its samples are not used again.
+        self._advance(cursor, batch_size)
         if result.applied:
             self._reduce_lr_on_plateau(result.loss)
         else:
             state.skipped_steps += 1
         if training.accumulation.mode is AccumulationMode.DYNAMIC:
             self._adjust_accumulation()
+
         self._report_step(result, rates, seconds)
         state.guard = self.anomaly_monitor.after_step(state, self.order, cursor, result)
         return result
@@ -239,15 +220,30 @@ class Trainer:
 
     # --- Setup ---
 
-    def _setup_pretrained(self, training: Training, saved_revision: str | None) -> Training:
+    def _setup_pretrained(self, training: Training, restored: RunMetadata | None) -> Training:
         """Fetch the pretrained model's configuration and tokenizer, and return `training` with the model's sizes."""
         self.pretrained = None
         if training.model.pretrained is None:
             return training
+        saved_revision = restored.pretrained_revision if restored else None
         with progress.phase(Phase.DATA):
             self.pretrained = open_pretrained(training.model, self.env, saved_revision)
         self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
         return resolve_model(training, self.pretrained)
+
+    def _open_data(self, training: Training) -> Training:
+        """Open or tokenize the datasets. Return `training`, with the evaluation turned off if there is no data for it."""
+        model_dir = self.pretrained.directory if self.pretrained else None
+        self.data = JobData(training, model_dir, self.env, self.log.info)
+        self.sources = self.data.sources
+        self.validation = open_validation_data(training, model_dir, self.env, self.log.info)
+        if training.eval.every_steps and self.validation is None and not self._has_held_out_records():
+            self.log.info("data: no records are held out, so the model is not evaluated")
+            return training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
+        return training
+
+    def _has_held_out_records(self) -> bool:
+        return any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources)
 
     def _setup_memory(self, training: Training) -> None:
         """Resolve the `auto` settings and place the snapshots. This must happen before the model takes any memory."""
@@ -256,9 +252,10 @@ class Trainer:
         needed = budget.estimate(self.training, env.world_size)
         self._log_memory_estimate(needed)
         layout = budget.place_snapshots(needed)
-        self.snapshot_buffers: int = layout.buffers if layout else BUFFERS
+        self.snapshot_buffers: int = BUFFERS
         if layout is None:
             return
+        self.snapshot_buffers = layout.buffers
         host_bytes = budget.sum_host_bytes(needed) + layout.memory_bytes
         self.log.info(
             f"host memory: about {format_bytes(host_bytes)} of {format_bytes(budget.host)} per rank, with {layout}"
@@ -284,7 +281,7 @@ class Trainer:
         else:
             require_compatible_sources((*self.sources, *self.validation.sources), training.model)
             self.held_out = index_split(sources=self.validation.sources, split=Split.TRAIN)
-            if any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources):
+            if self._has_held_out_records():
                 self.log.info(
                     "data: eval.path replaces the held-out records, which are not used; see data.heldOutEvery"
                 )
@@ -299,6 +296,18 @@ class Trainer:
             warning = describe_overlong_records(packings, training.get_sequence_length())
             if warning and self.env.rank == 0:
                 self._warn(WarningReason.RECORDS_TOO_LONG, warning)
+
+    def _setup_evaluation(self) -> None:
+        """Select the evaluation samples, and forget the best loss of the restored run if it was measured on other data."""
+        training, state = self.training, self.state
+        batches = None if training.eval.full else training.eval.batches
+        self.evaluation = Evaluation(
+            self.held_out, training.seed, batches, training.get_micro_batch_size(), self.env, self.device
+        )
+        eval_data = compute_data_digest(self.validation.sources) if self.validation else ""
+        if eval_data != state.eval_data:
+            state.best_eval_loss = state.best_eval_step = state.best_checkpoint_loss = None
+            state.eval_data = eval_data
 
     def _resolve_steps(self) -> None:
         """Convert `training.epochs` to steps, and report the total to the agent."""
@@ -322,7 +331,8 @@ class Trainer:
         model = self.training.model
         precision = choose_precision(self.training, self.device)
         # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
-        with progress.phase(Phase.INIT if model.pretrained is None else Phase.RESTORE):
+        phase = Phase.INIT if model.pretrained is None else Phase.RESTORE
+        with progress.phase(phase):
             self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
         module = self.engine.module
         if self.pretrained is not None and (names := list_parameters_without_gradient(module)):
@@ -471,11 +481,15 @@ class Trainer:
         state = self.state
         if self.training.export is not None:
             self.progress.enter(Phase.EXPORT)
-        step = self._load_best() if self.training.exports_best() else state.step
+        step = state.step
+        if self.training.exports_best():
+            step = self._load_best()
         self.export.run(self.engine, step, self.device, self.log)
         self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
-        evaluation = f", held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
-        self.log.info(f"complete: {state.step} steps{evaluation if state.eval_loss is not None else ''}")
+        summary = f"complete: {state.step} steps"
+        if state.eval_loss is not None:
+            summary += f", held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
+        self.log.info(summary)
         self.progress.enter(Phase.EXIT)
 
     def _load_best(self) -> int:
@@ -491,6 +505,17 @@ class Trainer:
                 message = "No evaluation had a finite loss."
             self._warn("BestCheckpointMissing", f"{message} Step {step} is exported instead.")
         return step
+
+    def _advance(self, cursor: int, batch_size: int) -> None:
+        """Count a step that has used `batch_size` samples from `cursor`. A new epoch gets new random seeds."""
+        state = self.state
+        previous_epoch = self.order.epoch(state.consumed_samples)
+        state.step += 1
+        state.trained_samples += batch_size
+        state.consumed_samples = cursor + batch_size
+        self.last_batch_size = batch_size
+        if self.order.epoch(state.consumed_samples) != previous_epoch:
+            self._seed_epoch()
 
     def _seed_epoch(self) -> None:
         seed_everything(self.device, self.training.seed, self.order.epoch(self.state.consumed_samples), self.env.rank)
@@ -599,7 +624,9 @@ class Trainer:
             step, loss=result.loss, tokens_per_second=tokens_per_second, skipped_steps=self.state.skipped_steps
         )
         self.progress.enter(Phase.STEP)
-        expert_load = result.load._asdict() if result.load is not None else {}
+        measurements = self.usage.measure_step(tokens_per_second)
+        if result.load is not None:
+            measurements |= result.load._asdict()
         self.log.record(
             "step",
             step=step,
@@ -613,14 +640,15 @@ class Trainer:
             tokens_per_second=round(tokens_per_second, 1),
             milliseconds=round(seconds * 1000, 3),
             data_milliseconds=round(result.data_seconds * 1000, 3),
-            **self.usage.measure_step(tokens_per_second),
-            **expert_load,
+            **measurements,
         )
-        skipped = "" if result.applied else f" | SKIPPED: {result.verdict}"
-        self.log.info(
+        line = (
             f"step {step}/{self.training.steps} | loss {format_fp32(result.loss)} | lr {rates} |"
-            f" grad norm {result.gradient_norm:.4f} | {tokens_per_second:,.0f} tokens/s | {seconds * 1000:.0f} ms{skipped}"
+            f" grad norm {result.gradient_norm:.4f} | {tokens_per_second:,.0f} tokens/s | {seconds * 1000:.0f} ms"
         )
+        if not result.applied:
+            line += f" | SKIPPED: {result.verdict}"
+        self.log.info(line)
         if self.env.rank == 0 and step % EXPERTS_EVERY_STEPS == 1:
             for router, tokens in self.stepper.balance.token_counts().items():
                 self.log.record("experts", step=step, router=router, tokens=tokens)

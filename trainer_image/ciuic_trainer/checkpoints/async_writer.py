@@ -116,7 +116,7 @@ class MappedBuffers:
             with suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
                 status = os.fstat(file.fileno())
                 previous = self._areas.get(status.st_ino)
-                if status.st_size <= (previous.numel() if previous is not None else 0):
+                if status.st_size == 0 or (previous is not None and status.st_size <= previous.numel()):
                     continue
                 area = torch.frombuffer(mmap.mmap(file.fileno(), status.st_size), dtype=torch.uint8)
                 self._populate(area)
@@ -262,15 +262,13 @@ class SnapshotWriter:
                 step, "UploadPending", "an earlier checkpoint is still being uploaded, so this one stays in memory only"
             )
         reservation = self._reserve_on_all(persist=persist)
-        # Each rank has its own start time, so they vote on the timeout. A rank that retried alone would hang.
-        while (
-            reservation is None
-            and final
-            and self.all_ranks_agree(not stopping or time.monotonic() < started + self._env.grace_seconds)
-        ):
-            with progress.phase(
-                Phase.CHECKPOINT
-            ):  # Re-entering the phase counts as progress, so a slow upload is not seen as a hang.
+        while reservation is None and final:
+            # Each rank has its own start time, so they vote on the timeout. A rank that retried alone would hang.
+            has_time = not stopping or time.monotonic() < started + self._env.grace_seconds
+            if not self.all_ranks_agree(has_time):
+                break
+            # Re-entering the phase counts as progress, so a slow upload is not seen as a hang.
+            with progress.phase(Phase.CHECKPOINT):
                 time.sleep(_POLL_SECONDS)
             reservation = self._reserve_on_all(persist=persist)
         if reservation is None:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 import torch
-import torch.distributed
 
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.rank_env import RankEnv
@@ -23,7 +22,7 @@ from ciuic_trainer.checkpoints.snapshot import get_persistent_buffers, is_state_
 from ciuic_trainer.checkpoints.state import TrainState, restore_snapshot, take_snapshot
 from ciuic_trainer.checkpoints.stored import open_best_shard
 from ciuic_trainer.engine.adapter import Engine
-from ciuic_trainer.engine.device import Device
+from ciuic_trainer.engine.device import Device, gather_from_ranks
 from ciuic_trainer.errors import DivergedError, RankMismatchError, RestoreError
 from ciuic_trainer.metrics.evaluate import is_better
 from ciuic_trainer.metrics.log import Log
@@ -43,9 +42,8 @@ def require_consistent_ranks(engine: Engine, train: TrainState, training: Traini
     for name, buffer in get_persistent_buffers(engine).items():
         local_digests[name] = _digest(buffer.detach().cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
     encoded = torch.tensor([value - _SIGN for value in local_digests.values()], dtype=torch.int64, device=device.torch)
-    ranks = [torch.empty_like(encoded) for _ in range(torch.distributed.get_world_size())]
-    torch.distributed.all_gather(ranks, encoded)
-    digests_by_name = dict(zip(local_digests, zip(*(digests.tolist() for digests in ranks), strict=True), strict=True))
+    by_rank = [digests.tolist() for digests in gather_from_ranks(encoded)]
+    digests_by_name = dict(zip(local_digests, zip(*by_rank, strict=True), strict=True))
     if message := describe_mismatch(digests_by_name):
         raise RankMismatchError(f"step {train.step}: {message}")
 
@@ -53,7 +51,7 @@ def require_consistent_ranks(engine: Engine, train: TrainState, training: Traini
 def describe_mismatch(digests_by_name: Mapping[str, Sequence[int]]) -> str | None:
     """Describe the first entry whose per-rank digests differ, or return None if all ranks agree."""
     for name, digests in digests_by_name.items():
-        common, _ = max(Counter(digests).items(), key=lambda item: (item[1], -digests.index(item[0])))
+        [(common, _)] = Counter(digests).most_common(1)  # In a tie, this is the digest of the lowest rank.
         if others := [str(rank) for rank, digest in enumerate(digests) if digest != common]:
             return (
                 f"rank {', '.join(others)} of {len(digests)} has a different {name} than rank {digests.index(common)}"

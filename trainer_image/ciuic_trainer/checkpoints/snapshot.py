@@ -15,6 +15,7 @@ import random
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -99,7 +100,7 @@ def is_state_finite(engine: Engine) -> bool:
 def _restore_partitions(shard: Shard, engine: Engine) -> None:
     """Load weights and Adam moments, with one copy per flat tensor unless the sub-groups have changed since the save."""
     current, saved = _layout(engine), shard.state["layout"]
-    shapes, saved_shapes = (dict(parameter for group in layout for parameter in group) for layout in (current, saved))
+    shapes, saved_shapes = dict(chain(*current)), dict(chain(*saved))
     if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
         raise RestoreError(
             f"the checkpoint belongs to a different model: {differing[0]} has shape {saved_shapes.get(differing[0])} in the"

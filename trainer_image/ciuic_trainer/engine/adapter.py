@@ -128,9 +128,12 @@ class Engine:
                 if parameter in sums:
                     gradient.copy_(sums.pop(parameter).add_(gradient))
                 reduce(parameter)
+                return
+            if parameter in sums:
+                sums[parameter].add_(gradient)
             else:
-                sums[parameter] = sums[parameter].add_(gradient) if parameter in sums else gradient.float()
-                parameter.grad = None
+                sums[parameter] = gradient.float()
+            parameter.grad = None
 
         self._zero.reduce_ready_partitions_and_remove_grads = accumulate_or_reduce
 
@@ -239,7 +242,9 @@ class Engine:
 
 def get_scaler_state(scaler: LossScalerBase) -> dict[str, float]:
     """Return the state of a loss scaler. It is empty for a static scale."""
-    return {name: getattr(scaler, name) for name in _LOSS_SCALE_STATE} if scaler.dynamic else {}
+    if not scaler.dynamic:
+        return {}
+    return {name: getattr(scaler, name) for name in _LOSS_SCALE_STATE}
 
 
 def set_scaler_state(scaler: LossScalerBase, saved: Mapping[str, float]) -> None:
@@ -310,13 +315,9 @@ def import_lazy_modules() -> None:
     """
     from deepspeed.runtime import compiler
 
-    original = compiler.compile
-    compiler.compile = lambda: lambda function: function
-    try:
+    with patch.object(compiler, "compile", lambda: lambda function: function):
         for name in IMPORTED_ON_FIRST_USE:
             importlib.import_module(name)
-    finally:
-        compiler.compile = original
 
 
 def init_distributed(backend: str) -> None:
@@ -373,11 +374,11 @@ def relocate_optimizer_tensors(move: TensorFunction) -> Iterator[None]:
         for flat in optimizer.fp32_partitioned_groups_flat:
             flat.grad = move(flat.grad)
 
-    Optimizer._create_fp32_partitions, Optimizer.initialize_optimizer_states = create_and_move, initialize_and_move
-    try:
+    with (
+        patch.object(Optimizer, "_create_fp32_partitions", create_and_move),
+        patch.object(Optimizer, "initialize_optimizer_states", initialize_and_move),
+    ):
         yield
-    finally:
-        Optimizer._create_fp32_partitions, Optimizer.initialize_optimizer_states = create, initialize
 
 
 EXPERT_SLICES_ATTRIBUTE = "ciuic_expert_slices"

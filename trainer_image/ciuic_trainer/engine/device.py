@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.distributed
 
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import VENDORS, Vendor, parse_vendor
@@ -62,7 +63,9 @@ class Device:
 
     def copy_from_host(self, tokens: Any) -> Any:
         """Copy a host tensor to the device without waiting for queued kernels."""
-        return tokens if self.is_cpu else tokens.pin_memory().to(self.torch, non_blocking=True)
+        if self.is_cpu:
+            return tokens
+        return tokens.pin_memory().to(self.torch, non_blocking=True)
 
     def empty_cache(self) -> None:
         """Release the unused memory of the caching allocator.
@@ -74,6 +77,13 @@ class Device:
 
 
 BF16_CAPABILITY, FP8_CAPABILITY = (8, 0), (8, 9)
+
+
+def gather_from_ranks(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Return the tensor of each rank, in the order of the ranks. All ranks must call this with the same shape."""
+    gathered = [torch.empty_like(tensor) for _ in range(torch.distributed.get_world_size())]
+    torch.distributed.all_gather(gathered, tensor)
+    return gathered
 
 
 def find_vendor(env: RankEnv) -> Vendor:

@@ -46,7 +46,9 @@ def compute_digest(flat: torch.Tensor, segments: Sequence[Segment]) -> int:
             chunk = scratch[:size].copy_(bits[segment.offset + low : segment.offset + low + size])
             sums += [chunk.sum(), chunk.mul_(indices[:size]).sum()]  # torch.dot has no integer GPU kernel.
             factors += [name_factor * (segment.start + low + 1), name_factor]
-    totals: list[int] = torch.stack(sums).tolist() if sums else []
+    if not sums:
+        return 0
+    totals: list[int] = torch.stack(sums).tolist()
     return sum(total * factor for total, factor in zip(totals, factors, strict=True)) & _MASK64
 
 

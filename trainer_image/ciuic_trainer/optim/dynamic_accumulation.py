@@ -57,7 +57,9 @@ def update_accumulation(state: AccumulationState, load: GpuLoad) -> Accumulation
 def combine_loads(loads: Sequence[GpuLoad]) -> GpuLoad | None:
     """Return the mean utilization and the lowest free memory, or None if any reading is missing (NaN)."""
     utilization = sum(load.utilization_percent for load in loads) / len(loads)
-    return None if math.isnan(utilization) else GpuLoad(utilization, min(load.free_memory_percent for load in loads))
+    if math.isnan(utilization):
+        return None
+    return GpuLoad(utilization, min(load.free_memory_percent for load in loads))
 
 
 class LoadMonitor:

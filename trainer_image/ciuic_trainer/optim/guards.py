@@ -17,6 +17,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from ciuic_api.training.spec import Guards
 from ciuic_api.wire.lineage import Skip
@@ -141,38 +142,54 @@ def update_guard_state(
     if verdict is StepHealth.OVERFLOW:
         return state
     newest = StepStart(completed_steps=step - 1, cursor=cursor, micro_steps=micro_steps)
-    changes: dict[str, object] = {"latest_step": newest, "previous_step": state.latest_step}
     if not bad_samples:
-        changes["consecutive_bad_steps"] = state.consecutive_bad_steps + 1 if verdict.suggests_divergence else 0
-        if not state.consecutive_bad_steps:
-            rate = LrReduction(
-                factor=state.lr_factor, changed_at_step=state.lr_changed_at_step, last_bad_step=state.last_bad_step
-            )
-            changes |= {
-                "suspect_step": state.latest_step,
-                "last_good_step": state.previous_step,
-                "lr_before_bad_steps": rate,
-            }
+        state = _count_bad_steps(state, verdict)
+    state = replace(state, latest_step=newest, previous_step=state.latest_step)
     if verdict.finite:
-        changes["losses"] = (*state.losses, loss)[-config.spike_window_steps :]
-        changes["gradient_norms"] = (*state.gradient_norms, norm)[-config.spike_window_steps :]
-    bad_ranks = {*bad_samples.values()}
-    if len(bad_ranks) == 1:
-        (bad_rank,) = bad_ranks
-        earlier_steps = state.bad_rank_steps if bad_rank == state.bad_rank else 0
-        changes |= {"bad_rank": bad_rank, "bad_rank_steps": earlier_steps + 1}
-    else:
-        changes |= {"bad_rank": None, "bad_rank_steps": 0}
+        window = config.spike_window_steps
+        state = replace(
+            state, losses=(*state.losses, loss)[-window:], gradient_norms=(*state.gradient_norms, norm)[-window:]
+        )
+    state = _track_bad_rank(state, {*bad_samples.values()})
     if bad_samples:
-        changes["excluded_samples"] = tuple(sorted({*state.excluded_samples, *bad_samples}))
-    elif verdict.bad:
-        repeated = state.last_bad_step is not None and step - state.last_bad_step <= RECENT_STEPS
-        changes["last_bad_step"] = step
-        if repeated and state.lr_factor > MIN_LR_FACTOR:
-            changes |= {"lr_factor": state.lr_factor * LR_REDUCTION, "lr_changed_at_step": step}
-    elif state.lr_factor < 1.0 and step - max(state.last_bad_step or 0, state.lr_changed_at_step) >= RECENT_STEPS:
-        changes |= {"lr_factor": state.lr_factor / LR_REDUCTION, "lr_changed_at_step": step}
-    return msgspec.structs.replace(state, **changes)
+        return replace(state, excluded_samples=tuple(sorted({*state.excluded_samples, *bad_samples})))
+    return _adjust_learning_rate(state, step, verdict)
+
+
+def _count_bad_steps(state: GuardState, verdict: StepHealth) -> GuardState:
+    """Count the consecutive steps that suggest divergence. Until the first one, remember where a rollback would go."""
+    if not state.consecutive_bad_steps:
+        rate = LrReduction(
+            factor=state.lr_factor, changed_at_step=state.lr_changed_at_step, last_bad_step=state.last_bad_step
+        )
+        state = replace(
+            state, suspect_step=state.latest_step, last_good_step=state.previous_step, lr_before_bad_steps=rate
+        )
+    count = state.consecutive_bad_steps + 1 if verdict.suggests_divergence else 0
+    return replace(state, consecutive_bad_steps=count)
+
+
+def _track_bad_rank(state: GuardState, bad_ranks: set[int]) -> GuardState:
+    """Count the consecutive steps in which the same rank, and no other, had a non-finite loss."""
+    if len(bad_ranks) != 1:
+        return replace(state, bad_rank=None, bad_rank_steps=0)
+    (bad_rank,) = bad_ranks
+    if bad_rank != state.bad_rank:
+        return replace(state, bad_rank=bad_rank, bad_rank_steps=1)
+    return replace(state, bad_rank_steps=state.bad_rank_steps + 1)
+
+
+def _adjust_learning_rate(state: GuardState, step: int, verdict: StepHealth) -> GuardState:
+    """Halve the learning rate at the second bad step within RECENT_STEPS, and double it after as many good steps."""
+    if verdict.bad:
+        is_repeated = state.last_bad_step is not None and step - state.last_bad_step <= RECENT_STEPS
+        if is_repeated and state.lr_factor > MIN_LR_FACTOR:
+            state = replace(state, lr_factor=state.lr_factor * LR_REDUCTION, lr_changed_at_step=step)
+        return replace(state, last_bad_step=step)
+    stable_steps = step - max(state.last_bad_step or 0, state.lr_changed_at_step)
+    if state.lr_factor < 1.0 and stable_steps >= RECENT_STEPS:
+        return replace(state, lr_factor=state.lr_factor / LR_REDUCTION, lr_changed_at_step=step)
+    return state
 
 
 def build_rollback(since: StepStart, cursor: int, message: str, restored: int | None = None) -> Rollback:
@@ -180,7 +197,9 @@ def build_rollback(since: StepStart, cursor: int, message: str, restored: int | 
 
     If a recent rollback did not go far enough, `restored` is the step it resumed from, and this request goes further back.
     """
-    to_step = since.completed_steps if restored is None else min(since.completed_steps, restored - 1)
+    to_step = since.completed_steps
+    if restored is not None:
+        to_step = min(to_step, restored - 1)
     return Rollback(
         message=message,
         to_step=max(0, to_step),
@@ -193,9 +212,7 @@ def apply_rollbacks(state: GuardState, skips: Sequence[Skip], step: int) -> Guar
     if not skips:
         return state
     factor = max(MIN_LR_FACTOR, state.lr_factor * math.prod(skip.lr_factor for skip in skips))
-    return msgspec.structs.replace(
-        state, skipped_samples=(*state.skipped_samples, *skips), lr_factor=factor, lr_changed_at_step=step
-    )
+    return replace(state, skipped_samples=(*state.skipped_samples, *skips), lr_factor=factor, lr_changed_at_step=step)
 
 
 def is_normal_loss(config: Guards, state: GuardState, loss: float) -> bool:
@@ -208,28 +225,29 @@ def reset_spike_baseline(state: GuardState) -> GuardState:
     """Clear the spike baseline after the data has changed, and undo learning rate cuts caused by the latest bad steps."""
     if state.consecutive_bad_steps:
         rate = state.lr_before_bad_steps
-        state = msgspec.structs.replace(
+        state = replace(
             state, lr_factor=rate.factor, lr_changed_at_step=rate.changed_at_step, last_bad_step=rate.last_bad_step
         )
-    return msgspec.structs.replace(state, losses=(), gradient_norms=(), consecutive_bad_steps=0)
+    return replace(state, losses=(), gradient_norms=(), consecutive_bad_steps=0)
 
 
 def advance_past_skips(state: GuardState, cursor: int, count: int) -> tuple[GuardState, int]:
     """Advance the data cursor until the next `count` samples overlap no skipped range. Return the new state and cursor."""
-    while skip := next(
-        (span for span in state.skipped_samples if span.start < cursor + count and cursor < span.end), None
-    ):
-        cursor = skip.end
+    for skip in sorted(state.skipped_samples, key=lambda skip: skip.start):
+        if skip.start < cursor + count and cursor < skip.end:
+            cursor = skip.end
     remaining = tuple(skip for skip in state.skipped_samples if skip.end > cursor)
     if remaining != state.skipped_samples:
-        state = msgspec.structs.replace(state, skipped_samples=remaining)
+        state = replace(state, skipped_samples=remaining)
     return state, cursor
 
 
 def find_bad_micro_batches(finite: Collection[bool]) -> list[int]:
     """Return the indices of the micro-batches with a non-finite loss. If they are the majority, blame the model and return []."""
     indices = [number for number, is_finite in enumerate(finite) if not is_finite]
-    return indices if 2 * len(indices) <= len(finite) else []
+    if 2 * len(indices) > len(finite):
+        return []
+    return indices
 
 
 def _spike_threshold(sigma: float, values: Sequence[float]) -> float:

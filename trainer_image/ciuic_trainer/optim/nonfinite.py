@@ -4,8 +4,9 @@ All ranks must call these functions together, and all get the same result. Each 
 only after a bad step.
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import torch
@@ -41,34 +42,28 @@ def find_nonfinite_output(engine: Engine, inputs: Mapping[str, torch.Tensor], de
     """Return the name of the first, innermost module with a non-finite output."""
     names: list[str] = []
     flags: list[bool] = []
+
+    def record(name: str, _module: Any, _inputs: Any, outputs: Any) -> None:
+        tensors = outputs if isinstance(outputs, tuple) else (outputs,)
+        floats = [tensor for tensor in tensors if torch.is_tensor(tensor) and tensor.is_floating_point()]
+        names.append(name)
+        flags.append(not all(bool(tensor.isfinite().all()) for tensor in floats))
+
     engine.eval()
-    with _record_outputs(engine.module, names, flags):
+    with ExitStack() as hooks:
+        for name, module in engine.module.named_modules():
+            if name:
+                hooks.enter_context(module.register_forward_hook(partial(record, name)))
         engine(**inputs, use_cache=False)
     engine.train()
     return _find_first_flagged(names, flags, device)
 
 
-@contextmanager
-def _record_outputs(module: Any, names: list[str], flags: list[bool]) -> Iterator[None]:
-    def make_hook(name: str) -> Any:
-        def hook(_module: Any, _inputs: Any, outputs: Any) -> None:
-            tensors = outputs if isinstance(outputs, tuple) else (outputs,)
-            floats = [tensor for tensor in tensors if torch.is_tensor(tensor) and tensor.is_floating_point()]
-            names.append(name)
-            flags.append(not all(bool(tensor.isfinite().all()) for tensor in floats))
-
-        return hook
-
-    handles = [child.register_forward_hook(make_hook(name)) for name, child in module.named_modules() if name]
-    try:
-        yield
-    finally:
-        for handle in handles:
-            handle.remove()
-
-
 def _find_first_flagged(names: list[str], flags: list[bool], device: torch.device) -> str | None:
     """Return the first name that is flagged on any rank. All ranks must pass the same names."""
-    first = torch.tensor(flags.index(True) if True in flags else _NONE, dtype=torch.int32, device=device)
+    own_first = flags.index(True) if True in flags else _NONE
+    first = torch.tensor(own_first, dtype=torch.int32, device=device)
     torch.distributed.all_reduce(first, op=torch.distributed.ReduceOp.MIN)
-    return None if int(first) == _NONE else names[int(first)]
+    if int(first) == _NONE:
+        return None
+    return names[int(first)]

@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from ciuic_api.training.learning_rate import LayerGroup, compute_warmup_steps, group_layers
+from ciuic_api.training.learning_rate import compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
 from ciuic_trainer.engine.adapter import Engine, gathered_shape
 
@@ -23,7 +23,9 @@ class LearningRates(NamedTuple):
     highest: float
 
     def __str__(self) -> str:
-        return f"{self.highest:.3e}" if self.lowest == self.highest else f"{self.lowest:.3e} to {self.highest:.3e}"
+        if self.lowest == self.highest:
+            return f"{self.highest:.3e}"
+        return f"{self.lowest:.3e} to {self.highest:.3e}"
 
 
 def build_parameter_groups(model: Any, training: Training) -> list[dict[str, Any]]:
@@ -41,9 +43,8 @@ def build_parameter_groups(model: Any, training: Training) -> list[dict[str, Any
                 and layer_group.first <= layer[path] <= layer_group.last
                 and (len(gathered_shape(parameter)) > 1) == is_matrix
             ]
-            groups.append(
-                {"name": _name(layer_group, name), "params": members, "weight_decay": decay, "layers": layer_group}
-            )
+            label = f"layers-{layer_group.first}-{layer_group.last}/{name}"
+            groups.append({"name": label, "params": members, "weight_decay": decay, "layers": layer_group})
     return [group for group in groups if group["params"]]
 
 
@@ -56,8 +57,9 @@ def assign_layers(paths: Sequence[str], layers: int) -> dict[str, int]:
     default_layer = 1
     for path in paths:
         if number := _LAYER.search(path):
-            default_layer = layers
-        layer_numbers[path] = int(number[1]) + 1 if number else default_layer
+            layer_numbers[path], default_layer = int(number[1]) + 1, layers
+        else:
+            layer_numbers[path] = default_layer
     return layer_numbers
 
 
@@ -70,7 +72,3 @@ def set_learning_rates(engine: Engine, training: Training, step: int, factor: fl
         group["lr"] = training.compute_learning_rate(step, warmup) * factor
     rates = [group["lr"] for group in engine.param_groups]
     return LearningRates(min(rates), max(rates))
-
-
-def _name(layer_group: LayerGroup, decay: str) -> str:
-    return f"layers-{layer_group.first}-{layer_group.last}/{decay}"

@@ -41,7 +41,8 @@ class OptimizerStepHook:
             self._engine.update_loss_scale(overflow=False)
         applied = self._engine.was_step_applied()
         if applied != (self.verdict is StepHealth.GOOD):
-            raise RuntimeError(f"DeepSpeed {'applied' if applied else 'skipped'} a step that is {self.verdict}")
+            action = "applied" if applied else "skipped"
+            raise RuntimeError(f"DeepSpeed {action} a step that is {self.verdict}")
 
     def _lower_scale_after_overflow(self) -> None:
         """Lower the loss scale after a real overflow. A step that the guards rejected leaves it unchanged."""
