@@ -53,9 +53,11 @@ def read_run_metadata(run: CheckpointRepository, manifest: Manifest) -> RunMetad
     try:
         return convert_strictly(run.open_reader(manifest).read_header(0).state.get("run"), RunMetadata)
     except (DamagedCheckpointError, ObjectNotFoundError, msgspec.ValidationError) as error:
-        raise ExportError(
-            f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint"
-        ) from error
+        raise _explain_unusable(manifest, error) from error
+
+
+def _explain_unusable(manifest: Manifest, error: Exception) -> ExportError:
+    return ExportError(f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint")
 
 
 def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Path) -> Shard:
@@ -66,8 +68,7 @@ def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Pat
             for chunk in chunks:
                 progress.update(out.write(chunk))
     except (DamagedCheckpointError, ObjectNotFoundError) as error:
-        message = f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint"
-        raise ExportError(message) from error
+        raise _explain_unusable(manifest, error) from error
     with file.open("rb") as opened:
         return parse_shard(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
 
@@ -127,15 +128,19 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
         if model.pretrained and pretrained and not options.adapter and (lora or description.needs_source(shapes)):
             source = open_source_weights(options, model.pretrained, pretrained)
             _verify_source(source, description, shapes.keys(), metadata.frozen_digest)
-            weights = merge_adapters(weights, lora, description.dtype) if lora else weights
+            if lora:
+                weights = merge_adapters(weights, lora, description.dtype)
         if lora and options.adapter:
             written = write_adapters(LocalFolder(staging), description, weights, lora, options.dtype, provenance)
         else:
             written = write_model(LocalFolder(staging), description, weights, provenance, source)
     parameters = sum(math.prod(shape) for group in shard.state["layout"] for _, shape in group)
-    content = "fp8" if description.keeps_fp8 else str(description.dtype).removeprefix("torch.")
     if options.adapter:
         content = "adapters"
+    elif description.keeps_fp8:
+        content = "fp8"
+    else:
+        content = str(description.dtype).removeprefix("torch.")
     return f"{parameters:,} parameters, {written:,} bytes of {content}"
 
 
@@ -180,7 +185,9 @@ def read_model(manifest: Manifest) -> Model:
 def read_lora(manifest: Manifest) -> Lora | None:
     """Return the rank and alpha in a valid compatibility key, or None if the run has no adapters."""
     stored = parse_key(manifest.compatibility_key).get("lora")
-    return Lora(rank=stored["r"], alpha=stored["lora_alpha"]) if stored else None
+    if not stored:
+        return None
+    return Lora(rank=stored["r"], alpha=stored["lora_alpha"])
 
 
 def _decode_model(stored: dict[str, Any]) -> Model:

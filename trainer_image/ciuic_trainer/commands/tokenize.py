@@ -52,7 +52,8 @@ def tokenize(inputs: Sequence[Path], directory: Path, options: Options) -> Manif
     files = [file for path in inputs for file in find_local_files(str(path))]
     overwritten = [Path(file.name) for file in files if split_suffixes(file.name)[0] in TOKEN_SUFFIXES]
     for path in (*overwritten, *filter(None, [options.tokenizer])):
-        if directory.resolve() == (path if path.is_dir() else path.parent).resolve():
+        location = path if path.is_dir() else path.parent
+        if directory.resolve() == location.resolve():
             raise ConfigurationError(f"the output could overwrite {path}; choose another output directory")
     directory.mkdir(parents=True, exist_ok=True)
     (directory / MANIFEST).unlink(missing_ok=True)
@@ -143,7 +144,10 @@ def _print_preview(inputs: Sequence[Path], options: Options) -> None:
 def _print_summary(manifest: Manifest, directory: Path) -> None:
     for split in Split:
         records = sum(shard.records for shard in manifest.shards if shard.split is split)
-        print(f"{split}: {manifest.tokens(split):,} tokens" + (f" in {records:,} records" if records else ""))
+        size = f"{manifest.tokens(split):,} tokens"
+        if records:
+            size += f" in {records:,} records"
+        print(f"{split}: {size}")
     omissions = Omissions.read(directory)
     for line in filter(None, (omissions.describe_skipped(), omissions.describe_unused_columns())):
         print(line)

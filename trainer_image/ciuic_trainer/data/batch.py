@@ -117,6 +117,9 @@ def read_micro_batch(split: TokenSplit, order: SampleOrder, cursor: int, positio
 
     Without positions, the batch holds the sample at `cursor` but no labels. It lets the rank take part in the collectives.
     """
-    samples = read_batch(split, order, positions.start if positions else cursor, len(positions) or 1)
+    first = positions.start if positions else cursor
+    samples = read_batch(split, order, first, max(1, len(positions)))
     batch = Batch.from_samples(samples, flagged=split.flagged, end_token=split.end_token)
-    return batch if positions else batch._replace(labels=torch.full_like(batch.labels, IGNORED_LABEL))
+    if not positions:
+        return batch._replace(labels=torch.full_like(batch.labels, IGNORED_LABEL))
+    return batch

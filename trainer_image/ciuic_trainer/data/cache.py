@@ -121,7 +121,8 @@ class ShardCache:
             if (is_awaited or needed_until < time.time()) and _delete_unless_locked(path):
                 used_bytes -= entry_bytes
         # Training cannot continue without an awaited shard, so it may use the margin.
-        if not self._has_room(size_bytes, used_bytes, 0.0 if is_awaited else MIN_FREE_FRACTION):
+        margin = 0.0 if is_awaited else MIN_FREE_FRACTION
+        if not self._has_room(size_bytes, used_bytes, margin):
             raise CacheFullError(
                 f"the cache has no space for {size_bytes} more bytes of token data; raise cache.size or free disk space"
             )

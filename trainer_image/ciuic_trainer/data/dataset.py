@@ -76,7 +76,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The highest token ID that occurs. Only FLAGGED_FORMAT records it."""
 
     def all_files(self) -> tuple[Shard, ...]:
-        return self.shards if self.record_index is None else (*self.shards, self.record_index)
+        if self.record_index is None:
+            return self.shards
+        return (*self.shards, self.record_index)
 
     def tokens(self, split: Split) -> int:
         return sum(shard.tokens for shard in self.shards if shard.split == split)
@@ -179,28 +181,29 @@ class TokenSplit:
         self._shards = [shard for shard in shards if shard.samples > 0]
         self.sizes = tuple(tuple(shard.samples for shard in self._shards if shard.files is files) for files in sources)
         """The number of samples in each shard, indexed by source and then by shard."""
-        self._ends = list(itertools.accumulate(itertools.chain(*self.sizes)))
-        empty = [files for files, sizes in zip(sources, self.sizes, strict=True) if not sizes]
-        if required and empty:
-            problem = (
-                f"shard longer than training.sequenceLength = {length} tokens; lower sequenceLength or add more text"
-            )
-            if empty[0].manifest.record_index is not None:
-                problem = (
-                    f"record whose answer fits into training.sequenceLength = {length} tokens; raise sequenceLength"
-                )
-            raise ConfigurationError(
-                f"training.data.path: {empty[0].name} has no {split} {problem}"
-                + (", or turn evaluation off" if split is Split.HELD_OUT else "")
-            )
+        self._starts = list(itertools.accumulate(itertools.chain(*self.sizes), initial=0))
+        """The number of each shard's first sample, followed by the total."""
+        for files, sizes in zip(sources, self.sizes, strict=True):
+            if required and not sizes:
+                raise self._explain_empty(files)
+
+    def _explain_empty(self, files: TokenFiles) -> ConfigurationError:
+        length = f"training.sequenceLength = {self._length} tokens"
+        if files.manifest.record_index is None:
+            problem = f"shard longer than {length}; lower sequenceLength or add more text"
+        else:
+            problem = f"record whose answer fits into {length}; raise sequenceLength"
+        if self._split is Split.HELD_OUT:
+            problem += ", or turn evaluation off"
+        return ConfigurationError(f"training.data.path: {files.name} has no {self._split} {problem}")
 
     def __len__(self) -> int:
-        return self._ends[-1]
+        return self._starts[-1]
 
     def __getitem__(self, sample: int) -> Tokens:
         """Return the tokens of one sample, of shape (length + 1,)."""
         index = self.find_shard(sample)
-        number = sample - (self._ends[index - 1] if index else 0)
+        number = sample - self._starts[index]
         files, shard, _, packing = self._shards[index]
         tokens, end_token = files.tokens(shard), files.manifest.end_token
         if packing is not None:
@@ -221,7 +224,7 @@ class TokenSplit:
 
     def find_shard(self, sample: int) -> int:
         """Return the index, counted across all sources, of the shard that contains a sample."""
-        return bisect.bisect_right(self._ends, sample)
+        return bisect.bisect_right(self._starts, sample) - 1
 
     def prefetch(self, indices: Sequence[int]) -> None:
         """Request the shards that are read next, most urgent first."""

@@ -42,7 +42,9 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
         """Return a data mixture that uses the given source weights from `position` onward."""
         if tuple(weights) == self.weights:
             return self
-        consumed = self.consumed_before(position) if len(weights) == len(self.weights) else (0,) * len(weights)
+        consumed = (0,) * len(weights)
+        if len(weights) == len(self.weights):
+            consumed = self.consumed_before(position)
         return Mixture(weights=tuple(weights), start_cursor=position, consumed_per_source=consumed)
 
 

@@ -122,14 +122,17 @@ class SourceSampler:
         window = self.windows(epoch)[self._window_index(epoch, index)]
         position = window.permutation(index - window.first)
         shard = bisect_right(window.ends, position)
-        return self._starts[window.shards[shard]] + position - (window.ends[shard - 1] if shard else 0)
+        if shard > 0:
+            position -= window.ends[shard - 1]
+        return self._starts[window.shards[shard]] + position
 
     def upcoming_shards(self, epoch: int, index: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """Return the shards of the shuffle window that contains `index`, and those of the next window."""
         number = self._window_index(epoch, index)
         windows = self.windows(epoch)
-        next_window = windows[number + 1] if number + 1 < len(windows) else self.windows(epoch + 1)[0]
-        return windows[number].shards, next_window.shards
+        if number + 1 < len(windows):
+            return windows[number].shards, windows[number + 1].shards
+        return windows[number].shards, self.windows(epoch + 1)[0].shards
 
     def windows(self, epoch: int) -> tuple[Window, ...]:
         if epoch not in self._epochs:
@@ -206,7 +209,9 @@ class SampleOrder:
                 current += [offset + shard for shard in first]
                 upcoming += [offset + shard for shard in second]
             offset += sampler.shards
-        return tuple(dict.fromkeys(current + upcoming if self.prefetch_next_window else current))
+        if self.prefetch_next_window:
+            current += upcoming
+        return tuple(dict.fromkeys(current))
 
 
 def build_sample_order(sizes: Sequence[Sequence[int]], seed: int, mixture: Mixture) -> SampleOrder:

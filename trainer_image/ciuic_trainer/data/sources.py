@@ -61,7 +61,9 @@ def compute_data_digest(sources: Sequence[TokenFiles]) -> str:
 def open_dataset(path: str, env: RankEnv) -> TokenFiles | None:
     """Open a tokenized dataset, or return None if `path` has no manifest. Raises ConfigurationError."""
     if not path.startswith(S3_SCHEME):
-        return LocalFiles(Path(path)) if os.path.exists(Path(path, MANIFEST)) else None  # noqa: PTH110 - never raises
+        if not os.path.exists(Path(path, MANIFEST)):  # noqa: PTH110 - never raises
+            return None
+        return LocalFiles(Path(path))
     folder = open_remote_folder(path, env, FIELD)
     content = folder.read_optional(MANIFEST)
     if not content:
@@ -92,10 +94,11 @@ class LocalFiles:
     def tokens(self, shard: Shard) -> Tokens:
         if shard.file not in self._tokens:
             path = self._directory / shard.file
-            self._tokens[shard.file] = (
-                _map_shard(path) if shard.file in self._verified else _map_and_verify(path, shard)
-            )
-            self._verified.add(shard.file)
+            if shard.file in self._verified:
+                self._tokens[shard.file] = _map_shard(path)
+            else:
+                self._tokens[shard.file] = _map_and_verify(path, shard)
+                self._verified.add(shard.file)
         return self._tokens[shard.file]
 
     def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:

@@ -117,15 +117,21 @@ def build_dataset(
     omissions.write(directory)
     index = b"".join(part for writer in writers.values() for part in writer.index)
     highest_token = max(encoder.end_token, *(writer.highest_token for writer in writers.values()))
+    record_index = stop_token = None
+    tokenizer_crc32 = encoder.save(directory)
+    if has_records:
+        record_index = _write_shard(directory / RECORD_INDEX, Split.TRAIN, index)
+        if encoder.chat is not None:
+            stop_token = encoder.chat.find_stop_token()
     return Manifest(
         format=FLAGGED_FORMAT if is_flagged else FORMAT,
         dtype=DTYPE,
         vocabulary_size=encoder.vocabulary_size,
         end_token=encoder.end_token,
-        tokenizer_crc32=encoder.save(directory),
+        tokenizer_crc32=tokenizer_crc32,
         shards=shards,
-        record_index=_write_shard(directory / RECORD_INDEX, Split.TRAIN, index) if has_records else None,
-        stop_token=encoder.chat.find_stop_token() if has_records and encoder.chat is not None else None,
+        record_index=record_index,
+        stop_token=stop_token,
         highest_token=highest_token if is_flagged else None,
     )
 
@@ -162,9 +168,9 @@ def read_examples(
     has_conversations = False in first_locations
     if has_conversations and unseen_columns:
         purpose, name = next(iter(unseen_columns.items()))
-        unused = (
-            f" The unused columns are {format_columns(omissions.unused_columns)}." if omissions.unused_columns else ""
-        )
+        unused = ""
+        if omissions.unused_columns:
+            unused = f" The unused columns are {format_columns(omissions.unused_columns)}."
         raise ConfigurationError(
             f"No record of {files[0].name} has the column {name!r}, which training.data.columns or --columns names as"
             f" `{purpose}`.{unused} Correct the name, or add the column to one record; its value may be null."
@@ -215,8 +221,11 @@ def _encode_in_worker(chunk: list[Located]) -> list[Encoded]:
 def _encode_chunk(encoder: Encoder, chunk: list[Located]) -> list[Encoded]:
     documents: list[Encoded] = []
     for location, example in chunk:
+        if isinstance(example, Invalid):
+            documents.append(example)
+            continue
         try:
-            documents.append(example if isinstance(example, Invalid) else encoder.encode(example))
+            documents.append(encoder.encode(example))
         except InvalidRecordError as error:
             documents.append(Invalid(f"{location} {error}"))
     return documents

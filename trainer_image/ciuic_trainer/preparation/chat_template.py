@@ -122,8 +122,9 @@ class ChatTemplate:
             if not message.is_trained:
                 continue
             history = messages[:index]
-            prompt = serving.render(history, variables, prompt=True)
-            own_prompt = prompt if training is serving else training.render(history, variables, prompt=True)
+            prompt = own_prompt = serving.render(history, variables, prompt=True)
+            if training is not serving:
+                own_prompt = training.render(history, variables, prompt=True)
             answer = self._render_answer(training, history, message, variables, own_prompt)
             self._require_closed_calls(training, message, answer)
             earlier = self._find_answers_in_prompt(samples[-1], prompt) if samples else []
@@ -169,9 +170,11 @@ class ChatTemplate:
                 f"has an answer in message {message.number} that the chat template does not render after the prompt for"
                 f" it; {_SET_TEMPLATE} that supports such a conversation, and serve the model with it"
             )
-        block = "" if is_closed else _write_reasoning(message, tags)
+        text = _LEADING_TAGS.sub("", answer.text)
+        if not is_closed:
+            text = _write_reasoning(message, tags) + text
         header = "" if tags else _TRAILING_TAGS.sub("", answer.header)
-        return _Answer(header, block + _LEADING_TAGS.sub("", answer.text), answer.trailer)
+        return _Answer(header, text, answer.trailer)
 
     def _cut_answer(
         self, renderer: "_Renderer", messages: list[Message], variables: Variables, prompt: str
@@ -228,14 +231,20 @@ class ChatTemplate:
             self._tokenizer.backend_tokenizer.encode(tail, add_special_tokens=False) for tail in (last, middle)
         )
         shared = first.ids[: count_common_prefix(first.ids, second.ids)]
-        eos, added = self._tokenizer.eos_token_id, self._tokenizer.added_tokens_decoder
-        stop = (
-            eos if eos in shared else next((token for token in shared if token in added and added[token].special), None)
-        )
+        stop = self._choose_stop_token(shared)
         if stop is None:
             return _TurnEnd(last[: count_common_prefix(last, middle)], "", None)
         rest = last[first.offsets[shared.index(stop)][1] :].lstrip()
-        return _TurnEnd(last.removesuffix(rest), "" if rest == self._tokenizer.eos_token else rest, stop)
+        trailer = "" if rest == self._tokenizer.eos_token else rest
+        return _TurnEnd(last.removesuffix(rest), trailer, stop)
+
+    def _choose_stop_token(self, ids: list[int]) -> int | None:
+        """Return the EOS token if it is among the tokens that end a turn, or else the first special one."""
+        eos: int | None = self._tokenizer.eos_token_id
+        if eos in ids:
+            return eos
+        added = self._tokenizer.added_tokens_decoder
+        return next((token for token in ids if token in added and added[token].special), None)
 
 
 class _CallSpelling(NamedTuple):
@@ -342,11 +351,13 @@ def _find_training_template(tokenizer: Any, template: str) -> str | None:
 
 
 def _spell_call(call: ToolCall, spelling: _CallSpelling) -> dict[str, Any]:
-    arguments = (
-        json.dumps(call.arguments, ensure_ascii=False, default=str) if spelling.has_json_arguments else call.arguments
-    )
+    arguments: object = call.arguments
+    if spelling.has_json_arguments:
+        arguments = json.dumps(arguments, ensure_ascii=False, default=str)
     fields = {"type": "function", "function": {"name": call.name, "arguments": arguments}}
-    return fields if call.id is None else fields | {"id": call.id}
+    if call.id is not None:
+        fields["id"] = call.id
+    return fields
 
 
 def _write_reasoning(message: Message, opening: str) -> str:

@@ -95,8 +95,8 @@ def parse_conversation(fields: Mapping[str, Any], raw_messages: list[Any], first
                 f"has an empty answer in message {message.number}, which would teach the model to say nothing; write the"
                 " answer or remove the record"
             )
-    tools = [_parse_tool(tool) for tool in _decode_json(fields.get("tools") or [], "'tools'", list)]
-    options = _decode_json(fields.get("chat_template_kwargs") or {}, "'chat_template_kwargs'", dict)
+    tools = [_parse_tool(tool) for tool in decode_json(fields.get("tools") or [], "'tools'", list)]
+    options = decode_json(fields.get("chat_template_kwargs") or {}, "'chat_template_kwargs'", dict)
     return Conversation(messages, tools, options)
 
 
@@ -106,9 +106,11 @@ def _add_system_prompt(messages: list[Message], system: object) -> list[Message]
     if not isinstance(system, str):
         raise InvalidRecordError(f"has {type(system).__name__} in 'system'; it must be a string")
     existing = [message.content for message in messages if message.role == SYSTEM]
-    if existing and system not in existing:
+    if not existing:
+        return [Message(SYSTEM, system), *messages]
+    if system not in existing:
         raise InvalidRecordError("has a system message and a different text in 'system'; remove one of them")
-    return messages if existing else [Message(SYSTEM, system), *messages]
+    return messages
 
 
 def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, Message]:
@@ -127,7 +129,9 @@ def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, M
     calls = _parse_calls(fields.pop("tool_calls", None) or fields.pop("function_call", None) or [], number)
     thoughts = [thought for name in REASONING_FIELDS if (thought := fields.pop(name, None))]
     is_data = role in CALL_ROLES or ROLES[role] == TOOL
-    content = _parse_content(fields.pop("content", "" if calls or thoughts else None), number, is_data=is_data)
+    if calls or thoughts:
+        fields.setdefault("content", "")
+    content = _parse_content(fields.pop("content", None), number, is_data=is_data)
     message = Message(ROLES[role], content, tool_calls=calls, number=number, other_fields=fields)
     if message.role != ASSISTANT:
         if calls or thoughts:
@@ -186,20 +190,24 @@ def _remove_tags(reasoning: str) -> str:
 
 def _parse_calls(value: object, number: int) -> tuple[ToolCall, ...]:
     place = f"the tool calls of message {number}"
-    decoded = _decode_json(_CALL_TAGS.sub("", value) if isinstance(value, str) else value, place, object)
+    if isinstance(value, str):
+        value = _CALL_TAGS.sub("", value)
+    decoded = decode_json(value, place, object)
+    if not isinstance(decoded, list):
+        decoded = [decoded]
     calls = []
-    for call in decoded if isinstance(decoded, list) else [decoded]:
+    for call in decoded:
         function = call.get("function", call) if isinstance(call, dict) else None
         if not isinstance(function, dict) or not function.get("name") or not isinstance(function["name"], str):
             raise InvalidRecordError(f"has a tool call without a name in message {number}; give it name and arguments")
         arguments = function.get("arguments") or function.get("parameters") or {}
-        arguments = _decode_json(arguments, f"the arguments of a tool call in message {number}", dict)
+        arguments = decode_json(arguments, f"the arguments of a tool call in message {number}", dict)
         calls.append(ToolCall(function["name"], arguments, call.get("id")))
     return tuple(calls)
 
 
 def _parse_tool(value: object) -> dict[str, Any]:
-    tool: dict[str, Any] = _decode_json(value, "an entry of 'tools'", dict)
+    tool: dict[str, Any] = decode_json(value, "an entry of 'tools'", dict)
     if "function" not in tool:  # LLaMA-Factory omits the wrapper that a server receives.
         tool = {"type": "function", "function": tool}
     if not isinstance(tool["function"], dict) or not isinstance(tool["function"].get("name"), str):
@@ -207,10 +215,11 @@ def _parse_tool(value: object) -> dict[str, Any]:
     return tool
 
 
-def _decode_json(value: Any, place: str, kind: type) -> Any:
+def decode_json(value: Any, place: str, kind: type) -> Any:
     """Return a value that datasets often store as a JSON string, because its structure varies between records."""
     try:
-        value = json.loads(value) if isinstance(value, str) else value
+        if isinstance(value, str):
+            value = json.loads(value)
     except (ValueError, RecursionError) as error:
         raise InvalidRecordError(f"has invalid JSON in {place}: {error}") from error
     if not isinstance(value, kind):

@@ -59,13 +59,18 @@ class Encoder:
         """Load a model directory's tokenizer, or a tokenizer.json and the files next to it. Raises ConfigurationError."""
         directory = path.parent if path.name == TOKENIZER else path
         is_model = any((directory / name).is_file() for name in (TOKENIZER_CONFIG, "config.json"))
+        tokenizer = None
         try:
-            tokenizer = _load_from_model(directory, trust_remote_code) if is_model else None
-            file = path / TOKENIZER if path.is_dir() else path
-            backend = Tokenizer.from_file(str(file)) if tokenizer is None else tokenizer.backend_tokenizer
+            if is_model:
+                tokenizer = _load_from_model(directory, trust_remote_code)
+                backend = tokenizer.backend_tokenizer
+            else:
+                backend = Tokenizer.from_file(str(path / TOKENIZER if path.is_dir() else path))
         except Exception as error:  # The tokenizers library raises plain Exception.
             raise ConfigurationError(f"the tokenizer in {path} cannot be used: {error}") from error
-        end_token = end_token or (tokenizer.eos_token if tokenizer is not None else None) or END_TOKEN
+        if not end_token and tokenizer is not None:
+            end_token = tokenizer.eos_token
+        end_token = end_token or END_TOKEN
         if backend.token_to_id(end_token) is None:
             raise ConfigurationError(
                 f"the tokenizer in {path} has no token {end_token!r}; specify its end-of-document token with --end-token,"
@@ -81,7 +86,8 @@ class Encoder:
         encoder._custom_template, encoder._prompt_format = chat_template, prompt_format
         if tokenizer is not None:
             encoder._files = list_tokenizer_files(directory)
-            encoder.chat = ChatTemplate(tokenizer) if tokenizer.chat_template else None
+            if tokenizer.chat_template:
+                encoder.chat = ChatTemplate(tokenizer)
         return encoder
 
     def save(self, directory: Path) -> int:
@@ -137,7 +143,9 @@ class Encoder:
 
     def _encode_document(self, text: str) -> list[int]:
         ids = self._encode_text(text)
-        return ids if ids[-1:] == [self.end_token] else [*ids, self.end_token]
+        if ids[-1:] != [self.end_token]:
+            ids.append(self.end_token)
+        return ids
 
     def _encode_text(self, text: str) -> list[int]:
         """Encode text with the tokenizer's BOS token, unless the text already starts with it."""

@@ -4,13 +4,12 @@
 Nothing is guessed: a record with two possible questions or answers is invalid.
 """
 
-import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from ciuic_api.training.spec import Columns, PromptFormat
 
-from .conversation import Conversation, InvalidRecordError, parse_conversation
+from .conversation import Conversation, InvalidRecordError, decode_json, parse_conversation
 
 MESSAGE_COLUMNS = ("messages", "conversations")
 QUESTION_COLUMNS = ("query", "prompt", "instruction", "question", "problem", "input")
@@ -72,7 +71,9 @@ def parse_example(
 def format_columns(names: Sequence[str]) -> str:
     """Return a list of column names for a message, of bounded length."""
     listed = ", ".join(repr(name[:60]) for name in names[:MAX_LISTED_COLUMNS])
-    return f"{listed} and more" if len(names) > MAX_LISTED_COLUMNS else listed
+    if len(names) > MAX_LISTED_COLUMNS:
+        listed += " and more"
+    return listed
 
 
 class _Row:
@@ -111,14 +112,8 @@ class _Row:
 
     def take_list(self, purpose: str) -> list[Any]:
         """Return a list, which a table may hold as a JSON string."""
-        value = self.take(purpose) or []
-        try:
-            value = json.loads(value) if isinstance(value, str) else value
-        except (ValueError, RecursionError) as error:
-            raise InvalidRecordError(f"has invalid JSON in {self.names[purpose]!r}: {error}") from error
-        if not isinstance(value, list):
-            raise InvalidRecordError(f"has {type(value).__name__} in {self.names[purpose]!r}; it must be a list")
-        return value
+        values: list[Any] = decode_json(self.take(purpose) or [], repr(self.names.get(purpose)), list)
+        return values
 
 
 def _refuse_preference_pair(row: _Row) -> None:
@@ -151,7 +146,8 @@ def _recognize_columns(row: _Row) -> None:
     elif "instruction" in values and "output" in values:
         names |= {"prompt": "instruction", "response": "output"}
     elif "text" in values:
-        names["messages" if isinstance(values["text"], list) else "text"] = "text"
+        purpose = "messages" if isinstance(values["text"], list) else "text"
+        names[purpose] = "text"
     elif isinstance(values.get("conversation"), list):
         names["messages"] = "conversation"
     elif row.find(QUESTION_COLUMNS) and row.find(ANSWER_COLUMNS):
@@ -176,14 +172,7 @@ def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conver
     if "messages" in names:
         messages = [message for turn in row.take_list("messages") for message in _expand_turn(turn)]
     else:
-        if "prompt" not in names:
-            has_instruction = "instruction" in row.values  # Then `input` is the second part of the question.
-            questions = QUESTION_COLUMNS[: -1 if has_instruction else None]
-            if not row.find(questions) and isinstance(row.values.get(names["response"]), dict):
-                questions = MESSAGE_COLUMNS  # LLaMA-Factory's preference data has the answer apart from the messages.
-            names["prompt"] = _choose_column(row, questions, "prompt")
-        if names["prompt"] == "instruction":
-            names.setdefault("query", "input")
+        _recognize_question(row)
         if _is_plain_pair(row, prompt_format):
             return Completion(_take_question(row), row.take_string("response"))
         messages = _take_history(row)
@@ -200,6 +189,20 @@ def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conver
             messages[-1] = last | {"reasoning_content": reasoning}
     options = {purpose: row.take(purpose) for purpose in ("system", "tools", "chat_template_kwargs")}
     return parse_conversation({name: value for name, value in options.items() if value}, messages, first_trained)
+
+
+def _recognize_question(row: _Row) -> None:
+    """Find the column with the question, and the one with its second part."""
+    names = row.names
+    if "prompt" not in names:
+        questions: Sequence[str] = QUESTION_COLUMNS
+        if "instruction" in row.values:
+            questions = QUESTION_COLUMNS[:-1]  # Then `input` is the second part of the question.
+        if not row.find(questions) and isinstance(row.values.get(names["response"]), dict):
+            questions = MESSAGE_COLUMNS  # LLaMA-Factory's preference data has the answer apart from the messages.
+        names["prompt"] = _choose_column(row, questions, "prompt")
+    if names["prompt"] == "instruction":
+        names.setdefault("query", "input")
 
 
 def _is_plain_pair(row: _Row, prompt_format: PromptFormat) -> bool:
@@ -235,7 +238,9 @@ def _take_answer(row: _Row, prompt: list[Any]) -> list[Any]:
     """Return the messages that follow the prompt. Preference data often repeats the prompt before them."""
     response = row.take("response")
     if isinstance(response, list):
-        return response[len(prompt) :] if response[: len(prompt)] == prompt else response
+        if response[: len(prompt)] == prompt:
+            return response[len(prompt) :]
+        return response
     if isinstance(response, dict) and response.keys() & {"role", "from"}:
         return [response]
     return [{"role": "assistant", "content": row.take_string("response")}]

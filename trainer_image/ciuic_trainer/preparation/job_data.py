@@ -182,7 +182,9 @@ class JobData:
         """Make `directory` hold the dataset for a source of raw data."""
         path, files = source.path, []
         selection = source.model_dump(mode="json", exclude={"path", "weight"}, exclude_none=True)
-        parts = [msgspec.json.encode(selection, order="sorted")] if selection else []
+        parts = []
+        if selection:
+            parts.append(msgspec.json.encode(selection, order="sorted"))
         if source.is_on_hub():
             parts.append(path.encode())
         elif path.startswith(S3_SCHEME):
@@ -194,8 +196,9 @@ class JobData:
         if stamp.exists() and msgspec.json.decode(stamp.read_bytes(), type=_Stamp).signature == signature:
             self._log(f"data: using the cached tokens of {path}")
             return
-        is_local = any(file.local_path for file in files)
-        key = self._hash([*parts, *map(self._hash_content, files)]) if is_local else signature
+        key = signature
+        if any(file.local_path for file in files):
+            key = self._hash([*parts, *map(self._hash_content, files)])
         stamp.unlink(missing_ok=True)
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(parents=True)
@@ -214,8 +217,10 @@ class JobData:
 
     def _tokenize(self, source: Source, files: Sequence[RawFile], directory: Path) -> None:
         data, total_bytes = self._training.data, sum(file.size_bytes for file in files)
-        others = f" and {len(files) - 3} more files" if len(files) > 3 else ""
-        self._log(f"data: tokenizing {', '.join(file.name for file in files[:3])}{others} ({total_bytes:,} bytes)")
+        names = ", ".join(file.name for file in files[:3])
+        if len(files) > 3:
+            names += f" and {len(files) - 3} more files"
+        self._log(f"data: tokenizing {names} ({total_bytes:,} bytes)")
         done_bytes, reported_at = 0, time.monotonic()
 
         def on_read(size_bytes: int) -> None:
@@ -277,7 +282,10 @@ class JobData:
         settings = self._training.data.model_dump(mode="json", include=fields, exclude_defaults=True, by_alias=True)
         digest = hashlib.sha256(msgspec.json.encode(settings, order="sorted"))
         path = self._require_tokenizer_dir()
-        for file in (path, *list_tokenizer_files(path.parent)) if path.is_file() else list_tokenizer_files(path):
+        if path.is_file():
+            digest.update(path.read_bytes())
+            path = path.parent
+        for file in list_tokenizer_files(path):
             digest.update(file.read_bytes())
         return digest.digest()
 

@@ -39,7 +39,9 @@ def split_suffixes(name: str) -> tuple[str, str | None]:
     """Return the suffix that gives a file's format, and the name of its compression codec if it has one."""
     path = PurePosixPath(name.lower())
     codec = COMPRESSIONS.get(path.suffix)
-    return (path.with_suffix("") if codec else path).suffix, codec
+    if codec:
+        path = path.with_suffix("")
+    return path.suffix, codec
 
 
 def find_local_files(path: str) -> list[RawFile]:
@@ -58,7 +60,9 @@ def find_local_files(path: str) -> list[RawFile]:
         RawFile(name, stat.st_size, str(stat.st_mtime_ns), partial(_open_local, name), Path(name))
         for name, stat in stats.items()
     ]
-    return _require_files(path, _drop_secondary_files(found) if Path(path).is_dir() else found)
+    if Path(path).is_dir():
+        found = _drop_secondary_files(found)
+    return _require_files(path, found)
 
 
 def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
@@ -73,7 +77,9 @@ def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
         if matches or (name.startswith(f"{url}/") and _is_data_file(name.removeprefix(f"{url}/"))):
             opener = partial(_open_remote, bucket, entry.key, entry.size_bytes)
             found.append(RawFile(name, entry.size_bytes, entry.etag, opener))
-    return _require_files(url, found if _WILDCARD.search(url) else _drop_secondary_files(found))
+    if not _WILDCARD.search(url):
+        found = _drop_secondary_files(found)
+    return _require_files(url, found)
 
 
 def _is_data_file(relative_path: str) -> bool:

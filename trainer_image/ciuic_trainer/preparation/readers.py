@@ -74,8 +74,9 @@ def read_token_documents(file: RawFile, end_token: int, vocabulary_size: int, on
             offset += len(tokens)
             joined = np.concatenate((pending, tokens.astype(np.uint32)))
             ends = np.flatnonzero(joined == end_token) + 1
-            is_unbounded = not ends.size and len(joined) > MAX_DOCUMENT_TOKENS
-            *documents, pending = np.split(joined, [len(joined)] if is_unbounded else ends)
+            if not ends.size and len(joined) > MAX_DOCUMENT_TOKENS:
+                ends = np.array([len(joined)])
+            *documents, pending = np.split(joined, ends)
             yield from documents
             report()
             block = stream.read(TOKEN_BLOCK_BYTES)
@@ -97,7 +98,10 @@ def _open(file: RawFile, on_read: OnRead) -> Iterator[tuple[IO[bytes], Callable[
 
     try:
         with file.open() as stored:
-            yield (io.BufferedReader(pyarrow.CompressedInputStream(stored, codec)) if codec else stored), report
+            stream = stored
+            if codec:
+                stream = io.BufferedReader(pyarrow.CompressedInputStream(stored, codec))
+            yield stream, report
     except (OSError, pyarrow.ArrowException) as error:
         raise ConfigurationError(f"{file.name} cannot be read: {getattr(error, 'strerror', None) or error}") from error
     on_read(max(0, file.size_bytes - reported_bytes))
@@ -111,9 +115,10 @@ def _detect_token_type(stream: IO[bytes], name: str) -> tuple[np.dtype[Any], byt
         return np.dtype("<u4" if is_wide else "<u2"), block
     header = io.BytesIO(block)
     try:
-        is_first_version = np.lib.format.read_magic(header) == (1, 0)
-        read_header = np.lib.format.read_array_header_1_0 if is_first_version else np.lib.format.read_array_header_2_0
-        _, is_transposed, dtype = read_header(header)
+        if np.lib.format.read_magic(header) == (1, 0):
+            _, is_transposed, dtype = np.lib.format.read_array_header_1_0(header)
+        else:
+            _, is_transposed, dtype = np.lib.format.read_array_header_2_0(header)
     except ValueError as error:
         raise ConfigurationError(f"{name} is not a valid NumPy file: {error}") from error
     if dtype.kind not in "iu" or is_transposed:
@@ -177,7 +182,9 @@ def _drop_nulls(value: Any) -> Any:
     """Remove the null fields that the schema of a table adds because other rows have them."""
     if isinstance(value, dict):
         return {key: _drop_nulls(item) for key, item in value.items() if item is not None}
-    return [_drop_nulls(item) for item in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [_drop_nulls(item) for item in value]
+    return value
 
 
 def _read_text(stream: IO[bytes], name: str, document_lines: int) -> Iterator[Record]:

@@ -131,7 +131,8 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
             " absolute path for a directory"
         ) from error
     except RevisionNotFoundError as error:
-        field = "training.model.revision" if kind == "model" else field
+        if kind == "model":
+            field = "training.model.revision"
         raise ConfigurationError(
             f"{field}: {model_id} has no revision {revision} at {endpoint}; use an existing branch, tag or commit"
         ) from error

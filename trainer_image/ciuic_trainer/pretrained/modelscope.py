@@ -115,7 +115,9 @@ def _find_commit(api: Any, name: str, kind: str, entries: Sequence[dict[str, Any
         committed = api.legacy.list_repo_files(name.removeprefix(MODELSCOPE_SCHEME), kind, commit)
     except (InvalidParameter, NotExistError):
         return None
-    return commit if _index_files(committed) == _index_files(entries) else None
+    if _index_files(committed) != _index_files(entries):
+        return None
+    return commit
 
 
 @contextmanager

@@ -141,7 +141,9 @@ def _describe_deepseek(spec: Model, config: Any, parameters: int) -> Model | Non
     sizes = {name: getattr(config, name, None) for name in SIZES}
     sizes |= {name: sizes[name] or default for name, default in (("q_lora_rank", 0), ("n_group", 1), ("topk_group", 1))}
     model = spec.model_copy(update=sizes | {"scoring_func": scoring, "config": None, "parameters": None})
-    return model if model.architecture().parameters() == parameters else None
+    if model.architecture().parameters() != parameters:
+        return None
+    return model
 
 
 def _describe_other(spec: Model, config: Any, parameters: int) -> Model:
