@@ -46,8 +46,10 @@ class CompletionExport:
     def check_destination(self, restored: RunMetadata | None) -> None:
         """Check the destination before training, unless the restored run has done so. Raises ConfigurationError."""
         if export := self._training.export:
-            source = self._pretrained
-            require_dtype(export.dtype, read_stored_config(source.spec.pretrained, source.directory) if source else {})
+            config = {}
+            if self._pretrained is not None:
+                config = read_stored_config(self._pretrained.spec.pretrained, self._pretrained.directory)
+            require_dtype(export.dtype, config)
         if self.claim is not None and self._env.rank == 0 and (restored is None or restored.export_claim != self.claim):
             with self._claim_destination(self.claim[1]):
                 pass
@@ -57,7 +59,9 @@ class CompletionExport:
         export, pretrained = self._training.export, self._pretrained
         if export is None:
             return
-        model, directory = (pretrained.spec, pretrained.directory) if pretrained else (self._training.model, None)
+        model, directory, revision = self._training.model, None, None
+        if pretrained is not None:
+            model, directory, revision = pretrained.spec, pretrained.directory, pretrained.revision
         description = describe_model(model, self._training.get_sequence_length(), directory, export.dtype)
         lora = self._training.lora
         weights = list(_list_weights(engine, torch.float32 if lora else description.dtype, device))
@@ -69,12 +73,13 @@ class CompletionExport:
         description.add_stop_token(self._data.stop_token)
         digest = reduce_digests(compute_state_digests(engine, ("parameters",)), device.torch)["parameters"]
         provenance = {"job": env.job, "step": step, "pretrained": model.pretrained, "digest": f"{digest:016x}"}
-        provenance["revision"] = pretrained.revision if pretrained else None
+        provenance["revision"] = revision
         source, is_adapter = None, export.format is ExportFormat.ADAPTER
         shapes = {weight.name: weight.shape for weight in weights}
         if pretrained is not None and not is_adapter and (lora or description.needs_source(shapes)):
             source = pretrained.open_weights()
-            weights = merge_adapters(weights, lora, description.dtype) if lora else weights
+            if lora:
+                weights = merge_adapters(weights, lora, description.dtype)
         team = Team(env.rank, env.world_size, can_write=env.local_rank == 0)
         with self._claim_destination(export.location) as folder:
             if lora and is_adapter:

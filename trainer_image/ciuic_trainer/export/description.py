@@ -85,7 +85,9 @@ class Description:
         """Return the stored tensors of each weight, named as in `stored`, or else as transformers saves this type of model."""
         if self.model is None:
             return {name: [FileTensor(name, shape)] for name, shape in shapes.items()}
-        return map_source_tensors(self.model, shapes, stored) if stored else map_file_tensors(self.model, shapes)
+        if stored:
+            return map_source_tensors(self.model, shapes, stored)
+        return map_file_tensors(self.model, shapes)
 
     def has_tokenizer(self) -> bool:
         return any(name in self.files for name in TOKENIZER_FILES)
@@ -139,19 +141,19 @@ def describe_model(
     model: Model, sequence_length: int, pretrained: Path | None, dtype: ExportDtype | None
 ) -> Description:
     """Describe a trained model. `pretrained` is the directory with the files of its source. Raises ConfigurationError."""
-    source_names = None
+    source_names = trained = built = None
     if pretrained is None:
         trained = build_transformers_config(model, sequence_length)
         config, files = _build_new_config(trained), {}
     else:
         stored = read_stored_config(model.pretrained, pretrained)
-        trained = load_pretrained_config(model, pretrained) if is_built_in(stored["model_type"]) else None
-        config, files = (
-            _build_changed_config(stored, get_overrides(model), trained),
-            read_model_files(LocalFolder(pretrained)),
-        )
-        source_names = json.loads(files[INDEX])["weight_map"] if INDEX in files else None
-        files = {name: content for name, content in files.items() if name not in (INDEX, "config.json")}
+        if is_built_in(stored["model_type"]):
+            trained = load_pretrained_config(model, pretrained)
+        config = _build_changed_config(stored, get_overrides(model), trained)
+        files = read_model_files(LocalFolder(pretrained))
+        files.pop("config.json", None)
+        if INDEX in files:
+            source_names = json.loads(files.pop(INDEX))["weight_map"]
     dtype_keys = [key for key in ("dtype", "torch_dtype") if config.get(key)]
     stored_dtype = next((config[key] for key in dtype_keys if config[key] in DTYPES.values()), "bfloat16")
     dtype_name = DTYPES.get(dtype, stored_dtype) if dtype else stored_dtype
@@ -161,8 +163,9 @@ def describe_model(
         config.pop("quantization_config", None)
         config.pop("expert_dtype", None)
     config |= dict.fromkeys(dtype_keys or ("dtype", "torch_dtype"), dtype_name)
-    with torch.device("meta"):
-        built = AutoModelForCausalLM.from_config(trained) if trained is not None else None
+    if trained is not None:
+        with torch.device("meta"):
+            built = AutoModelForCausalLM.from_config(trained)
     return Description(
         config, files, getattr(torch, dtype_name), built, getattr(torch, stored_dtype), quantization, source_names
     )
@@ -216,14 +219,17 @@ def _build_changed_config(stored: dict[str, Any], overrides: Mapping[str, Any], 
 def _convert_rope_parameters(rope: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields from which transformers 4 reads RoPE settings. It ignores `rope_parameters` without a warning."""
     if "full_attention" in rope:  # Gemma 3 has settings for each layer type.
-        local = (
-            {"rope_local_base_freq": rope["sliding_attention"]["rope_theta"]} if rope.get("sliding_attention") else {}
-        )
-        return _convert_rope_parameters(rope["full_attention"]) | local
+        fields = _convert_rope_parameters(rope["full_attention"])
+        if rope.get("sliding_attention"):
+            fields["rope_local_base_freq"] = rope["sliding_attention"]["rope_theta"]
+        return fields
     if "rope_theta" not in rope:
         return {}
     scaling = {name: value for name, value in rope.items() if name not in ROPE_SCALARS}
     kind = scaling.get("rope_type", "default")
     scalars = {name: rope[name] for name in ROPE_SCALARS if name in rope}
-    # The code that comes with DeepSeek's models reads `type`.
-    return scalars | {"rope_scaling": None if kind == "default" else scaling | {"type": kind}}
+    if kind == "default":
+        return scalars | {"rope_scaling": None}
+    return scalars | {
+        "rope_scaling": scaling | {"type": kind}
+    }  # The code that comes with DeepSeek's models reads `type`.

@@ -83,7 +83,9 @@ def list_entries(description: Description, weights: Sequence[Weight], source: We
 
 def _bind(recipe: _Recipe, source: WeightFiles | None) -> Entry:
     def read(wanted: Mapping[str, _Stored]) -> Tensors:
-        return _read(source, wanted) if source is not None and recipe.inputs else {}
+        if source is None or not recipe.inputs:
+            return {}
+        return _read(source, wanted)
 
     def skip() -> None:
         read({})
@@ -122,7 +124,9 @@ def _select_with_scales(names: Sequence[str], stored: Mapping[str, _Stored]) -> 
 def _decode(name: str, inputs: Tensors, stored: Mapping[str, _Stored], description: Description) -> torch.Tensor:
     """Return the values of a tensor of the source, dequantized if it has scales."""
     scale_name = _find_scale(name, stored)
-    return _dequantize(inputs[name], inputs[scale_name], description) if scale_name else inputs[name]
+    if scale_name is None:
+        return inputs[name]
+    return _dequantize(inputs[name], inputs[scale_name], description)
 
 
 def _dequantize(values: torch.Tensor, scales: torch.Tensor, description: Description) -> torch.Tensor:
@@ -135,10 +139,11 @@ def _dequantize(values: torch.Tensor, scales: torch.Tensor, description: Descrip
 def _describe_trained(
     weight: Weight, parts: list[FileTensor], stored: Mapping[str, _Stored], description: Description
 ) -> _Recipe:
-    scales = {part.name: _find_scale(part.name, stored) for part in parts} if description.keeps_fp8 else {}
+    scales: dict[str, str] = {}
     size_bytes: dict[str, int] = {}
     for part in parts:
-        if scale := scales.get(part.name):
+        if description.keeps_fp8 and (scale := _find_scale(part.name, stored)):
+            scales[part.name] = scale
             size_bytes |= {name: stored[name].piece.size_bytes for name in (part.name, scale)}
         else:
             size_bytes[part.name] = part.elements * weight.dtype.itemsize
@@ -151,8 +156,9 @@ def _describe_trained(
             if weight.is_update:
                 original = _decode(part.name, inputs, stored, description).float()
                 tensors[part.name] = (original + tensors[part.name]).to(weight.dtype)
-            if not (scale := scales.get(part.name)):
+            if part.name not in scales:
                 continue
+            scale = scales[part.name]
             matrix, dtype = tensors[part.name], stored[scale].dtype
             if stored[part.name].dtype == PACKED_FP4:
                 tensors[part.name], tensors[scale] = quantize_fp4(matrix, dtype)
@@ -175,7 +181,9 @@ def _describe_untrained(name: str, stored: Mapping[str, _Stored], description: D
     def build(inputs: Tensors) -> Tensors:
         return {name: _decode(name, inputs, stored, description).to(description.dtype)}
 
-    elements = tensor.piece.size_bytes // tensor.dtype.itemsize * (2 if tensor.dtype == PACKED_FP4 else 1)
+    elements = tensor.piece.size_bytes // tensor.dtype.itemsize
+    if tensor.dtype == PACKED_FP4:
+        elements *= 2
     return _Recipe({name: elements * description.dtype.itemsize}, wanted, build)
 
 
@@ -199,7 +207,9 @@ def quantize(
     padded = torch.nn.functional.pad(matrix.float().abs(), (0, -columns % block[1], 0, -rows % block[0]))
     maxima = padded.view(-1, block[0], padded.shape[1] // block[1], block[1]).amax(dim=(1, 3))
     scales = (maxima / largest).clamp(min=torch.finfo(scale_dtype).tiny)
-    scales = (scales.log2().ceil().exp2() if powers_of_two else scales).to(scale_dtype)
+    if powers_of_two:
+        scales = scales.log2().ceil().exp2()
+    scales = scales.to(scale_dtype)
     values = matrix.float() / _expand(scales.float(), block, matrix.shape)
     return values.clamp(-largest, largest).to(FP8), scales
 

@@ -15,6 +15,7 @@ import json
 import uuid
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -77,7 +78,9 @@ def write_model(
     batches = _plan_files(entries)
     weight_map = {name: file for batch in batches for file, names in batch.files.items() for name in names}
     layout = hashlib.sha256(encode_json([weight_map, sizes, description.config])).hexdigest()[:16]
-    prepared = _prepare_folder(folder, description, {**provenance, "layout": layout}) if team.rank == 0 else None
+    prepared = None
+    if team.rank == 0:
+        prepared = _prepare_folder(folder, description, {**provenance, "layout": layout})
     existing, nonce = team.exchange(prepared)[0]
     # A directory may be on a volume that other pods do not share.
     sees_folder = team.can_write and (team.rank == 0 or _read_provenance(folder).get("nonce") == nonce)
@@ -110,7 +113,8 @@ def _plan_files(entries: Sequence[Entry]) -> list[_Batch]:
             file_bytes += size_bytes
             batch_bytes += size_bytes
     for number, (batch, names) in enumerate(files, start=1):
-        batch.files[SINGLE_FILE if len(files) == 1 else f"model-{number:05d}-of-{len(files):05d}.safetensors"] = names
+        file = SINGLE_FILE if len(files) == 1 else f"model-{number:05d}-of-{len(files):05d}.safetensors"
+        batch.files[file] = names
     return batches
 
 
@@ -131,10 +135,14 @@ def remove_model(folder: Folder, *, keep_weights: bool) -> set[str]:
     """Make an earlier export unloadable, and then remove its weights. Return the weight files that are kept."""
     existing = folder.list_files()
     weights = {name for name in existing if name.endswith(".safetensors") and "/" not in name}
-    kept = weights if keep_weights else set()
-    for name in (*(name for name in (ADAPTER_CONFIG, CONFIG, INDEX) if name in existing), *sorted(weights - kept)):
+    for name in (ADAPTER_CONFIG, CONFIG, INDEX):
+        if name in existing:
+            folder.delete(name)
+    if keep_weights:
+        return weights
+    for name in sorted(weights):
         folder.delete(name)
-    return kept
+    return set()
 
 
 def _write_batches(folder: Folder, batches: Sequence[_Batch], writers: Sequence[int], rank: int) -> None:
@@ -168,7 +176,7 @@ def read_exporting_job(folder: Folder) -> object:
 
 
 def _read_provenance(folder: Folder) -> dict[str, Any]:
-    try:
-        return dict(json.loads(folder.read([PROVENANCE])[0])) if PROVENANCE in folder.list_files() else {}
-    except (ValueError, TypeError):
-        return {}
+    with suppress(ValueError, TypeError):
+        if PROVENANCE in folder.list_files():
+            return dict(json.loads(folder.read([PROVENANCE])[0]))
+    return {}

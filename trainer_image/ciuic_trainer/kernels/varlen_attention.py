@@ -183,12 +183,8 @@ def _check_kernel(layout: _Layout, device: torch.device) -> None:
             None, *inputs, None, scaling=layout.scaling, sliding_window=window, **_find_boundaries(positions)
         )
         actual = output.detach(), *torch.autograd.grad(output, inputs, output_gradient)
-    except (
-        ImportError,
-        RuntimeError,
-        TypeError,
-        ValueError,
-    ) as error:  # Older PyTorch versions have another signature.
+    # Older PyTorch versions have another signature.
+    except (ImportError, RuntimeError, TypeError, ValueError) as error:
         raise UnavailableError(describe_failure(error)) from error
 
     indices = torch.arange(length, device=device)

@@ -51,7 +51,9 @@ class ComputeTimer:
     def record_step(self, data_seconds: float) -> float | None:
         """Record a step after device synchronization. Return the median seconds per micro-step, or None if it is too early."""
         self._steps.append(data_seconds + self.seconds())
-        return statistics.median(self._steps) if len(self._steps) >= MIN_STEPS else None
+        if len(self._steps) < MIN_STEPS:
+            return None
+        return statistics.median(self._steps)
 
     def _begin(self, _module: Any, _inputs: Any) -> None:
         if self._active:
@@ -72,4 +74,6 @@ class ComputeTimer:
         return event
 
     def _elapsed_seconds(self, start: Any, end: Any) -> float:
-        return float(end - start) if self._device.is_cpu else float(start.elapsed_time(end)) / 1000
+        if self._device.is_cpu:
+            return float(end - start)
+        return float(start.elapsed_time(end)) / 1000

@@ -34,13 +34,17 @@ class Evaluation:
         device: Device,
     ):
         self._split = split
-        # With the sizes as weights, one round of the mixture has each sample exactly once.
-        weights = tuple(1 if batches else max(1, sum(sizes)) for sizes in split.sizes)
+        if batches:
+            weights = (1,) * len(split.sizes)
+            samples = batches * micro_batch * env.full_world_size
+        else:  # With the sizes as weights, one round of the mixture has each sample exactly once.
+            weights = tuple(max(1, sum(sizes)) for sizes in split.sizes)
+            samples = sum(weights)
         mixture = Mixture(weights=weights, consumed_per_source=(0,) * len(split.sizes))
         self._order = replace(build_sample_order(split.sizes, seed, mixture), prefetch_next_window=False)
         self._env = env
         self._device = device
-        self.samples = batches * micro_batch * env.full_world_size if batches else sum(weights)
+        self.samples = samples
         """The number of evaluation samples. The order is fixed, so an equal count means the same samples."""
         self._batch_split = BatchSplit(self.samples, (micro_batch,) * env.world_size)
 

@@ -31,9 +31,12 @@ class Log:
         self, env: RankEnv, environ: Mapping[str, str], out: TextIO, trackers: tuple[TrackerKind, ...]
     ) -> None:
         self._identity = {"attempt": env.attempt, "rank": env.rank}
-        self._human = out if env.rank == 0 else None
-        self._out = out if env.rank == 0 and TrackerKind.JSON_STDOUT in trackers else None
-        directories = [Path(environ[JSON_LOG_DIR])] if environ.get(JSON_LOG_DIR) else []
+        self._out = out
+        self._is_first_rank = env.rank == 0
+        self._prints_json = self._is_first_rank and TrackerKind.JSON_STDOUT in trackers
+        directories = []
+        if environ.get(JSON_LOG_DIR):
+            directories.append(Path(environ[JSON_LOG_DIR]))
         if TrackerKind.JSON_LINES in trackers:
             directories.append(env.log_dir)
         name = f"rank-{env.rank:05d}"
@@ -47,21 +50,12 @@ class Log:
 
     def record(self, kind: str, **fields: Any) -> None:
         if kind in METRIC_PREFIXES:
-            for tracker in list(self._trackers):
-                try:
-                    tracker.add(fields["step"], extract_metrics(kind, fields))
-                except OSError as error:
-                    self._log_once(f"cannot write {type(tracker).__name__} metrics, training continues: {error}")
-                except Exception as error:  # noqa: BLE001 - third-party trackers can raise anything
-                    self._trackers.remove(tracker)
-                    self.info(
-                        f"disabled the {type(tracker).__name__} tracker after an error, training continues: {error!r}"
-                    )
-        if self._out is None and not self._files:
+            self._send_to_trackers(kind, fields)
+        if not self._prints_json and not self._files:
             return
         entry = {"kind": kind, "time": round(time.time(), 3), **self._identity, **fields}
         line = json.dumps({key: _to_json_value(value) for key, value in entry.items()}) + "\n"
-        if self._out is not None:
+        if self._prints_json:
             self._out.write(line)
             self._out.flush()
         for file in self._files:
@@ -70,15 +64,26 @@ class Log:
             except OSError as error:
                 self._log_once(f"cannot write to {file.path}, training continues: {error}")
 
+    def _send_to_trackers(self, kind: str, fields: Mapping[str, Any]) -> None:
+        for tracker in list(self._trackers):
+            name = type(tracker).__name__
+            try:
+                tracker.add(fields["step"], extract_metrics(kind, fields))
+            except OSError as error:
+                self._log_once(f"cannot write {name} metrics, training continues: {error}")
+            except Exception as error:  # noqa: BLE001 - third-party trackers can raise anything
+                self._trackers.remove(tracker)
+                self.info(f"disabled the {name} tracker after an error, training continues: {error!r}")
+
     def _log_once(self, text: str) -> None:
         if text not in self._logged_errors:
             self._logged_errors.add(text)
             self.info(text)
 
     def info(self, text: str) -> None:
-        if self._human is not None:
-            self._human.write(text + "\n")
-            self._human.flush()
+        if self._is_first_rank:
+            self._out.write(text + "\n")
+            self._out.flush()
 
 
 def format_fp32(loss: float) -> str:
@@ -88,4 +93,6 @@ def format_fp32(loss: float) -> str:
 
 def _to_json_value(value: Any) -> Any:
     """Convert NaN and infinity to strings, because JSON cannot represent them."""
-    return str(value) if isinstance(value, float) and not math.isfinite(value) else value
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    return value

@@ -63,11 +63,14 @@ class Profiler:
     def _write(self, recorded: Any, first: int, last: int) -> None:
         """Export the profiler trace and log a summary. For a large model, this blocks all ranks for minutes."""
         recorded.stop()
-        standalone = not self._env.job
-        directory = Path.cwd() if standalone else self._env.progress_file.parent
-        file = directory / f"profile-steps-{first}-{last}.a{self._env.attempt}.json.gz"
+        name = f"profile-steps-{first}-{last}.a{self._env.attempt}.json.gz"
+        if self._env.job:
+            file = self._env.progress_file.parent / name
+            location = "the agent uploads the trace next to the checkpoints and logs its URI"
+        else:  # This is a standalone run.
+            file = Path.cwd() / name
+            location = str(file)
         recorded.export_chrome_trace(str(file))
-        location = str(file) if standalone else "the agent uploads the trace next to the checkpoints and logs its URI"
         self._log.info(f"profile of steps {first} to {last}, for chrome://tracing: {location}")
         rows = summarize_operations(recorded.key_averages(), accelerated=not self._device.is_cpu)
         self._log.info(format_table(rows))
@@ -79,8 +82,10 @@ def summarize_operations(averages: Any, *, accelerated: bool) -> list[Row]:
     """Return the profiled operations with the highest self time, slowest first."""
     rows = []
     for event in averages:
-        microseconds = event.self_device_time_total if accelerated else event.self_cpu_time_total
-        size = event.self_device_memory_usage if accelerated else event.self_cpu_memory_usage
+        if accelerated:
+            microseconds, size = event.self_device_time_total, event.self_device_memory_usage
+        else:
+            microseconds, size = event.self_cpu_time_total, event.self_cpu_memory_usage
         rows.append(Row(event.key, event.count, round(microseconds / 1000, 3), round(size / 2**20, 3)))
     return sorted(rows, key=lambda row: row.milliseconds, reverse=True)[:ROWS]
 

@@ -34,8 +34,9 @@ def map_file_tensors(model: Any, shapes: Mapping[str, Shape]) -> dict[str, list[
     stored = _convert_shapes(model, shapes)
     mapping = {}
     for name, shape in shapes.items():
-        parts = None if stored.get(name) == shape else _find_parts(model, name, shape, stored)
-        mapping[name] = parts or [FileTensor(name, shape)]
+        mapping[name] = [FileTensor(name, shape)]
+        if stored.get(name) != shape and (parts := _find_parts(model, name, shape, stored)):
+            mapping[name] = parts
     return mapping
 
 
@@ -49,7 +50,9 @@ def map_source_tensors(model: Any, shapes: Mapping[str, Shape], source: Collecti
     spellings = {name.removeprefix(prefix): name for name in source}
 
     def find_spelling(name: str) -> str:
-        return name if name in source else spellings.get(name.removeprefix(prefix), name)
+        if name in source:
+            return name
+        return spellings.get(name.removeprefix(prefix), name)
 
     mapping = {}
     for name, parts in map_file_tensors(model, shapes).items():
@@ -82,4 +85,6 @@ def _find_parts(model: Any, name: str, shape: Shape, stored: Mapping[str, Shape]
     except (RuntimeError, ValueError, LookupError):  # The conversion needs the real sizes, or other parameters.
         return None
     is_concatenation = torch.equal(torch.cat([converted[part].flatten() for part in names]), probe.flatten())
-    return parts if is_concatenation and sum(part.elements for part in parts) == math.prod(shape) else None
+    if not is_concatenation or sum(part.elements for part in parts) != math.prod(shape):
+        return None
+    return parts

@@ -63,9 +63,10 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
     for name, parameter in model.named_parameters():
         start, length = partition_range(parameter)
         values = local_partition(parameter)
-        is_bias = len(gathered_shape(parameter)) == 1 and not is_norm_scale(name, parameter)
-        values[0 if is_bias else length :].zero_()  # This also clears the padding.
+        values[length:].zero_()  # This is the padding.
         if len(gathered_shape(parameter)) == 1:
+            if not is_norm_scale(name, parameter):
+                values.zero_()
             continue
         if not fresh:
             shifted, whole = pattern.roll(-start).to(values), length - length % _PATTERN_SIZE
@@ -81,9 +82,8 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
 
 def verify_dtypes(model: Any, dtype: torch.dtype) -> None:
     """Raise TrainerError if a parameter does not have `dtype`, or if a floating-point buffer is not finite fp32."""
-    if mismatched := [
-        name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype
-    ]:
+    mismatched = [name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype]
+    if mismatched:
         raise TrainerError(
             f"{len(mismatched)} parameters do not have the expected dtype {dtype}, including {mismatched[0]}"
         )
@@ -116,8 +116,11 @@ def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype, 
         size = math.prod(full_shape(parameter))
         mean = total / size
         deviation = max(0.0, squares / size - mean**2) ** 0.5
-        expected_mean = 1.0 if is_norm_scale(name, parameter) and mean > 0.5 else 0.0
-        expected_deviation = get_init_std(model) if len(gathered_shape(parameter)) > 1 else 0.0
+        expected_mean = expected_deviation = 0.0
+        if len(gathered_shape(parameter)) > 1:
+            expected_deviation = get_init_std(model)
+        elif is_norm_scale(name, parameter) and mean > 0.5:
+            expected_mean = 1.0
         tolerance = expected_deviation * (6 / size**0.5 + 0.02) + 1e-3 * expected_mean
         if not_finite or abs(mean - expected_mean) > tolerance or abs(deviation - expected_deviation) > tolerance:
             raise TrainerError(

@@ -131,11 +131,8 @@ class ExpertBalance:
         logits, _, expert_indices = outputs
         samples, tokens, _ = inputs[0].shape
         # Recomputation must repeat the same operations, even though it discards the result.
-        loss = (
-            self._factor
-            * tokens
-            * compute_balance_loss(router, logits, expert_indices, samples, self._devices, self._padding)
-        )
+        balance = compute_balance_loss(router, logits, expert_indices, samples, self._devices, self._padding)
+        loss = self._factor * tokens * balance
         if self._in_forward:
             self._losses.append(loss)
 
@@ -178,13 +175,10 @@ def compute_balance_loss(
         return total
     is_sent = is_chosen.view(samples, -1, devices, experts // devices).amax(dim=3)
     max_devices_per_token: int = min(router.top_k, devices, router.topk_group * max(1, devices // router.num_group))
-    load, traffic = (
-        frequency.view(samples, devices, -1).mean(dim=2),
-        average_tokens(is_sent) * (devices / max_devices_per_token),
-    )
-    device_losses = (DEVICE_LOSS_WEIGHT * load + COMMUNICATION_LOSS_WEIGHT * traffic) * probability.view(
-        samples, devices, -1
-    ).sum(dim=2)
+    load = frequency.view(samples, devices, -1).mean(dim=2)
+    traffic = average_tokens(is_sent) * (devices / max_devices_per_token)
+    weights = DEVICE_LOSS_WEIGHT * load + COMMUNICATION_LOSS_WEIGHT * traffic
+    device_losses = weights * probability.view(samples, devices, -1).sum(dim=2)
     return total + device_losses.sum()
 
 

@@ -92,7 +92,8 @@ def _match_layers(layers: list[str], patterns: Iterable[str], field: str) -> set
 def compute_in_fp32(model: Any, names: Iterable[str]) -> None:
     head = model.get_output_embeddings()
     for name in names:
-        _compute_in_fp32(layer := model.get_submodule(name), cast_back=layer is not head)
+        layer = model.get_submodule(name)
+        _compute_in_fp32(layer, cast_back=layer is not head)
 
 
 def _compute_in_fp32(layer: Any, *, cast_back: bool) -> None:
@@ -168,7 +169,9 @@ def _compile_training(layer: Any) -> None:
     compiled: Any = torch.compile(eager, dynamic=False)  # ZeRO's gather hooks stay outside the compiled graph.
 
     def forward(inputs: torch.Tensor) -> Any:
-        return compiled(inputs) if torch.is_grad_enabled() else eager(inputs)
+        if torch.is_grad_enabled():
+            return compiled(inputs)
+        return eager(inputs)
 
     layer.forward = forward
 

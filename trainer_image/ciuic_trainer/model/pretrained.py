@@ -113,11 +113,8 @@ class WeightIndex:
             raise ConfigurationError(
                 f"{FIELD}: {self._name} has no {part.name}; use weights that match its config.json"
             )
-        if (
-            stored.dtype == FP4_DTYPE
-            and len(stored.shape) == 2
-            and part.shape == (stored.shape[0], 2 * stored.shape[1])
-        ):
+        has_half_the_columns = len(stored.shape) == 2 and part.shape == (stored.shape[0], 2 * stored.shape[1])
+        if stored.dtype == FP4_DTYPE and has_half_the_columns:
             piece = ObjectRange(stored.file, stored.start + low // 2, stored.start + (high + 1) // 2)
             return TensorRead(values, torch.uint8, piece, self._find_scales(part, low, high, FP4_BLOCK), low % 2)
         dtypes = DTYPES | {FP8_DTYPE: torch.float8_e4m3fn} if values.is_floating_point() else INTEGER_DTYPES
@@ -131,8 +128,9 @@ class WeightIndex:
                 f"{FIELD}: {self._name} has {part.name} with the shape {stored.shape}, but the model needs {part.shape}; use"
                 " weights that match its config.json"
             )
-        dtype = dtypes[stored.dtype]
-        scales = self._find_scales(part, low, high, self._block) if stored.dtype == FP8_DTYPE else None
+        dtype, scales = dtypes[stored.dtype], None
+        if stored.dtype == FP8_DTYPE:
+            scales = self._find_scales(part, low, high, self._block)
         first, last = (stored.start + element * dtype.itemsize for element in (low, high))
         return TensorRead(values, dtype, ObjectRange(stored.file, first, last), scales)
 
@@ -188,7 +186,11 @@ def unpack_fp4(packed: torch.Tensor) -> torch.Tensor:
 
 def read_tensors(files: WeightFiles, reads: list[TensorRead]) -> None:
     """Perform the planned reads, and dequantize FP8 and FP4 values in fp32."""
-    pieces = [piece for read in reads for piece in (read.piece, read.scales and read.scales.piece) if piece]
+    pieces = []
+    for read in reads:
+        pieces.append(read.piece)
+        if read.scales is not None:
+            pieces.append(read.scales.piece)
     contents = files.read(pieces)
     for read, data in zip(reads, contents, strict=True):
         if len(data) != read.piece.size_bytes:

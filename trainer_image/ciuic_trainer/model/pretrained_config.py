@@ -65,7 +65,7 @@ def coerce_floats(values: dict[str, Any], config_class: Any) -> dict[str, Any]:
         return float in kinds and int not in kinds
 
     names = {field.name for field in dataclasses.fields(config_class) if is_float_only(field)}
-    return {name: float(value) if name in names and type(value) is int else value for name, value in values.items()}
+    return values | {name: float(value) for name, value in values.items() if name in names and type(value) is int}
 
 
 def _rebuild_config(base: PreTrainedConfig, stored: Mapping[str, Any], changes: Mapping[str, Any]) -> PreTrainedConfig:
@@ -159,7 +159,9 @@ def is_built_in(model_type: str) -> bool:
 
 def get_overrides(model: Model) -> dict[str, Any]:
     """Return the fields that are set in `training.model.config`."""
-    return model.config.model_dump(exclude_unset=True) if model.config is not None else {}
+    if model.config is None:
+        return {}
+    return model.config.model_dump(exclude_unset=True)
 
 
 def load_pretrained_config(model: Model, directory: Path) -> Any:

@@ -15,6 +15,7 @@ Invariants
 """
 
 import math
+import re
 from collections.abc import Iterable, Sequence, Set
 from fnmatch import fnmatchcase
 from typing import Any
@@ -34,6 +35,8 @@ _ADAPTER_SUFFIXES = (".lora_A.default.weight", ".lora_B.default.weight")
 _DIGEST_ELEMENTS = 2**24
 """Frozen weights are converted to fp32 in pieces of this size."""
 _MAX_LISTED_NAMES = 16
+_INDEX = re.compile(r"(?<![^.])\d+(?![^.])")
+"""Matches a component of a dotted name that is a number, such as that of a layer."""
 _ALL_LAYERS = ("all-linear", "all")
 """peft and LLaMA-Factory use these names for the default selection."""
 
@@ -76,7 +79,7 @@ def _match_names(names: Sequence[str], patterns: Iterable[str], field: str, kind
     for pattern in patterns:
         matching = {name for name in names if fnmatchcase(f".{name}.", f"*.{pattern}.*")}
         if not matching:
-            kinds = dict.fromkeys(".".join("*" if part.isdecimal() else part for part in n.split(".")) for n in names)
+            kinds = dict.fromkeys(_INDEX.sub("*", name) for name in names)
             raise ConfigurationError(
                 f"{field}: {pattern!r} matches no {kind}; use a part of a name such as"
                 f" {', '.join(list(kinds)[:_MAX_LISTED_NAMES])}"
@@ -120,8 +123,10 @@ def add_adapters(model: Any, lora: Lora, layers: Sequence[str], seed: int) -> No
 
 def find_adapted_layer(parameter_name: str) -> str | None:
     """Return the name of the layer that an adapter's parameter belongs to, or None for any other parameter."""
-    suffix = next((suffix for suffix in _ADAPTER_SUFFIXES if parameter_name.endswith(suffix)), None)
-    return parameter_name.removesuffix(suffix) if suffix else None
+    for suffix in _ADAPTER_SUFFIXES:
+        if parameter_name.endswith(suffix):
+            return parameter_name.removesuffix(suffix)
+    return None
 
 
 def name_adapter_parameters(layer: str) -> tuple[str, str]:
@@ -134,8 +139,10 @@ def count_parameters(model: Any) -> tuple[int, int]:
     total = trained = 0
     for name, parameter in model.named_parameters():
         elements = math.prod(full_shape(parameter))
-        total += elements if find_adapted_layer(name) is None else 0
-        trained += elements if parameter.requires_grad else 0
+        if find_adapted_layer(name) is None:
+            total += elements
+        if parameter.requires_grad:
+            trained += elements
     return total, trained
 
 
@@ -164,7 +171,9 @@ def compute_source_digest(model: Any, files: WeightFiles, block: BlockSize | Non
     shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
     digest = 0
     for name, parts in index.map_tensors(shapes).items():
-        elements = 0 if name in trained else math.prod(shapes[name])
+        if name in trained:
+            continue
+        elements = math.prod(shapes[name])
         for start in range(0, elements, _DIGEST_ELEMENTS):
             values = torch.empty(min(_DIGEST_ELEMENTS, elements - start), dtype=getattr(torch, dtype_name))
             read_tensors(files, list(index.plan_reads(parts, start, values)))
