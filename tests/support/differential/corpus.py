@@ -36,7 +36,7 @@ class Program:
     can_gain: bool = False
     """Whether DeepSeekJob resumes the program where a plain Job does not. Its results may then be those without a fault."""
     extra_restarts: int = 0
-    """The additional restarts that a kill may cost. The README lists each such difference as a limitation."""
+    """The additional restarts that a kill may cost. docs/guides/own-script.md lists each such difference."""
     days: int = 1
     """How often the same job is submitted. The file `day` counts from 1, and the directory `pod` begins empty each time."""
     ranks: int = 1
