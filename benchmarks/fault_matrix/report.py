@@ -167,6 +167,7 @@ to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is 
 ## Method
 
 The tiny model trains on two pods with ZeRO-3 over Gloo, with a snapshot every 2 steps and an S3 checkpoint every 10.
+Its namespace has restricted Pod Security, a quota that the job fills, and a sidecar that ignores SIGTERM.
 Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into three-pod jobs, two jobs at a time.
 
 - Faults target rank {RANK}, its pod, or the node of one pod. Rank faults are injected at the start of a step's computation.
@@ -177,12 +178,6 @@ Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into thre
   NVML library and a fake trainer.
 - `gpu-access`, `fabric-manager` and `nccl-network` run real PyTorch with CUDA and NCCL calls on
   [simulated GPUs](design/tools-and-tests.md#simulated-gpus).
-
-The [soak tests](soak.md) cover one minute without the API server or S3, and ten minutes without the operator. The agent's
-[component tests](../tests/component/agent) cover hang attribution with NCCL, using a fake GPU and transport.
-
-The speed of this virtual machine varies from day to day. In an earlier run at commit 7b5b8cde, with the same start of pods, the
-restart p95 of `delete-pod` and `evict-pod` was 10.8 and 11.6 s, which missed the target. That of `kill` was 1.55 s.
 
 The results were measured at:
 
