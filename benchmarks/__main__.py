@@ -23,7 +23,9 @@ BENCHMARKS = {
     "recovery": Benchmark("recovery", "Recovery, startup and planner times", uses_cluster=True),
     "run": Benchmark("run_latency", "The time from `run` to the first line of output", uses_cluster=True),
     "failures": Benchmark("fault_matrix.__main__", "Each class of fault; takes hours and resumes", uses_cluster=True),
-    "endurance": Benchmark("endurance", "An unmodified script through an hour of mixed faults", uses_cluster=True),
+    "endurance": Benchmark(
+        "endurance.__main__", "A script through an hour of faults, or ARGS=bad-state", uses_cluster=True
+    ),
     "comparison": Benchmark(
         "comparison.__main__", "Recoveries and saves of 1 GB, compared with other launchers", uses_cluster=True
     ),

@@ -1,30 +1,22 @@
 """A Chromium browser for the dashboard tests. Run them with `make test SUITE=pods`."""
 
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect
 
+from tests.support.browsers import launch_browser
 from tests.support.waiting import GUARD_SECONDS
-from tools.localcluster import packages
 from tools.localcluster.layout import Layout
-
-PACKAGES = {
-    "chromium": "chromium",
-    "fonts-inter": "/usr/share/doc/fonts-inter",
-    "fonts-noto-cjk": "/usr/share/doc/fonts-noto-cjk",
-}
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    packages.ensure(Layout.from_environment(), PACKAGES)
     expect.set_options(timeout=1000 * GUARD_SECONDS)
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-proxy-server"])
+    with launch_browser() as browser:
+        yield browser
 
 
 @pytest.fixture

@@ -1,11 +1,7 @@
 """Watches a real job on the local cluster through a hang, its recovery and an operator restart."""
 
 import json
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -14,6 +10,7 @@ from playwright.sync_api import Page, expect
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.records import read_history
 from tests.e2e import conftest as e2e
+from tests.support.browsers import run_dashboard
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 from tests.support.fakes.sample_cluster import MARKUP
@@ -52,19 +49,6 @@ def viewer(operator: e2e.Operator, kubectl: Command, tmp_path: Path) -> Iterator
         yield tmp_path / "kubeconfig"
     finally:
         kubectl("delete", "namespace", NAMESPACE, OTHER_NAMESPACE)
-
-
-@contextmanager
-def run_dashboard(config: Path, *arguments: str) -> Iterator[str]:
-    """Run `kubectl deepseek dashboard` and yield the link that it prints."""
-    command = [sys.executable, "-m", "ciuic_cli", "dashboard", "--no-browser", *arguments]
-    environment = os.environ | {"KUBECONFIG": str(config)}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
-        try:
-            assert process.stdout is not None
-            yield process.stdout.readline().split()[-1]
-        finally:
-            process.terminate()
 
 
 def test_hang_is_found_within_two_clicks(

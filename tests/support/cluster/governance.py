@@ -41,9 +41,9 @@ class GovernedNamespace:
     def user(self) -> Command:
         return bind_command(binary("kubectl"), self.kubeconfig)
 
-    def set_quota(self, pods: int) -> None:
+    def set_quota(self, pods: int, pod_gibibytes: int = POD_GIBIBYTES) -> None:
         """Allow this many pods, and wait until the API server enforces that."""
-        self.apply(_build_quota(pods))
+        self.apply(_build_quota(pods, pod_gibibytes))
         is_enforced = f"--for=jsonpath={{.status.hard.pods}}={pods}"
         self.admin("wait", "resourcequota/team", "-n", self.name, is_enforced, "--timeout=600s")
 
@@ -90,8 +90,8 @@ def _build_object(kind: str, name: str, spec: dict[str, Any]) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
-def _build_quota(pods: int) -> dict[str, Any]:
-    hard = {"pods": pods, "limits.cpu": pods * POD_CPUS, "limits.memory": f"{pods * POD_GIBIBYTES}Gi"}
+def _build_quota(pods: int, pod_gibibytes: int) -> dict[str, Any]:
+    hard = {"pods": pods, "limits.cpu": pods * POD_CPUS, "limits.memory": f"{pods * pod_gibibytes}Gi"}
     return _build_object("ResourceQuota", "team", {"hard": hard})
 
 
