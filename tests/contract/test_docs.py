@@ -1,5 +1,6 @@
 """Checks the commands, links and YAML samples in the documentation."""
 
+import ast
 import re
 from itertools import groupby
 from operator import itemgetter
@@ -43,6 +44,23 @@ def test_relative_links_resolve(page: str) -> None:
         target = (ROOT / page).parent / path if path else ROOT / page
         assert target.exists(), link
         assert not anchor or anchor in anchors(target.read_text()), link
+
+
+def list_functions(file: Path) -> set[str]:
+    """Return the names of a module's functions, and those of its methods as `Class.method`."""
+    names = set()
+    for node in ast.parse(file.read_text()).body:
+        if isinstance(node, ast.ClassDef):
+            names |= {f"{node.name}.{child.name}" for child in node.body if hasattr(child, "name")}
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            names.add(node.name)
+    return names
+
+
+def test_tour_of_the_code_links_to_functions_that_exist() -> None:
+    links = re.findall(r"\[`([\w.]+)`\]\(\.\./\.\./(\S+?\.py)\)", TEXTS["docs/design/index.md"])
+    assert len(links) > 30
+    assert [name for name, path in links if name not in list_functions(ROOT / path)] == []
 
 
 def parse_outline(page: str) -> list[str]:
