@@ -23,7 +23,7 @@ parser.add_argument("--unloadable-step", type=int, help="the step whose save can
 options = parser.parse_args()
 
 
-class Mistakes(TrainerCallback):
+class Mistakes(TrainerCallback):  # type: ignore[misc]
     """Makes the mistakes that the options ask for."""
 
     step = 0
