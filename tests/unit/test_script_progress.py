@@ -64,7 +64,7 @@ def test_script_without_step_reports_is_not_stalled(record: Path) -> None:
         (rank,) = read_rank_states({0: running}, {0: ProgressReader(record)}, time.monotonic() + 60.0)
         return rank.phase, rank.stalled_seconds > 59.0, rank.no_output_seconds > 59.0
 
-    running: Any = SimpleNamespace(exit_code=None, last_output_at=time.monotonic())
+    running: Any = SimpleNamespace(rank=0, exit_code=None, last_output_at=time.monotonic())
     with progress.phase("checkpoint"):
         assert read_state() == ("checkpoint", True, False)
     assert read_state() == ("script", False, True)
