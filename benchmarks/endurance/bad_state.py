@@ -33,11 +33,6 @@ def crash_after_unloadable_save(job: TrainingJob) -> str:
     """Kill a rank while the newest checkpoint cannot be loaded, and describe what the job does by itself."""
     job.wait_committed(UNLOADABLE_STEP)
     job.reach(0, 1, "SIGKILL")
-
-    def has_trained_again(status: dict[str, Any]) -> bool:
-        return any("recoveredSeconds" in failure for failure in status.get("failureHistory", ()))
-
-    job.wait("training continues", has_trained_again, training.RECOVERY_SECONDS)
     status = training.wait_for_resume(job, 1)
     reasons = ", ".join(f"`{failure['reason']}`" for failure in status["failureHistory"])
     return f"Restarts: {reasons}. Pinned steps: {list_pinned_steps(job)}. The job {describe_resume(status)}."
@@ -51,7 +46,8 @@ def correct_diverging_batch(job: TrainingJob) -> str:
     pinned_steps = list_pinned_steps(job)
     job.patch({"command": build_command()})
     jobs.wait_until("the job is retried", lambda: job.status()["attempt"] > failed["attempt"], job.describe)
-    status = training.wait_for_resume(job, 1)
+    training.wait_for_step(job, DIVERGING_STEP + SAVE_STEPS // 2)
+    status = job.status()
     return (
         f"The job failed with `{failed['reason']}` at step {training.get_step(failed)}. Pinned steps: {pinned_steps}. "
         f"With a corrected command, it {describe_resume(status)}."

@@ -247,7 +247,7 @@ def measure() -> str:
         *render_results(status, observations),
         training.describe_weights(weights, expected_weights),
         "",
-        "A recovery lasts from the start of the fault's injection until the status shows the outcome of the resume.",
+        "A recovery lasts from the start of the fault's injection until the status shows the next step.",
         "",
         *render_recoveries(observations),
         "",

@@ -121,12 +121,13 @@ def wait_for_step(job: TrainingJob, step: int) -> None:
 
 
 def wait_for_resume(job: TrainingJob, restarts: int) -> dict[str, Any]:
-    """Wait until the job has restarted this often in total and its resume has an outcome, and return the status."""
+    """Wait until the job has restarted this often in total and has completed a step again, and return the status."""
 
     def has_resumed(status: dict[str, Any]) -> bool:
         resume = status.get("resume", {})
         has_outcome = resume.get("attempt") == status["attempt"] and resume["outcome"] != "Pending"
-        return bool(status["restarts"]["total"] >= restarts and status["state"] == "Running" and has_outcome)
+        has_stepped = has_outcome and "recoveredSeconds" in status["failureHistory"][-1]
+        return bool(status["restarts"]["total"] >= restarts and has_stepped)
 
     return job.wait(f"the resume after {restarts} restarts", has_resumed, RECOVERY_SECONDS)
 
