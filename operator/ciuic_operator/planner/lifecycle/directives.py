@@ -114,7 +114,7 @@ def _build_slot_directives(world: World, common: Directive) -> dict[int, Directi
     if 0 in by_slot:
         by_slot[0] = replace(by_slot[0], claim=_should_claim_run(world), failed_pods=_list_failed_pods(world))
     if common.save is not None and (status.capacity_wait is not None or find_replicated_snapshot(world) is not None):
-        for slot in list_replica_uploaders(world, common.save):
+        for slot in by_slot.keys() & list_replica_uploaders(world, common.save):
             # The pod that uploads the shards of slot 0 commits the checkpoint, for which it must claim the run.
             by_slot[slot] = replace(by_slot[slot], save_replicas=True, claim=by_slot[slot].claim or slot == 1)
     return by_slot

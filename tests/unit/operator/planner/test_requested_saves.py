@@ -9,10 +9,10 @@ import pytest
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.saves import SaveOutcome
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentFailure, Directive, Finding, Metrics, SaveReport, StopSave, UploadState
+from ciuic_api.wire.messages import AgentFailure, Directive, Finding, Metrics, Report, SaveReport, StopSave, UploadState
 from ciuic_operator import planner
 from ciuic_operator.planner.stop import STOP_TIMEOUT_SECONDS
-from tests.support.builders import NOW, PODS, job, status, training_report, world
+from tests.support.builders import NOW, PODS, exited_report, job, quiesced_report, status, training_report, world
 
 Fields = dict[str, Any]
 SCRIPT: Fields = {"command": ["python", "train.py"], "checkpoint": {"directory": "/out", "path": "s3://bucket/runs"}}
@@ -116,3 +116,22 @@ def test_the_cost_of_a_save_is_remembered_until_the_next_one() -> None:
     run.reconcile(saves=accept(has_automatic_saves=True, interval_seconds=99, cost_seconds=1.5, training_seconds=100))
     for restarted in (accept(has_automatic_saves=True), accept(has_automatic_saves=True, interval_seconds=75)):
         assert run.reconcile(saves=restarted).save_cost_seconds == 1.5
+
+
+def test_pod_that_holds_a_requested_replica_may_reconnect_before_the_first_pod() -> None:
+    snapshots: Fields = {"local_checkpoints": (CheckpointId(20, 1),), "replica_checkpoints": (CheckpointId(20, 1),)}
+    current = status()
+
+    def reconcile(reports: dict[int, Report], **fields: Any) -> dict[str, Directive]:
+        nonlocal current
+        plan = planner.plan(world(replace(job(current), save_request="now"), PODS, reports, **fields))
+        current = plan.status
+        return dict(plan.directives)
+
+    reconcile({slot: training_report(slot, step=20, metrics=Metrics(step=20), **snapshots) for slot in (0, 1)})
+    reconcile({slot: exited_report(slot, 1, step=21, **snapshots) for slot in (0, 1)})
+    reconcile({slot: quiesced_report(slot, 2, **snapshots) for slot in (0, 1)})
+    assert (current.attempt, current.ranks_started) == (2, True)
+
+    # A new operator does not know the rendezvous address yet, so the ranks of the second pod cannot start.
+    assert reconcile({1: quiesced_report(1, 2, **snapshots)}, server_uptime_seconds=1) == {}
