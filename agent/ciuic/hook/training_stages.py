@@ -218,7 +218,10 @@ def describe_load_error(error: BaseException, loaders: Collection[str]) -> str:
     functions = {frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)}
     if isinstance(error, (KeyboardInterrupt, SystemExit)) or (loaders and functions.isdisjoint(loaders)):
         return ""
-    lines = [" ".join(f"{type(error).__name__}: {error}".split())[:SUMMARY_CHARACTERS]]
+    summary = " ".join(f"{type(error).__name__}: {error}".split())
+    if len(summary) > SUMMARY_CHARACTERS:
+        summary = f"{summary[: SUMMARY_CHARACTERS - 3]}..."
+    lines = [summary]
     cause: BaseException | None = error
     while cause is not None and len(lines) <= MAX_CAUSES:
         # Ray and PyTorch put the traceback of another process into the message, so the real error is at its end.
