@@ -138,7 +138,7 @@ class Observer:
         self._list_lock = asyncio.Lock()
         self._started_lists = 0
         self._listed_uids: tuple[int, frozenset[str]] = 0, frozenset()
-        """The number of the last successful list of all self.jobs, and its result."""
+        """The number of the last successful list of all jobs, and its result."""
         self._warning_cache: dict[str, _WarningLookup] = {}
 
     async def observe(self, uid: str) -> Observation | None:

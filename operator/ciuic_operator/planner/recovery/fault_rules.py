@@ -166,9 +166,9 @@ def apply_fatal_log_rules(world: World) -> Plan | None:
 
     Matches are ignored while a pod is lost or evicted, because its peers may then log misleading errors.
     """
-    for finding in find_matches(world):
-        if finding.rule.action is LogAction.FAIL and not _has_another_cause(world):
-            return _apply_action(world, finding)
+    fatal = [finding for finding in find_matches(world) if finding.rule.action is LogAction.FAIL]
+    if fatal and not _has_another_cause(world):
+        return _apply_action(world, fatal[0])
     return None
 
 
@@ -179,9 +179,9 @@ def _has_another_cause(world: World) -> bool:
 
 def apply_log_rules(world: World) -> Plan | None:
     """Apply the first triggered log rule that restarts or fails the job. Matched lines take precedence over missing ones."""
-    for finding in find_matches(world):
-        if requires_action(world.job, finding) and not _has_another_cause(world):
-            return _apply_action(world, finding)
+    matches = [finding for finding in find_matches(world) if requires_action(world.job, finding)]
+    if matches and not _has_another_cause(world):
+        return _apply_action(world, matches[0])
     for finding in find_missing_lines(world):
         if requires_action(world.job, finding):
             return _apply_action(world, finding)
