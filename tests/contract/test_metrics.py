@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from ciuic_api.gpu_readings import READINGS
 from ciuic_api.status.goodput import STAGES, Stages
 from ciuic_api.status.job import Failure, JobStatus, RestartCounts, SlowRank, State, StoreUsage
 from ciuic_api.verdicts import Verdict
@@ -24,7 +25,7 @@ FAILED = Failure(at="", reason="RankKilled", fingerprint="k", counts_toward_limi
 
 def make_agents(_job_uid: str) -> dict[str, Agent]:
     gpus = (
-        GpuUsage(busy_percent=90, used_bytes=3, total_bytes=8, temperature_celsius=91, throttle=Throttle.THERMAL),
+        GpuUsage(**{reading.field: 90 for reading in READINGS}, throttle=Throttle.THERMAL),
         GpuUsage(busy_percent=50, power_watts=300),
         GpuUsage(),
     )
