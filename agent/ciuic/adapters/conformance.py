@@ -58,8 +58,12 @@ def check_adapter(name: str, command: Sequence[str], *, trains: bool = True) -> 
         expected, _ = _run(name, command, root / "disabled", is_disabled=True)
         _, killed = _run(name, command, root / "killed", kills=True)
         save = killed.save
-        if save is None or not Path(save.path).exists():
-            raise ConformanceError("no save of an existing path was reported; use checkpoints.saving, and save twice")
+        if save is None:
+            raise ConformanceError("no save was reported; use checkpoints.saving, and save twice")
+        _require(
+            Path(save.path).exists(),
+            f"the reported save {save.path} is missing; check the path, and begin each save before the last one is deleted",
+        )
         _require(save.observed_step, "no step was reported before the save; call heartbeats.complete_batch")
         step = save.step or 0
         stages = tuple(replace(stage, checkpoint=save.path, step=step) for stage in killed.stages[-1:])

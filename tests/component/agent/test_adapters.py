@@ -57,6 +57,11 @@ def test_example_conforms(tmp_path: Path) -> None:
         ("restored or resume", "resume", "no load of"),
         ("begin_training(trainer, trainer.step)", "begin_training(trainer, 0)", "step 10 was saved"),
         ("train_step, save, load", "train_step, load", "no save"),
+        (
+            "    with checkpoints.saving",
+            "    path.with_name('step-10.json').unlink(True)\n    with checkpoints.saving",
+            "is missing",
+        ),
         ("checkpoints.report_load(path)", "checkpoints.report_load(path); trainer.weight = 0", "after a resume"),
         ('["1.0"]', '["0.9"]', "tested with 0.9"),
     ],
