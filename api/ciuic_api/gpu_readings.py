@@ -1,7 +1,7 @@
 """Describes each numeric reading of a GPU once, for the history, the metrics, `status --usage` and the explanation of a straggler.
 
-To add a reading, add a field to `GpuUsage`, fill it in `ciuic_agent/health/nvml.py`, and describe it in `READINGS`. Every layer
-in between passes `GpuUsage` on as a whole. A chart of it in the dashboard or in Grafana is optional, and is added there.
+Every layer between the driver and these uses passes `GpuUsage` on as a whole.
+"Add a GPU reading" in CONTRIBUTING.md lists the steps.
 """
 
 import enum

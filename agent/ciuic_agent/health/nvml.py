@@ -106,7 +106,7 @@ def _read_state(device: Any) -> GpuState:
 def _read_usage(device: Any) -> GpuUsage:
     """Return the readings of one GPU. A reading that the GPU does not support stays None.
 
-    `ciuic_api.gpu_readings` explains how to add one.
+    CONTRIBUTING.md explains how to add one.
     """
     counters: dict[str, Any] = {}
     with suppress(NVMLError):
