@@ -12,7 +12,8 @@ import msgspec
 from ciuic_agent.supervisor import RESTART_EXIT_CODE
 from ciuic_api.names import LABEL_SLOT
 from ciuic_api.status.job import RepairAction
-from ciuic_api.wire.agent_config import CA_BUNDLE_FILE
+from ciuic_api.wire.agent_config import CA_BUNDLE_FILE, STORE_KEYS, STORE_KEYS_ENV
+from ciuic_store.backends.credentials import DATA_SYMLINK
 from tests.support.fakes.agent import read_agent_config, read_ca_bundle
 from tests.support.processes.agents import AgentProcess
 from tests.support.processes.live_job import LiveJob
@@ -82,6 +83,8 @@ class Pods:
             store = msgspec.structs.replace(config.store, directory=str(self.store_volume))
             config = msgspec.structs.replace(config, store=store)
         environment = self._environment | {"CIUIC_TOKEN_PATH": str(self._directory / f"{name}.token")}
+        if any(variable["name"] == STORE_KEYS_ENV for variable in pod["spec"]["containers"][0]["env"]):
+            environment[STORE_KEYS_ENV] = str(self._mount_store_keys(name))
         if self.has_own_addresses:
             environment["CIUIC_POD_IP"] = f"127.0.0.{2 + config.incarnation}"
         self._write_token(name)
@@ -89,6 +92,16 @@ class Pods:
             config, self._directory / name, environment, working_directory=self.working_directory
         )
         self.agents[name].start()
+
+    def _mount_store_keys(self, name: str) -> Path:
+        """Write the keys in the environment as the kubelet writes the volume of a Secret, and return its directory."""
+        volume = self._directory / f"{name}.keys"
+        shutil.rmtree(volume, ignore_errors=True)
+        (volume / "..1").mkdir(parents=True)
+        for key in self._environment.keys() & STORE_KEYS:
+            (volume / "..1" / key).write_text(self._environment[key])
+        (volume / DATA_SYMLINK).symlink_to("..1")
+        return volume
 
     async def run(self) -> None:
         """Until canceled, start each new pod on a node with the pod's name, and terminate deleted pods gracefully."""
