@@ -16,7 +16,6 @@ def test_interfaces_are_compatible_with_themselves() -> None:
     assert list(baseline.find_breaking_changes(baseline.abbreviate_rules(current), current)) == []
 
 
-@pytest.mark.skipif(not baseline.BASELINE_FILE.exists(), reason="no release has recorded a baseline yet")
 def test_changes_since_the_baseline_are_additive() -> None:
     _, recorded = baseline.read_baseline()
     assert list(baseline.find_breaking_changes(recorded, baseline.describe_interfaces())) == []

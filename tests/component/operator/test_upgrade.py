@@ -28,7 +28,7 @@ from tests.support.processes.live_job import LiveJob
 from tests.support.processes.operator_process import grant, operator_process
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
-from tools.baseline import BASELINE_FILE, read_baseline
+from tools.baseline import read_baseline
 
 pytestmark = pytest.mark.suite("components")
 
@@ -79,10 +79,7 @@ def copy_working_tree(directory: Path) -> Release:
 
 
 def check_out_baseline(directory: Path) -> Release:
-    commit = os.environ.get("BASELINE_COMMIT")
-    if not commit and not BASELINE_FILE.exists():
-        return copy_working_tree(directory)
-    commit = commit or read_baseline()[0]
+    commit = os.environ.get("BASELINE_COMMIT") or read_baseline()[0]
     archive = subprocess.run(["git", "archive", commit, *SOURCES, "tools"], cwd=ROOT, capture_output=True)
     assert archive.returncode == 0, f"the baseline commit {commit} is not in this clone; run `git fetch --unshallow`"
     directory.mkdir()
