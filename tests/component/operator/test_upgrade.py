@@ -2,7 +2,7 @@
 
 The target of the upgrade is the working tree plus new fields in the spec, the status and both wire messages, as a next
 release would have. Both operators run with the permissions of the working tree. The upgrade starts from
-BASELINE_COMMIT, or else from the recorded baseline, or else from the working tree itself.
+BASELINE_COMMIT, or else from the recorded baseline.
 """
 
 import ast
