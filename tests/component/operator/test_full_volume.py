@@ -32,13 +32,13 @@ while True:
 
 @pytest.fixture
 def volume(tmp_path: Path) -> Iterator[Path]:
-    """Return a file system with space for four and a half checkpoints.
+    """Return a file system with space for five and a half checkpoints.
 
-    The job keeps two and uploads a third. Its resumes are not verified, so it also pins the first one.
+    The job keeps two and uploads a third. Its resumes are not verified, so it also pins two.
     """
     path = tmp_path / "volume"
     path.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4608k", "tmpfs", path], check=False).returncode:
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=5632k", "tmpfs", path], check=False).returncode:
         pytest.skip("mounting a small file system needs root")
     yield path
     subprocess.run(["umount", "--lazy", path], check=True)
@@ -70,7 +70,7 @@ async def test_restarts_do_not_fill_the_volume_and_a_full_one_is_no_crash_loop(
         for step in range(1, 8):
             if step == 5:
                 await eventually("retention", lambda: len(list(volume.rglob("rank-00000"))) == 3)
-                (volume / "other data").write_bytes(bytes(2**20))
+                (volume / "other data").write_bytes(bytes(2 * 2**20))
             (tmp_path / f"save-{step}").touch()
             await wait_for("lastCommitted" if step < 5 else "lastCheckpoint", step)
             (tmp_path / f"crash-{step}").touch()
@@ -78,8 +78,8 @@ async def test_restarts_do_not_fill_the_volume_and_a_full_one_is_no_crash_loop(
         await wait_for("lastCommitted", 4)
         (volume / "other data").unlink()
         await wait_for("lastCommitted", 7)
-        await eventually("the usage", lambda: job.status()["checkpoints"].get("stored", {}).get("count") == 3)
-        assert 3 * 2**20 < job.status()["checkpoints"]["stored"]["sizeBytes"] < 4 * 2**20
+        await eventually("the usage", lambda: job.status()["checkpoints"].get("stored", {}).get("count") == 4)
+        assert 4 * 2**20 < job.status()["checkpoints"]["stored"]["sizeBytes"] < 5 * 2**20
     finally:
         kubelet.cancel()
         pods.stop()
