@@ -104,8 +104,9 @@ class PeerMonitor:
 
     async def stop(self) -> None:
         self.set_peers(())
-        if self._session is not None:
-            await self._session.close()
+        session, self._session = self._session, None  # A directive that arrives from now on starts no heartbeats.
+        if session is not None:
+            await session.close()
         await self._shards.stop(STOP_SECONDS)
         await self._heartbeats.stop(STOP_SECONDS)
 

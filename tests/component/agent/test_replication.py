@@ -150,6 +150,14 @@ async def start_peers(tmp_path: Path) -> tuple[list[Launcher], Replicator, PeerM
     return launchers, holder, server
 
 
+async def test_directive_after_shutdown_starts_no_heartbeats(tmp_path: Path) -> None:
+    """Heartbeats over the closed session would end the log of a successful job with a traceback."""
+    _, _, server = await start_peers(tmp_path)
+    await server.stop()
+    server.set_peers([Peer(slot=1, incarnation=1, listener=server.listener)])
+    assert server.get_heartbeats() == ()
+
+
 async def test_complete_replica_is_retained_until_the_next_is_complete(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
