@@ -11,7 +11,8 @@ Lifecycle
 
 Invariants
 ----------
-- Only a match of the training state is Verified. A step number or a read shows no more than Loaded.
+- For a script, only a match of the training state is Verified. A step number or a read shows no more than Loaded. The
+  built-in trainer loads its own checksummed shards, so its first step after them is enough.
 - Mismatch and Failed need positive evidence too. Anything else is Unverified, which never stops a job.
 - A conclusion from something that was not seen, such as a read, needs fresh reports from all pods.
 - A resume has a remedy only if the user should act. The warning and its alert follow from that.
