@@ -36,6 +36,7 @@ from ciuic_api.wire.preflight import (
     ProbeTarget,
     Severity,
     apply_mode,
+    make_warning,
 )
 
 logger = logging.getLogger(__name__)
@@ -65,11 +66,20 @@ CHECKS: tuple[Callable[[AgentConfig, Mapping[str, str]], Preflight], ...] = (
 )
 
 
-def describe_failed_check(error: Exception) -> Preflight:
-    """Return the result of a check that raised an exception."""
+def describe_failed_check(config: AgentConfig, error: Exception) -> Preflight:
+    """Return the result of a check that raised an exception.
+
+    An exception is no evidence against the pod. It holds back the ranks only if the job has network settings, which the
+    checks turn into the ranks' variables.
+    """
     message = f"a preflight check could not run: {error!r}"
-    remedy = "set preflight.mode: Warn to start without it"
-    return Preflight(findings=(PreflightProblem(code="CheckFailed", message=message, remedy=remedy),))
+    has_network_settings = config.interface is not None or config.rdma
+    if has_network_settings:
+        remedy = "set preflight.mode: Warn to start without it"
+        finding = PreflightProblem(code="CheckFailed", message=message, remedy=remedy)
+    else:
+        finding = make_warning("CheckFailed", message, "no action is needed, because the ranks start without it")
+    return Preflight(findings=(finding,))
 
 
 def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
@@ -79,7 +89,7 @@ def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
         try:
             results.append(check(config, environ))
         except Exception as error:  # noqa: BLE001 - In mode Warn, ranks need the variables from the other checks.
-            results.append(describe_failed_check(error))
+            results.append(describe_failed_check(config, error))
     return Preflight(
         findings=tuple(finding for result in results for finding in result.findings),
         variables=tuple(variable for result in results for variable in result.variables),
@@ -213,7 +223,7 @@ class PreflightRunner:
     async def _check(self) -> None:
         result = await run_in_thread(self._threads, self._run_checks)
         if isinstance(result, Exception):
-            result = describe_failed_check(result)
+            result = describe_failed_check(self._config, result)
         if self._checked is None or result.findings != self._checked.findings:
             for finding in apply_mode(result.findings, self._mode):
                 level = logging.ERROR if finding.severity is Severity.ERROR else logging.WARNING

@@ -125,3 +125,10 @@ def test_crashed_check_keeps_the_results_of_other_checks(monkeypatch: pytest.Mon
     result = runner.run_checks(config, {})
     assert [finding.code for finding in result.errors] == ["CheckFailed"]
     assert result.variables == network.variables
+
+
+def test_crashed_check_does_not_hold_back_a_job_without_network_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "CHECKS", (lambda *_: 1 / 0,))
+    result = runner.run_checks(agent_config(), {})
+    assert [finding.code for finding in result.findings] == ["CheckFailed"]
+    assert not result.errors
