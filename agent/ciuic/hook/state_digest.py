@@ -200,6 +200,8 @@ def _get_local_part(tensor: Any) -> Any:
     shard = getattr(tensor, "ds_tensor", None)  # ZeRO-3 keeps its partition there.
     if shard is None:
         shard = getattr(tensor, "_local_tensor", tensor)
+    if type(shard).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
+        return None  # Such a subclass may support no operator at all.
     local = shard.detach()
     if type(local) is not torch.Tensor or local.layout != torch.strided or local.device.type in ("meta", "xla"):
         return None

@@ -218,3 +218,19 @@ def test_ordinary_steps_read_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("_get_local_part", "_read_rates"):
         monkeypatch.delattr(state_digest, name)
     loop.train(2)
+
+
+def test_saved_tensor_that_supports_no_operator_is_left_alone() -> None:
+    """Megatron wraps the shards of a distributed checkpoint in such tensors."""
+
+    class Opaque(torch.Tensor):  # type: ignore[name-defined,misc]
+        @classmethod
+        def __torch_dispatch__(cls, *args: object, **kwargs: object) -> None:
+            raise NotImplementedError
+
+    _, digest = Loop().train(3).save()
+    loop = Loop().train(3)
+    state = {"model": loop.model.state_dict(), "shard": torch.Tensor._make_wrapper_subclass(Opaque, (32, 16))}
+    loop.tracker.begin_save(state)
+    loop.tracker.inspect_file(state)
+    assert loop.tracker.describe_save() == digest
