@@ -84,9 +84,9 @@ ENVIRONMENTS = {
 }
 IMPORTS = {
     "torchtitan": "torchtitan.trainer",
-    "megatron": "megatron.training.training",
+    "megatron": "megatron_workarounds, megatron.training.training",
     "megatron.bridge": "bridge_workarounds, megatron.bridge.training.pretrain",
-    "swift.megatron": "swift.megatron.trainers.base",
+    "swift.megatron": "swift_workarounds, swift.megatron.trainers.base",
     "verl": "verl.trainer.ppo.ray_trainer",
 }
 """These frameworks do not train in one process on a CPU, so they are only imported. Other tests of the suite resume them."""

@@ -5,7 +5,6 @@ package mcore-bridge, the model, the data and the argument parser are imitated.
 """
 
 # mypy: ignore-errors
-# ruff: noqa: E402
 
 import dataclasses
 import os
@@ -14,24 +13,15 @@ from argparse import Namespace
 from functools import partial
 from pathlib import Path
 from unittest import mock
-from unittest.mock import MagicMock
 
-import megatron_workarounds  # noqa: F401 - it must come before Megatron
+import swift_workarounds  # noqa: F401 - it must come before Megatron
 
 # isort: split
 import torch
-from megatron.core import mpu, tensor_parallel, utils
-from megatron.core.extensions import transformer_engine
+from megatron.core import mpu, tensor_parallel
 from megatron.core.models.gpt import GPTModel
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
 from megatron.core.transformer import TransformerConfig
-from nvidia_resiliency_ext.checkpointing.async_ckpt import core as async_utils
-
-sys.modules["mcore_bridge"] = sys.modules["mcore_bridge.model"] = MagicMock(unwrap_model=utils.unwrap_model)
-sys.modules["megatron.core.dist_checkpointing.strategies.async_utils"] = async_utils  # Megatron has removed its copy.
-for name in ("TEDotProductAttention", "TEGroupedLinear", "TELayerNormColumnParallelLinear", "TELinear"):
-    vars(transformer_engine).setdefault(name, None)
-
 from swift.megatron.arguments import MegatronArguments
 from swift.megatron.trainers import MegatronTrainer, base
 from swift.megatron.utils import wrap_model
