@@ -34,7 +34,6 @@ def run_in_image(image: str, directory: Path, *command: str, has_gpu: bool) -> s
     variables, mounts = {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}, {directory: "/work", SCRIPTS: "/scripts"}
     if has_gpu:
         variables = simulated_gpus.build_variables(directory, count=1) | {
-            "DS_ACCELERATOR": "cuda",
             "LD_PRELOAD": "/simulator/libsimgpu.so",
             "LD_LIBRARY_PATH": "/simulator",
             "PYTHONPATH": "/site:/opt/ciuic/lib",

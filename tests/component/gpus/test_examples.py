@@ -29,7 +29,7 @@ def test_the_script_trains_on_the_gpu(tmp_path: Path, name: str) -> None:
     environment = {
         **os.environ,
         **simulated_gpus.build_variables(tmp_path / "gpus", count=1),
-        **{"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "DS_ACCELERATOR": "cuda", "STEPS": "2"},
+        **{"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "STEPS": "2"},
         **{"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(1)[0])},
     }
     command = [sys.executable, "train.py", *ARGUMENTS[name]]

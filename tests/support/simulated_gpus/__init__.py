@@ -50,6 +50,7 @@ def build_variables(directory: Path, *, count: int = 2, capability: int = H800) 
         "SIMGPU_COUNT": str(count),
         "SIMGPU_CAPABILITY": str(capability),
         "OMP_NUM_THREADS": "1",
+        "DS_ACCELERATOR": "cuda",  # As the agent does. Tests of CPU ranks leave another value in pytest's environment.
         # Both would generate Triton kernels, whose results cannot be computed.
         "TORCH_DISABLE_NATIVE_JIT": "1",
         "TORCHDYNAMO_DISABLE": "1",
