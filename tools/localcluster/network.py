@@ -10,7 +10,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import time
 from ipaddress import IPv4Network
 from pathlib import Path
 
@@ -18,6 +17,8 @@ from tools.localcluster.layout import BRIDGE, BRIDGE_IP, POD_CIDR, Layout
 from tools.localcluster.output import Failure
 
 ALIAS = "deepseekjob:"
+NEW_BRIDGE = "deepseekjob0"
+"""The bridge has this name until it has its alias. A killed `up` thus never leaves one that seems to belong to others."""
 IPTABLES_COMMANDS = ("iptables", "ip6tables")
 CLUSTER_CHAINS = re.compile(r"^(KUBE-|CNI-)")
 FORWARD_CHAIN = "CNI-DEEPSEEKJOB"  # The prefix makes `down` remove this chain with the others.
@@ -28,17 +29,13 @@ def find_owner() -> Path | None:
     alias = Path(f"/sys/class/net/{BRIDGE}/ifalias")
     if not alias.exists():
         return None
-    deadline = time.monotonic() + 2
-    while True:  # A concurrent `up` may have created the bridge but not yet set its alias.
-        text = alias.read_text().strip() if alias.exists() else ""
-        if text.startswith(ALIAS):
-            return Path(text.removeprefix(ALIAS))
-        if time.monotonic() > deadline:
-            raise Failure(
-                f"The network interface {BRIDGE} already exists and belongs to other software. "
-                f"If it is unused, remove it with `ip link delete {BRIDGE}`."
-            )
-        time.sleep(0.05)
+    text = alias.read_text().strip()
+    if not text.startswith(ALIAS):
+        raise Failure(
+            f"The network interface {BRIDGE} already exists and belongs to other software. "
+            f"If it is unused, remove it with `ip link delete {BRIDGE}`."
+        )
+    return Path(text.removeprefix(ALIAS))
 
 
 def reject_other_cluster(layout: Layout) -> None:
@@ -55,8 +52,10 @@ def ensure_bridge(layout: Layout) -> None:
     """Create or repair the bridge and mark it as owned by this cluster."""
     reject_other_cluster(layout)
     if find_owner() is None:
-        _ip("link", "add", "name", BRIDGE, "type", "bridge")
-        _ip("link", "set", BRIDGE, "alias", f"{ALIAS}{layout.run}")
+        _delete_bridge(NEW_BRIDGE)
+        _ip("link", "add", "name", NEW_BRIDGE, "type", "bridge")
+        _ip("link", "set", NEW_BRIDGE, "alias", f"{ALIAS}{layout.run}")
+        _ip("link", "set", NEW_BRIDGE, "name", BRIDGE)
         reject_other_cluster(layout)
     prefix = POD_CIDR.split("/")[1]
     if f"inet {BRIDGE_IP}/" not in _ip("-4", "addr", "show", "dev", BRIDGE):
@@ -86,8 +85,13 @@ def delete_interfaces() -> None:
         # The interface can disappear concurrently, when its peer's network namespace is deleted.
         if (Path("/sys/class/net") / port.name).exists():
             subprocess.run(["ip", "link", "delete", port.name], capture_output=True)
-    if Path(f"/sys/class/net/{BRIDGE}").exists():
-        _ip("link", "delete", BRIDGE)
+    _delete_bridge(BRIDGE)
+    _delete_bridge(NEW_BRIDGE)
+
+
+def _delete_bridge(name: str) -> None:
+    if Path(f"/sys/class/net/{name}").exists():
+        _ip("link", "delete", name)
 
 
 def build_cleanup_script(saved: str) -> str:
