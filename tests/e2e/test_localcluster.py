@@ -142,10 +142,10 @@ connect() {
 }
 iptables -P FORWARD DROP
 connect 0.5
-"$0" -c 'from localcluster import network; network.allow_pod_traffic(); network.allow_pod_traffic()'
+"$0" -c 'from tools.localcluster import network; network.allow_pod_traffic(); network.allow_pod_traffic()'
 connect 60
 iptables -S FORWARD | grep -c cni0
-"$0" -c 'from localcluster import network; network.remove_chains()'
+"$0" -c 'from tools.localcluster import network; network.remove_chains()'
 iptables -S FORWARD
 """
 
