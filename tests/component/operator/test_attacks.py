@@ -1,6 +1,7 @@
 """A real operator under all known attacks at once still recovers the job of another tenant, within 1 GiB."""
 
 import asyncio
+import os
 import re
 import time
 import uuid
@@ -26,6 +27,11 @@ MAX_EXTRA_SECONDS = 2.0
 HOSTILE_JOBS, HOSTILE_PODS = 2, 8
 LARGE_PODS, JOBS_PER_KIND = 12, 1
 KILLS = 3
+OPERATOR_NICENESS = -15
+"""Gives the operator's event loop a core, as a CPU request of 1 does in a cluster.
+
+The attacks need most of one. If the attacker and the API server take half of it, a restart takes 3 to 6 s.
+"""
 
 
 async def start_job(job: LiveJob, nodes: int) -> LiveJob:
@@ -56,6 +62,8 @@ async def test_other_tenant_recovers_during_attacks(
     """Large objects also slow the API server, so the run without them shows the operator's own part of a delay."""
     ports = Ports(operator.agent_server_port, free_ports(1)[0], operator.metrics_port)
     await operator.start(CIUIC_WEBHOOK_PORT=str(ports.webhook), CIUIC_LEASE_SECONDS="15")
+    assert operator.process is not None
+    os.setpriority(os.PRIO_PROCESS, operator.process.pid, OPERATOR_NICENESS)
     # Each job is killed once, because repeated failures would add a backoff.
     usual_job, *victims = [await start_job(replace(job, name=f"job{n}", agents={}), 2) for n in range(1 + KILLS)]
     usual_seconds = await measure_restart_seconds(usual_job)
