@@ -21,6 +21,8 @@ CONTAINER = {
     "env": [{"name": "OMP_NUM_THREADS", "value": "1"}],
     "volumeMounts": [{"name": "scripts", "mountPath": "/scripts"}],
 }
+STARTUP_SECONDS = 600
+"""Importing Transformers and DeepSpeed in both pods takes most of a minute on idle cores, and five in a busy parallel suite."""
 
 
 def build_watchdog(step_seconds: int = 600) -> dict[str, Any]:
@@ -70,6 +72,17 @@ def wait_until_blocked(job: TrainingJob, point: str, committed_step: int) -> str
     return wait_for_line(job, 1, rf"blocked at {point} with pid (\d+)")
 
 
+def wait_for_first_step(job: TrainingJob, attempt: int) -> None:
+    """Wait until an attempt trains, so that later waits do not include its imports."""
+
+    def has_stepped(status: dict[str, Any]) -> bool:
+        if attempt == 1:
+            return bool(status.get("progress", {}).get("step"))
+        return any(item["attempt"] == attempt - 1 and "recoveredSeconds" in item for item in status["failureHistory"])
+
+    job.wait(f"attempt {attempt} has completed a step", has_stepped, STARTUP_SECONDS)
+
+
 def parse_results(log: str) -> set[str]:
     return set(re.findall(r"rank \d (?:step \d+ samples \[.*?\]|weights \w+)", log))
 
@@ -86,11 +99,14 @@ def read_finished_log(job: TrainingJob) -> str:
 
 
 @pytest.mark.usefixtures("script")
+@pytest.mark.timeout(1800)
 def test_trainer_under_torchrun_resumes_from_s3_after_losing_a_pod(apply: Apply, run_name: str, s3: S3) -> None:
     job = apply(build_job(run_name, "step-6"))
+    wait_for_first_step(job, attempt=1)
     wait_until_blocked(job, "step-6", 4)
     job.delete_pod(0)
 
+    wait_for_first_step(job, attempt=2)
     status = job.wait_state("Complete")
     assert status["launchMode"] == "PerNode" and status["restarts"] == jobs.restarts(disruption=1)
     assert s3.manifests(run_name)[-1][0] == 20
