@@ -68,7 +68,7 @@ def measure() -> str:
         "## An unloadable checkpoint and a diverging batch",
         "",
         training.describe_run("ARGS=bad-state"),
-        f"The same job trains for {STEPS} steps and saves every {SAVE_STEPS}.",
+        f"A job with checkpoints of over 500 MB, in a governed namespace, trains for {STEPS} steps and saves every {SAVE_STEPS}.",
         "",
         "| Event | Result |",
         "| --- | --- |",
