@@ -18,6 +18,8 @@ from tools.localcluster import cgroups
 MAX_BUSY_CORES = 0.5
 """This leaves room for the control plane of an idle local cluster."""
 INTERVAL_SECONDS = 5.0
+SETTLING_INTERVALS = 12
+"""The intervals to wait for an idle host. A cluster that has just started is busy for a while."""
 INIT_PID, KERNEL_THREADS_PID = 1, 2
 
 
@@ -88,11 +90,14 @@ class Monitor:
         )
 
     def require_idle_host(self) -> None:
-        """Watch the host for one interval. Raises BusyHostError if it is busy."""
-        time.sleep(INTERVAL_SECONDS)
-        first, self._last = self._last, self.take_sample()
-        if load := find_load_before(first, self._last):
-            raise BusyHostError(f"The host is busy: {load}. Stop that work and start the benchmark again.")
+        """Wait until the host has been idle for one interval. Raises BusyHostError if it stays busy."""
+        for _ in range(SETTLING_INTERVALS):
+            time.sleep(INTERVAL_SECONDS)
+            first, self._last = self._last, self.take_sample()
+            load = find_load_before(first, self._last)
+            if load is None:
+                return
+        raise BusyHostError(f"The host is busy: {load}. Stop that work and start the benchmark again.")
 
     def update(self) -> None:
         """Judge the time since the last sample, unless it is so short that a brief spike would dominate it."""

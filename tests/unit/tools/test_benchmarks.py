@@ -65,6 +65,21 @@ def test_earlier_work_of_a_finished_process_is_not_load() -> None:
     assert find_load_during(IDLE, replace(IDLE, at=5, foreign_seconds={"shell": 60})) is None
 
 
+def test_benchmark_waits_until_the_host_has_settled(monkeypatch: pytest.MonkeyPatch) -> None:
+    loads = ["the cluster started", None]
+    monkeypatch.setattr(host_load, "INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(host_load, "find_load_before", lambda *_: loads.pop(0))
+    host_load.Monitor().require_idle_host()
+    assert not loads
+
+
+def test_host_that_stays_busy_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_load, "INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(host_load, "find_load_before", lambda *_: "a compiler ran")
+    with pytest.raises(host_load.BusyHostError, match="a compiler ran"):
+        host_load.Monitor().require_idle_host()
+
+
 def test_disturbed_result_is_not_recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(host_load, "INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(host_load, "find_load_before", lambda *_: None)
