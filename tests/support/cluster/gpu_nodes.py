@@ -16,6 +16,8 @@ from tools.localcluster.layout import Layout
 
 NODES = (FIRST_NODE, *OTHER_NODES)
 MOUNT = "/simulator"
+OUTPUT_DIRECTORY = "/tmp/output"
+"""The pods of a governed namespace do not run as root, so they cannot create a directory in `/`."""
 DEVICE_FAULT_FILE, NETWORK_FAULT_FILE = "dev/gpu-fault", "dev/network-fault"
 """Each container has its own /dev, so these end with it, like its access to the real devices."""
 RESOURCE_PATHS = ("/status/capacity/nvidia.com~1gpu", "/status/allocatable/nvidia.com~1gpu")
@@ -86,8 +88,8 @@ def gpu_job(node_fields: dict[str, Any], *, has_free_node: bool, has_node_faults
             "nodes": 2,
             "accelerator": "nvidia",
             "image": node_fields["image"],
-            "command": ["python", f"{MOUNT}/cuda_ddp.py", str(jobs.ENDLESS_STEPS), "/output"],
-            "checkpoint": {"directory": "/output", "everySteps": None, "memory": None},
+            "command": ["python", f"{MOUNT}/cuda_ddp.py", str(jobs.ENDLESS_STEPS), OUTPUT_DIRECTORY],
+            "checkpoint": {"directory": OUTPUT_DIRECTORY, "everySteps": None, "memory": None},
             "training": None,
             "memory": {"shm": "64Mi"},
             "podTemplate": {"spec": pod},
