@@ -155,7 +155,7 @@ All injections are counted. With fewer than 20 injections, the p95 is the slowes
 | detection of a crash, p95 | 3 s, or 15 s if the operator must restart first |
 | detection of a hang, p95 | 35 s, or 95 s without a suspect rank |
 | detection of a lost node, p95 | 20 s |
-| restart, p95 | 10 s, unless the image is unavailable |
+| restart, p95 | 10 s; `image-gone`, `gpu-access` and `fabric-manager` have no restart target |
 | next step after a killed rank, p50 | 3 s from memory, 5 s from S3 |
 | correct attribution | 90% of injections |
 | wrong actions | none |
