@@ -59,6 +59,10 @@ AGENT_RESTARTED = "AgentRestarted"
 """This failure reason means that the container restarted while ranks were running in it."""
 PEER_FAILED_EXIT_CODE = 76
 """The built-in trainer exits with this code when it cannot continue because another rank has failed."""
+CONFIGURATION_EXIT_CODE = 78
+"""The built-in trainer exits with this code when only a change of the job's spec or inputs can help."""
+USAGE_ERROR, MISSING_COMMAND = "UsageError", "CommandNotFound"
+"""The values of `AgentFailure.error_type` for the two errors that are not exceptions."""
 UNKNOWN_SIGNAL_EXIT_CODE = -128
 """A rank has this code if its worker ended without exiting by itself, and a shell has discarded the number of the signal."""
 TERMINATED_EXIT_CODE = 143
@@ -225,6 +229,11 @@ class AgentFailure(Message, frozen=True, kw_only=True):
     """The local RDMA device that it names."""
     source_line: Text = ""
     """The innermost frame of the user's code in the traceback, as `path:line`."""
+    error_type: Name = ""
+    """The class of the exception that has ended the rank, as a traceback prints it, or USAGE_ERROR or MISSING_COMMAND. It never
+    depends on the exception's message, and is empty if it is unknown."""
+    output: Text = ""
+    """The whole error and the lines before it, as the rank has printed them."""
 
 
 class StoreState(enum.StrEnum):
@@ -389,10 +398,11 @@ class UploadState(Message, frozen=True, kw_only=True):
 
 
 class LoadFailure(Message, frozen=True, kw_only=True):
-    """An error of the code that loads a checkpoint. It is not one of a device, the network, the memory or the store."""
+    """An exception inside the load of the restored checkpoint. Its type means no I/O, network, device or memory trouble."""
 
     error: Sentence
-    fingerprint: Name
+    is_injected: bool
+    """Whether an adapter has made the script load the checkpoint. Otherwise the load is the script's own."""
 
 
 class ResumeEvidence(Message, frozen=True, kw_only=True):
