@@ -128,8 +128,8 @@ def _render_metadata() -> str:
         (
             LABEL_WATCHDOG,
             "label",
-            '`"true"` enables automatic restarts, as `spec.watchdog` does. `"false"` disables them and cannot be combined'
-            " with `spec.watchdog`. If neither is set, restarts are disabled.",
+            '`"true"` enables the watchdog, as `spec.watchdog` does. `"false"` disables it and cannot be combined'
+            " with `spec.watchdog`. Without the watchdog, a job restarts only after crashes and lost pods.",
         ),
         (
             ANNOTATION_CHECKPOINT_PATH,

@@ -19,7 +19,7 @@ import functools
 from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
-from .names import LABEL_JOB, LABEL_WATCHDOG
+from .names import LABEL_JOB
 
 
 class Text(NamedTuple):
@@ -471,32 +471,24 @@ class Reason(enum.StrEnum):
         Severity.WARNING,
         Text("A pod's in-memory copy of a checkpoint was corrupt.", "Pod 内存中的检查点副本已损坏。"),
         effect=Text(
-            "The job restores the checkpoint from a peer or the store, or else an older one."
-            " This does not count toward the restart limit.",
-            "任务从对等 Pod 或存储恢复该检查点，否则恢复较早的检查点。此次重启不计入重启上限。",
+            "The job restores the checkpoint from a peer or the store, or else an older one.",
+            "任务从对等 Pod 或存储恢复该检查点，否则恢复较早的检查点。",
         ),
         remedy=Text(
             "If this happens again on the same node, check its memory.", "如果同一节点再次出现此问题，请检查其内存。"
-        ),
-    )
-    AUTOMATIC_SAVE_UNUSABLE = Entry(
-        "AutomaticSaveUnusable",
-        Severity.WARNING,
-        Text("An automatic save is damaged, or the script did not load it.", "自动保存已损坏，或脚本未加载它。"),
-        effect=Text("The job falls back to the previous checkpoint.", "任务回退到上一个检查点。"),
-        remedy=Text(
-            "If this happens again, set checkpoint.automaticSaves.mode to Never.",
-            "如果再次发生，请将 checkpoint.automaticSaves.mode 设为 Never。",
         ),
     )
     LOAD_FAILED = Entry(
         "LoadFailed",
         Severity.WARNING,
         Text(
-            "The restored checkpoint could not be loaded, or the run crashed twice before its first step.",
-            "无法加载已恢复的检查点，或训练在完成第一步之前两次崩溃。",
+            "The script raised an exception while it loaded the restored checkpoint.",
+            "脚本在加载已恢复的检查点时抛出异常。",
         ),
-        effect=Text("After one retry, the job tries the older checkpoints.", "重试一次后，任务会尝试更早的检查点。"),
+        effect=Text(
+            "After one retry, the job pins it and tries the previous one.",
+            "重试一次后，任务会固定保留该检查点并尝试上一个。",
+        ),
         remedy=Text(
             "Check that the script saves all that is loaded. After a correction, `kubectl deepseek restart --from-step`"
             " returns to the checkpoint.",
@@ -526,13 +518,15 @@ class Reason(enum.StrEnum):
     RESTART_REQUESTED = Entry(
         "RestartRequested", Severity.WARNING, Text("A user requested a restart.", "用户请求重启。")
     )
-    WARM_RESTART_FAILED = Entry(
-        "WarmRestartFailed",
+    BACK_OFF = Entry(
+        "BackOff",
         Severity.WARNING,
-        Text(
-            "A warm restart failed or did not resume, so it is repeated cold. This does not count toward the restart limit.",
-            "热重启失败或未能续训，将以冷重启重试，不计入重启上限。",
+        Text("The job has failed again without a newer checkpoint.", "任务再次失败，且期间没有更新的检查点。"),
+        effect=Text("It starts again at the time in its message.", "任务将在消息所示的时间再次启动。"),
+        remedy=Text(
+            "To start it now, run `kubectl deepseek restart`.", "如需立即启动，请运行 `kubectl deepseek restart`。"
         ),
+        command=_FAILED_LOG,
     )
     POD_DELETED = Entry("PodDeleted", Severity.WARNING, Text("A rank pod was deleted.", "训练 Pod 被删除。"))
     POD_EVICTED = Entry(
@@ -603,7 +597,10 @@ class Reason(enum.StrEnum):
     CRASH_LOOP = Entry(
         "CrashLoop",
         Severity.CRITICAL,
-        Text("The same exception or deadlock recurred at the same step.", "同一异常或死锁在同一步再次出现。"),
+        Text(
+            "A job that has never trained has twice had an error that restarts do not cure, such as a NameError.",
+            "任务从未完成训练步骤，且两次出现重启无法解决的错误（如 NameError）。",
+        ),
         remedy=_FIX_AND_RETRY,
         command=_FAILED_LOG,
     )
@@ -613,16 +610,6 @@ class Reason(enum.StrEnum):
         Text("The job needed more restarts than watchdog.restarts allows.", "重启次数超过 watchdog.restarts 的上限。"),
         remedy=_FIX_AND_RETRY,
         command=_FAILED_LOG,
-    )
-    WATCHDOG_OFF = Entry(
-        "WatchdogOff",
-        Severity.CRITICAL,
-        Text("The job is not restarted because the watchdog is disabled.", "未启用 watchdog，任务不会自动重启。"),
-        remedy=Text(
-            f'To retry the job with automatic restarts, add the label {LABEL_WATCHDOG}: "true".',
-            f'如需重试并启用自动重启，请添加标签 {LABEL_WATCHDOG}: "true"。',
-        ),
-        command=_APPLY,
     )
     WORLD_SIZE_MISMATCH = Entry(
         "WorldSizeMismatch",
@@ -956,10 +943,10 @@ class Reason(enum.StrEnum):
     RESUME_ABANDONED = Entry(
         "ResumeAbandoned",
         Severity.WARNING,
-        Text("The script could not start from any of its checkpoints.", "脚本无法从任何检查点启动。"),
+        Text("The script could not load its latest checkpoints.", "脚本无法加载其最近的检查点。"),
         effect=Text(
-            "The checkpoints are kept. This start and all later ones are left to the script.",
-            "检查点会保留。本次及以后的启动均由脚本自行决定是否续训。",
+            "They are kept, and the script starts as it would by itself. Its later checkpoints are resumed as usual.",
+            "这些检查点会保留，脚本按自身逻辑启动。之后保存的检查点仍会照常续训。",
         ),
         remedy=Text(
             "Make each save contain all that is loaded. Release the checkpoints with `kubectl deepseek checkpoints"
@@ -1268,7 +1255,7 @@ class Reason(enum.StrEnum):
 WARNINGS = {reason: reason.entry.alert for reason in Reason if reason.entry.alert is not None}
 """The reasons that can appear in `status.warnings`, each with its alert behavior."""
 
-HARDWARE_REASONS = frozenset({Reason.GPU_FAULT})
+HARDWARE_REASONS = frozenset({Reason.GPU_FAULT, Reason.NODE_LOST, Reason.POD_LOST, Reason.NETWORK_PARTITION})
 """Restarts with these reasons are counted as hardware restarts."""
 
 

@@ -1,8 +1,8 @@
 """The part of the problem catalog that says what an error means: its cause, its scope and its remedy.
 
 A `Reason` says what has happened to a job. A signature explains the evidence behind it, which can be log text, an exit code, an
-XID or the result of the GPU probe. Agents send only the name, and the operator ignores names that it does not know. The scope
-decides how the planner recovers; see `planner/recovery/escalation.py`.
+XID or the result of the GPU probe. Agents send only the name, and the operator ignores names that it does not know. The scopes
+Container and Node identify broken hardware, which a job repairs or leaves. All other signatures only explain and locate an error.
 
 To add a signature, define it in this module and run `make gen`. The first one that matches a text wins, so specific errors come
 before the general ones that wrap them. The built-in log rules and the table in docs/troubleshooting.md are derived from here.
@@ -700,22 +700,6 @@ SIGNATURES = tuple(value for value in list(globals().values()) if isinstance(val
 """All signatures that are defined above, in order."""
 _BY_NAME = {signature.name: signature for signature in SIGNATURES}
 _BY_XID = {xid: signature for signature in SIGNATURES for xid in signature.xids}
-CODE_SIGNATURES = (
-    PACKAGE_MISSING,
-    SCRIPT_MISSING,
-    FILE_ONLY_IN_FIRST_POD,
-    COMMAND_NOT_FOUND,
-    SYNTAX_ERROR,
-    BREAKPOINT_REACHED,
-    PROGRAM_ERROR,
-)
-_ENVIRONMENT = re.compile(
-    r"MemoryError|[Oo]ut of memory|allocate memory|bad_alloc|\b(CUDA|HIP|NPU|NCCL|HCCL|CUBLAS|cuDNN)|\b[Gg]loo\b|AcceleratorError"
-    r"|Dist\w*Error|Connection|BrokenPipe|Timeout|Disconnected|IncompleteRead|(HTTP\w*|Client|URL|SSL|Protocol)Error"
-    r"|\bOSError|\[Errno (?!(2|20|21)\])|\(os error (?!2\))|failed writing file|unexpected pos|DataLoader worker \(pid"
-    r"|Actor\w+Error|WorkerCrashedError|ObjectLostError"
-)
-"""Matches errors of the environment that have no signature. A missing file is the fault of the code or the checkpoint."""
 
 
 def find_signature(name: str | None) -> Signature | None:
@@ -732,9 +716,3 @@ def match_signature(text: str) -> Signature | None:
     """Return the first signature whose pattern occurs in the text of an error, or None."""
     matches = (entry for entry in SIGNATURES if entry.pattern and re.search(entry.pattern, text, re.MULTILINE))
     return next(matches, None)
-
-
-def is_environmental(text: str, signature: Signature | None = None) -> bool:
-    """Return whether an error is one of a connection, a timeout, I/O, memory, a device or a store, and not of the code."""
-    signature = signature or match_signature(text)
-    return (signature is not None and signature not in CODE_SIGNATURES) or bool(_ENVIRONMENT.search(text))

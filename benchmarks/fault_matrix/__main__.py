@@ -40,7 +40,7 @@ from benchmarks.recovery import CACHE, kubectl
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.goodput import STAGES
-from ciuic_operator.planner.recovery.failure_policy import ROLLBACKS_ALLOWED
+from ciuic_operator.planner.recovery.failure_history import ROLLBACKS_ALLOWED
 from tests.support import ROOT, host_load
 from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
 from tests.support.cluster import jobs, training_nodes

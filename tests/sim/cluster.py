@@ -169,6 +169,12 @@ class Cluster:
     poisoned: set[int] = field(default_factory=set)
     """Steps whose samples make the loss diverge unless they are skipped."""
     bug: Bug | None = None
+    unloadable: set[CheckpointId] = field(default_factory=set)
+    """Checkpoints whose load raises an exception in the script."""
+    is_fork_broken: bool = False
+    """Whether a script crashes after each warm restart."""
+    makes_automatic_saves: bool = False
+    """Whether a script's snapshots between its own saves are taken, as automatic saves."""
     skips: dict[CheckpointId, frozenset[Skip]] = field(default_factory=dict)
     """The skipped sample ranges stored in each checkpoint."""
     crash_during_snapshot: bool = False
@@ -316,7 +322,9 @@ class Cluster:
         since = wait.since if wait is not None else self.status.completion_time
         if seconds_since(since, self.clock.datetime) <= LONG_WAIT_SECONDS:
             return 0.25
-        has_timer = self.status.backoff is not None or self.status.capacity_wait is not None
+        has_timer = self.status.capacity_wait is not None
+        if self.status.reason == Reason.BACK_OFF:
+            return 5.0
         return 1.0 if has_timer else 3.0
 
     def world(self, operator: Operator) -> World:

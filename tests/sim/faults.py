@@ -257,6 +257,20 @@ def plant_bug(cluster: Cluster) -> str | None:
     return f"{cluster.bug} is planted"
 
 
+def break_load(cluster: Cluster) -> str | None:
+    """Make the script unable to load its newest checkpoint, or all that it has so far, and kill a rank."""
+    written = sorted(cluster.skips)
+    if not written:
+        return None
+    cluster.unloadable.update(cluster.random.choice((written[-1:], written)))
+    return f"{len(cluster.unloadable)} checkpoints cannot be loaded; {kill_rank(cluster)}"
+
+
+def break_forks(cluster: Cluster) -> str | None:
+    cluster.is_fork_broken = True
+    return f"warm restarts crash; {kill_rank(cluster)}"
+
+
 def terminate_node(cluster: Cluster) -> str | None:
     """Taint a node for termination and later replace it with one of the same name."""
     nodes = sorted({pod.node for pod in cluster.pods.values() if pod.node is not None and not pod.deleting})

@@ -19,6 +19,7 @@ from ciuic_api.wire.messages import Directive, RetentionPolicy, RunState, StoreS
 from ciuic_operator.model.plan import EmitEvent, Plan
 from ciuic_operator.model.status import seconds_since
 from ciuic_operator.model.world import World
+from ciuic_operator.planner.recovery.warm_restart import is_warm
 from tests.support.internal_terms import find_internal_term
 
 if TYPE_CHECKING:
@@ -144,15 +145,14 @@ class InvariantChecker:
             raise Violation(f"the job left terminal state {before.state} for {after.state}")
         if after.restarts.total > before.restarts.total:
             self._check_restart(before.attempt, plan)
-            if plan.reason is Reason.RESTORE_FAILED and not {*before.quarantined} <= {*after.quarantined}:
-                # Both checkpoints are retried on another node, because the node may be at fault.
-                self.causes += [Cause(cluster.clock.now, after.attempt, frozenset({plan.reason})) for _ in range(2)]
+        if after.quarantined != before.quarantined:
+            self._check_blame(cluster, before, plan)
         if plan.reason is Reason.POD_LOST:
             self._check_loss(cluster, world, plan)
         self._check_goodput(before, after)
         self._check_size(cluster, world, plan)
         if after.state is State.FAILED and plan.reason is Reason.CHECKPOINTS_LOST:
-            good = [c for c in cluster.store.manifests - cluster.corrupt if self.is_on_lineage(c)]
+            good = [c for c in cluster.store.manifests - cluster.corrupt - cluster.unloadable if self.is_on_lineage(c)]
             if good:
                 raise Violation(f"failed although {max(good)} can be restored: {plan.message}")
         if after.ranks_started and not before.ranks_started:
@@ -179,6 +179,12 @@ class InvariantChecker:
         if explanation is None:
             raise Violation(f"attempt {attempt} ends without a cause of its own: {plan.reason} {plan.message}")
         explanation.is_spent = True
+
+    def _check_blame(self, cluster: Cluster, before: JobStatus, plan: Plan) -> None:
+        """Check that a job passes over checkpoints only if the one that it has restored is really unusable."""
+        is_usable = before.restored in cluster.store.manifests - cluster.corrupt - cluster.unloadable
+        if is_usable and not {*plan.status.quarantined} <= {*before.quarantined}:
+            raise Violation(f"{before.restored} is passed over, although it is good: {plan.message}")
 
     def _check_loss(self, cluster: Cluster, world: World, plan: Plan) -> None:
         """Check that a pod declared lost was unreachable and that most other pods were connected."""
@@ -260,6 +266,13 @@ class InvariantChecker:
         if slots != list(range(cluster.size)):
             raise Violation(f"only slots {slots} are started")
         newest = self._newest_known(world)
+        if status.failures_without_progress > 1 and cluster.is_script and is_warm(status):
+            raise Violation(f"restart {status.failures_without_progress} is warm")
+        if plan.reason is Reason.RESUME_ABANDONED:
+            latest = next(restored for _, restored in reversed(self.starts) if restored is not None)
+            if latest not in cluster.unloadable or (self.starts[-1][1] is None and newest):
+                raise Violation(f"starts without a resume after {self.starts}, although step {newest} is known")
+            return
         if chosen is None:
             self._check_step_0(plan, run, newest)
             return

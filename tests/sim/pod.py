@@ -23,8 +23,10 @@ from ciuic_api.wire.messages import (
     CheckpointUse,
     Diagnostics,
     Directive,
+    ForkPoint,
     Handoff,
     Listener,
+    LoadFailure,
     Owner,
     PeerHealth,
     Preflight,
@@ -58,8 +60,6 @@ LOAD_SECONDS = (0.5, 1.5)
 
 class Symptom(enum.Enum):
     EXCEPTION = enum.auto()
-    VARYING_EXCEPTION = enum.auto()
-    MEMORY_ERROR = enum.auto()
     KILL = enum.auto()
     DEADLOCK = enum.auto()
 
@@ -93,6 +93,7 @@ class Ranks:
     """The stack frame in which the rank hangs, or an empty string if it is healthy."""
     has_sigterm: bool = False
     error: str = ""
+    load_failure: LoadFailure | None = None
 
 
 @dataclass
@@ -447,11 +448,17 @@ class SimulatedPod:
         )
         self.leftovers = self.cluster.random.choice((0, 0, 1))
 
+        has_broken_fork = directive.is_warm and self.cluster.is_fork_broken
+
         def loaded() -> None:
             ranks.ready, ranks.moved_at = True, self.cluster.clock.now
             if ranks.step >= self.cluster.steps:
                 ranks.alive, ranks.exit_code = False, 0  # restored at the end: nothing is left to do
-            elif ranks.alive and self.boot_count <= self.broken_boots:
+            elif ranks.alive and directive.restore and directive.restore.checkpoint in self.cluster.unloadable:
+                ranks.load_failure = LoadFailure(error="KeyError: 'optimizer'", is_injected=True)
+                ranks.alive, ranks.exit_code = False, 1
+                self.cluster.record_fault()
+            elif ranks.alive and (self.boot_count <= self.broken_boots or has_broken_fork):
                 ranks.alive, ranks.exit_code = False, 1
                 self.cluster.record_fault()
 
@@ -476,9 +483,10 @@ class SimulatedPod:
         ranks.step, ranks.phase, ranks.moved_at = step, Phase.STEP, self.cluster.clock.now
         last = step >= self.cluster.steps
         persist = step % self.cluster.persist_every == 0 or last
+        takes_snapshots = self.cluster.makes_automatic_saves or not self.cluster.has_directory
         if persist and self.is_volume_blocked:
             ranks.hangs_at = "team/train.py:80 save"
-        elif persist or (step % self.cluster.memory_every == 0 and not self.cluster.has_directory):
+        elif persist or (step % self.cluster.memory_every == 0 and takes_snapshots):
             self.later(
                 self.cluster.random.uniform(*self.snapshot_seconds), lambda: self._finish_snapshot(ranks, persist, last)
             )
@@ -502,6 +510,8 @@ class SimulatedPod:
             self.memory = {*sorted(self.memory)[1 - MAX_SNAPSHOTS :], checkpoint}
         if persist:
             self.uploader.add(checkpoint)
+        elif self.cluster.is_script:
+            self.cluster.store.automatic_saves.add(checkpoint)
 
     # --- faults
 
@@ -517,15 +527,10 @@ class SimulatedPod:
         assert ranks is not None
         self.cluster.record_fault()
         self.cluster.invariants.check_futile_attempt(self.cluster)
-        errors = {
-            Symptom.EXCEPTION: "ValueError: bad record",
-            Symptom.VARYING_EXCEPTION: f"KeyError: {'x' * ranks.attempt}",
-            Symptom.MEMORY_ERROR: "MemoryError",
-        }
         if bug.symptom is Symptom.DEADLOCK:
             ranks.hangs_at = "team/train.py:40 main"
         else:
-            ranks.error = errors.get(bug.symptom, "")
+            ranks.error = "ValueError: bad record" if bug.symptom is Symptom.EXCEPTION else ""
             ranks.alive, ranks.exit_code = False, 1 if ranks.error else -9
         self.act()
 
@@ -573,6 +578,8 @@ class SimulatedPod:
                 ranks=ranks,
                 failure=self._failure(),
                 local_checkpoints=tuple(sorted(self.memory, reverse=True)),
+                automatic_checkpoints=tuple(sorted(self.memory & self.cluster.store.automatic_saves)),
+                fork_point=ForkPoint() if self.cluster.is_script else None,
                 replica_checkpoints=tuple(sorted(self.replicas, reverse=True)),
                 nodes=self.nodes if self.cluster.spec.elastic else 0,
                 handoff_slot=self.handoff_slot,
@@ -613,6 +620,7 @@ class SimulatedPod:
             saved_step=restored.step,
             first_steps={self.slot: ranks.first_step} if ranks.ready else {},
             has_continued=ranks.step > ranks.first_step,
+            load_failure=ranks.load_failure,
         )
         return CheckpointUse(detected=True, resume=evidence)
 

@@ -24,6 +24,8 @@ from tests.sim.faults import (
     block_all_volumes,
     block_volume,
     break_container,
+    break_forks,
+    break_load,
     change_image,
     change_resources,
     delete_pod,
@@ -60,6 +62,8 @@ class Scenario:
     nodes: int
     workload: Workload = Workload.TRAINER
     saves_on_sigterm: bool = True
+    makes_automatic_saves: bool = False
+    max_restarts: int = Watchdog().restarts.max
     peers: int = 0
     spares: int = 0
     spare_nodes: int = 0
@@ -90,7 +94,7 @@ class Scenario:
         )
 
     def start(self) -> Cluster:
-        watchdog = {"spares": self.spares, "timeouts": TIMEOUTS}
+        watchdog = {"spares": self.spares, "timeouts": TIMEOUTS, "restarts": {"max": self.max_restarts}}
         elastic = {"minNodes": self.min_nodes, "shrinkAfterSeconds": 5, "growAfterSeconds": 3}
         spec = make_spec(
             nodes=self.nodes,
@@ -110,6 +114,7 @@ class Scenario:
         else:
             cluster = Cluster(seed=self.seed, spec=spec)
         cluster.script_steps, cluster.saves_on_sigterm = self.steps, self.saves_on_sigterm
+        cluster.makes_automatic_saves = self.makes_automatic_saves
         cluster.honors_grace_period = self.honors_grace_period
         cluster.spare_nodes, cluster.too_small = self.spare_nodes, self.too_small
         cluster.memory_every, cluster.upload_seconds = self.memory_every, self.upload_seconds
@@ -190,7 +195,18 @@ def add_long_store_fault(scenario: Scenario, rng: Random) -> Scenario:
 
 
 def add_bug(scenario: Scenario, rng: Random) -> Scenario:
-    return scenario.add_faults(rng, plant_bug)
+    """Make the job reach its limit. The limit is usually low, because long waits are expensive to simulate."""
+    return replace(scenario, max_restarts=rng.choice((3, 3, 4, 6))).add_faults(rng, plant_bug)
+
+
+def add_automatic_saves(scenario: Scenario, _rng: Random) -> Scenario:
+    return replace(scenario, makes_automatic_saves=scenario.workload is not Workload.TRAINER)
+
+
+def add_failed_resumes(scenario: Scenario, rng: Random) -> Scenario:
+    if scenario.workload is Workload.TRAINER:
+        return scenario
+    return scenario.add_faults(rng, *rng.choices((break_load, break_forks), k=rng.randint(1, 2)))
 
 
 Feature = Callable[[Scenario, Random], Scenario]
@@ -205,6 +221,8 @@ FEATURES: dict[Feature, float] = {
     add_permanent_fault: 0.12,
     add_long_store_fault: 0.2,
     add_bug: 0.15,
+    add_automatic_saves: 0.5,
+    add_failed_resumes: 0.5,
 }
 """The probability of each feature. They are applied in this order."""
 
@@ -234,7 +252,7 @@ def run_to_completion(cluster: Cluster) -> None:
         return cluster.status.state in TERMINAL or is_beyond_help(cluster)
 
     cluster.clock.run(LIMIT_SECONDS, has_ended)
-    if cluster.has_lasting_fault or cluster.bug is not None:
+    if cluster.has_lasting_fault or cluster.bug is not None or cluster.status.failures_without_progress > 3:
         cluster.clock.run(4 * LIMIT_SECONDS, has_ended)
     if cluster.status.state is not State.COMPLETE and not is_failure_justified(cluster) and not is_beyond_help(cluster):
         raise Violation(f"ended as {cluster.status.state}: {cluster.status.reason} {cluster.status.message}")
@@ -272,7 +290,7 @@ def is_failure_justified(cluster: Cluster) -> bool:
         return len(cluster.poisoned) >= 3
     if cluster.status.reason == Reason.RESTART_LIMIT_EXCEEDED:
         return len(cluster.invariants.causes) > (cluster.spec.watchdog or Watchdog()).restarts.max
-    return cluster.status.reason == Reason.CRASH_LOOP and cluster.invariants.futile_attempts >= 2
+    return False
 
 
 def find_violation(cluster: Cluster) -> str | None:

@@ -22,6 +22,8 @@ class Store:
     shards: dict[CheckpointId, set[int]] = field(default_factory=dict)
     """The slots that have uploaded their shard of each checkpoint."""
     manifests: set[CheckpointId] = field(default_factory=set)
+    automatic_saves: set[CheckpointId] = field(default_factory=set)
+    """All automatic saves that were ever written, whether they are stored or not."""
 
     def scan(self, attempt: int, claimed: int) -> RunState:
         if not self.up:
@@ -33,6 +35,7 @@ class Store:
             owner=self.owner,
             attempts=tuple(self.attempts[number] for number in sorted(self.attempts)),
             manifests=tuple(sorted(self.manifests, reverse=True)),
+            automatic_manifests=tuple(sorted(self.manifests & self.automatic_saves)),
             scanned_attempt=attempt,
             claimed_attempt=claimed,
         )

@@ -23,7 +23,7 @@ from ciuic_operator.planner.checkpoints import selection
 from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision
 from ciuic_operator.planner.lifecycle import startup, suspension
 from ciuic_operator.planner.lifecycle.directives import build_directives
-from ciuic_operator.planner.recovery import failure_policy, fault_rules, hang, load_fallback
+from ciuic_operator.planner.recovery import fault_rules, hang, load_fallback
 from tests.sim.scenarios import find_violation, generate_scenario
 
 SEEDS = 60
@@ -147,7 +147,7 @@ def treat_disconnect_as_failure(patch: Patch) -> None:
         lost = [Fault(reason=Reason.NODE_LOST, slot=slot, cause=f"pod {slot} is silent") for slot in silent]
         return faults.find_faults(world) + lost
 
-    patch.setattr(failure_policy, "find_faults", broken)
+    patch.setattr(fault_rules, "find_faults", broken)
 
 
 def ignore_peer_reports(patch: Patch) -> None:

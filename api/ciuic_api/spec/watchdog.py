@@ -14,17 +14,12 @@ MAX_RESTARTS = 1000
 
 
 class Restarts(Schema):
-    """Limits the restarts after the job's own failures. Disruptions, such as drains and preemptions, never count."""
+    """Limits the restarts after failures. Lost nodes and failed init containers count. Drains, preemptions and requested
+    restarts do not."""
 
     max: Annotated[int, bounded("watchdog.restarts.max", 0, MAX_RESTARTS, "6 is the default")] = 6
-    """The maximum number of restarts without progress. One more failure fails the job. Progress is a checkpoint of a later
-    step than any before. If no checkpoints are seen, this limits all restarts, like the backoffLimit of a Job."""
-    max_total: Annotated[int | None, bounded("watchdog.restarts.maxTotal", 0, MAX_RESTARTS, "or omit it")] = None
-    """The maximum number of restarts in the job's life, with or without progress. It includes warm restarts that fail and are
-    repeated cold. By default, there is no such limit."""
-    fail_on_repeat: bool = True
-    """Whether the job fails before it reaches `max` if it repeats a failure at the same step after starting from the same
-    checkpoint: the second time for an exception of its code, and the third time for a deadlock."""
+    """The maximum number of restarts since the last newer checkpoint. One more failure fails the job. If no checkpoints are
+    seen, this limits all restarts, like the backoffLimit of a Job. The default outlasts an outage of 30 minutes."""
 
 
 class Detector(enum.StrEnum):
@@ -101,7 +96,8 @@ class ExitCodeRule(Schema):
     codes: Annotated[tuple[Annotated[int, Field(ge=1, le=255)], ...], Field(min_length=1, max_length=32)]
     """The exit codes, from 1 to 255. As in a shell, a rank that was killed by signal N has the code 128 + N."""
     action: ExitAction
-    """`Fail` fails the job. `Restart` restarts the ranks, as without a rule. `RestartWithoutCounting` does not count toward
+    """`Fail` fails the job. `Restart` restarts the ranks, even after an error that would end the job early.
+    `RestartWithoutCounting` does not count toward
     `restarts.max`, up to 3 times without progress. `RestartOnAnotherNode` moves the rank's pod if a node is free."""
 
 
@@ -113,7 +109,7 @@ class DivergenceAction(enum.StrEnum):
 
 class Watchdog(Schema):
     """Failure detection and recovery settings. Setting this field, or the label ciuic.io/watchdog: "true", enables
-    automatic restarts."""
+    the watchdog. Without it, a job restarts only after crashes and lost pods, as a Job does."""
 
     model_config = with_rules(
         cel(

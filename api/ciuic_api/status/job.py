@@ -21,7 +21,7 @@ from ciuic_api.wire.messages import Tier, Transport
 from .goodput import Goodput, Stages
 from .preflight import PreflightStatus
 from .problems import MESSAGE_MAX, JobWarning, Problem
-from .resume import MAX_QUARANTINED, LoadFallback, RestartPreview, ResumeResult, ResumeStatus, Start
+from .resume import MAX_QUARANTINED, RestartPreview, ResumeResult, ResumeStatus, Start
 from .saves import SaveRequest, SaveStatus
 from .waits import Stop, Wait
 
@@ -31,7 +31,6 @@ MAX_EXCLUDED_NODES, MAX_SIGNALED_NODES = 8, 24
 """These constants limit the lists in the status. The API server rejects the whole status if a list is too long."""
 MAX_FAILURE_HISTORY = 20
 """The failure history holds the RECENT_FAILURES newest failures plus older ones that still count toward a limit."""
-FINGERPRINT_MAX = 200
 
 
 class State(enum.StrEnum):
@@ -97,6 +96,8 @@ class Quarantined(Schema):
     """The error that prevented the checkpoint from being restored."""
     is_automatic: bool | None = None
     """Whether it is an automatic save of a script."""
+    is_injected: bool | None = None
+    """Whether the error was in a load that an adapter had injected."""
 
 
 class RestartCounts(Schema):
@@ -105,34 +106,42 @@ class RestartCounts(Schema):
     software: int = 0
     """Restarts after software failures such as crashes and hangs."""
     hardware: int = 0
-    """Restarts after GPU faults. Like software restarts, they count toward watchdog.restarts."""
+    """Restarts after GPU faults, lost nodes and network partitions."""
     disruption: int = 0
-    """Restarts after disruptions, such as an evicted pod, a lost node or an outage. They do not count toward the
-    restart limit."""
+    """Restarts that do not count toward the restart limit, such as those after drains, preemptions and requests."""
     false_positive: int = 0
     """Restarts for a suspected hang in which the ranks completed another step before they were killed."""
 
 
+class RecoveryAction(enum.StrEnum):
+    TRY_ANOTHER_NODE = "TryAnotherNode"
+    RECREATE_PODS = "RecreatePods"
+    PASS_OVER_CHECKPOINT = "PassOverCheckpoint"
+
+
 class Failure(Problem):
-    """A problem that ended an attempt, and the cost of recovering from it. Restart limits are based on these records."""
+    """A problem that ended an attempt, and the cost of recovering from it."""
 
     at: str
     """When the operator detected the failure, in RFC 3339 format."""
-    fingerprint: Annotated[str, Truncated(FINGERPRINT_MAX), OMIT_IF_EMPTY] = ""
-    """The error without its numbers, used to recognize repeats of the same failure."""
+    error_type: Annotated[str, Truncated(128), OMIT_IF_EMPTY] = ""
+    """The class of the exception that ended the rank, or UsageError or CommandNotFound."""
+    output: Annotated[str, Truncated(MESSAGE_MAX), OMIT_IF_EMPTY] = ""
+    """The whole error and the lines before it, as the rank has printed them. Only the newest failure has it."""
     signature: str | None = None
     """The name of the known error, which docs/troubleshooting.md explains. Absent if the error is not a known one."""
     is_verified: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the GPU driver or the GPU probe has confirmed the error. Otherwise it is known only from the ranks."""
     counts_toward_limit: bool = True
-    """Whether the failure counts toward the restart limit. Disruptions such as evictions do not, nor do the repeated
-    failures of an outage."""
+    """Whether the failure counts toward the restart limit. Drains, preemptions and requested restarts do not."""
+    checkpoint: CheckpointId | None = None
+    """The checkpoint that could not be restored or loaded."""
+    action: RecoveryAction | None = None
+    """The remedy that the operator has tried in addition to the restart."""
     step: int = 0
     """The last step that the job completed before the failure."""
     made_progress: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the job had saved a later step than ever before since its previous failure."""
-    start_step: Annotated[int, OMIT_IF_EMPTY] = 0
-    """The step from which the attempt had started."""
     incarnation: int | None = None
     """The serial number of the failed pod, which is the last number in its name."""
     attempt: int = 0
@@ -159,15 +168,6 @@ class Failure(Problem):
     @property
     def recovered(self) -> bool:
         return self.recovered_seconds is not None
-
-
-class RestartBackoff(Schema):
-    """The delay before the next restart after a repeated failure. Absent unless the job is backing off."""
-
-    since: str
-    """When the backoff began, in RFC 3339 format."""
-    until: str
-    """When the backoff ends, in RFC 3339 format."""
 
 
 class ExclusionReason(enum.StrEnum):
@@ -217,7 +217,7 @@ class RepairAction(enum.StrEnum):
 
 
 class Repair(Schema):
-    """A restart of a container or the replacement of a pod, for a failure that restarting the ranks does not cure."""
+    """A restart of a container or the replacement of a pod, after the container has lost its GPUs."""
 
     slot: int
     """The index of the pod."""
@@ -421,7 +421,16 @@ class InternalState(Schema):
     revision: Revision | None = None
     stop: Stop | None = None
     start: Start | None = None
-    backoff: RestartBackoff | None = None
+    last_start_time: str | None = None
+    """When the ranks were last started, or a failed start of a pod was last counted, in RFC 3339 format."""
+    next_start_time: str | None = None
+    """When the ranks may start again after a repeated failure, in RFC 3339 format."""
+    failed_starts: int = 0
+    """The counted failures of init containers and agents since the ranks were last started."""
+    recreate_below: int = 0
+    """The pods with a lower serial number are recreated. It is 0 unless that was ordered since the last newer checkpoint."""
+    has_trained: bool = False
+    """Whether this job has ever completed a step or a save."""
     capacity_wait: CapacityWait | None = None
     repairs: Annotated[tuple[Repair, ...], Truncated(MAX_REPAIRS)] = ()
     """The containers and pods that were replaced since the job last made progress."""
@@ -437,8 +446,9 @@ class InternalState(Schema):
     wait_series_since: str | None = None
     """When the first of the consecutive waits without an alert began, in RFC 3339 format. Their total is limited too."""
     quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
-    """Checkpoints that could not be restored and are not used again."""
-    load_fallback: LoadFallback | None = None
+    """Checkpoints that could not be restored or loaded. They are pinned, and not used again."""
+    abandoned_attempt: int = 0
+    """The checkpoints of the attempts up to this one are not restored, because injected loads have failed."""
     parent: int | None = None
     """The attempt that the current attempt continues from."""
     lineage: Annotated[tuple[Attempt, ...], Truncated(MAX_LINEAGE_LINKS)] = ()

@@ -8,7 +8,7 @@ from ciuic_api.wire.lineage import CheckpointId
 
 from .problems import REMEDY_MAX
 
-CAUSE_MAX, HISTORY_CAUSE_MAX, START_CAUSE_MAX, ERROR_MAX = 768, 300, 200, 200
+CAUSE_MAX, HISTORY_CAUSE_MAX, START_CAUSE_MAX = 768, 300, 200
 COMMAND_MAX = 1024
 MAX_QUARANTINED = 8
 
@@ -81,26 +81,3 @@ class RestartPreview(Schema):
     """The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. Absent if an automatic save is loaded."""
     adapter: Annotated[str | None, Truncated(COMMAND_MAX)] = None
     """The framework whose adapter passes the checkpoint to it. Absent if the script must load the checkpoint itself."""
-
-
-class LoadFallback(Schema):
-    """The latest series of attempts that could not load their checkpoint."""
-
-    attempt: int
-    """The last attempt that failed in this way."""
-    checkpoint: CheckpointId
-    """The checkpoint that it had restored."""
-    cause: Annotated[str, Truncated(CAUSE_MAX)]
-    """The error of that attempt."""
-    fingerprint: Annotated[str, Truncated(ERROR_MAX)]
-    """The error without its numbers and paths."""
-    have_errors_differed: bool = False
-    """Whether the series has had more than one error."""
-    abandoned: Annotated[tuple[CheckpointId, ...], Truncated(MAX_QUARANTINED)] = ()
-    """The checkpoints that were given up and pinned, newest first."""
-    is_crash: bool = False
-    """Whether that attempt only crashed before its first step. Otherwise an injected load was seen to fail."""
-    are_disks_new: bool = False
-    """Whether all pods had only restored files in their directories, so that a plain Job would have started without any."""
-    is_final: bool = False
-    """Whether all checkpoints have failed, so that the job no longer resumes for the script."""

@@ -235,7 +235,10 @@ def _list_attempt(job: JobSummary) -> _Rows:
 def _list_recovery(job: JobSummary) -> _Rows:
     """Yield the job's restarts, what they have cost, and the nodes that it avoids."""
     if not job.watchdog and not job.is_finished:
-        yield "watchdog", Text(f"off: the first failure fails the job; add the label {LABEL_WATCHDOG}=true", "yellow")
+        yield (
+            "watchdog",
+            Text(f"off: hangs and bad nodes are not repaired; add the label {LABEL_WATCHDOG}=true", "yellow"),
+        )
     if job.restarts.total:
         yield "restarts", format_restarts(job.restarts)
     if ratio := format_ettr(job.ettr, job.ettr_last_hour):
@@ -403,6 +406,10 @@ def _render_advice(job: JobSummary, now: datetime, options: str) -> list[Rendera
         parts += [Text(), _render_title("failure", title)]
         if job.problem is None or not job.problem.cause.startswith(failure.cause):  # Do not repeat the same text.
             parts.append(_render_problem(failure, with_remedy=not failure.recovered))
+        if failure.output and job.state not in (State.RUNNING, State.COMPLETE):
+            output = _create_grid()
+            output.add_row("output", Text(failure.output, "dim"))
+            parts.append(output)
         if job.state != State.COMPLETE:
             problems.append(failure)
     commands = list(filter(None, (job.suggest_command(problem, options) for problem in (None, *problems))))

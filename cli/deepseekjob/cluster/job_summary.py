@@ -69,7 +69,7 @@ class JobSummary(JobStatus):
     step: int
     """The last training step that was reported, or 0 if there is none."""
     watchdog: bool
-    """True if the job is restarted after a failure."""
+    """True if the watchdog is enabled. Without it, the job restarts only after crashes and lost pods."""
     capabilities: Capabilities
     """The features that follow from the job's spec, such as `has_store`."""
     avoided_nodes: tuple[str, ...]
@@ -197,8 +197,7 @@ def _is_retry_pending(job: Json, status: JobStatus) -> bool:
     request = get_annotations(job).get(ANNOTATION_RESTART, "")[:MAX_REQUEST_CHARACTERS]
     is_requested = request not in ("", status.handled_restart_request)
     is_edited = status.revision is not None and generation > status.revision.generation
-    has_gained_watchdog = status.reason == Reason.WATCHDOG_OFF and has_watchdog(job)
-    return is_requested or is_edited or has_gained_watchdog
+    return is_requested or is_edited
 
 
 def describe_excluded_nodes(status: JobStatus) -> dict[str, str]:
@@ -246,7 +245,7 @@ def get_container_status(pod: Json) -> Json:
 
 
 def has_watchdog(job: Json) -> bool:
-    """Return whether the watchdog is enabled, so that the job is restarted after failures."""
+    """Return whether the watchdog is enabled."""
     labels = job["metadata"].get("labels") or {}
     return labels.get(LABEL_WATCHDOG) == "true" or "watchdog" in (job.get("spec") or {})
 

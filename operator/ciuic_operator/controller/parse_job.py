@@ -323,7 +323,7 @@ def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...],
 
 
 def _resolve_watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, str | None]:
-    """Return whether automatic restarts are enabled, and any error. A "false" label overrides a spec.watchdog block."""
+    """Return whether the watchdog is enabled, and any error. A "false" label overrides a spec.watchdog block."""
     label, has_block = labels.get(names.LABEL_WATCHDOG), spec.watchdog is not None
     if label is None:
         return has_block, None

@@ -31,21 +31,8 @@ from ciuic_operator.model.world import Pod, World, to_job_step
 
 from . import gpu_faults
 
-DISRUPTIONS = frozenset(
-    {
-        Reason.POD_DELETED,
-        Reason.POD_EVICTED,
-        Reason.NODE_LOST,
-        Reason.POD_LOST,
-        Reason.NETWORK_PARTITION,
-        Reason.AUTOMATIC_SAVE_UNUSABLE,
-        Reason.LOAD_FAILED,
-        Reason.RESTART_REQUESTED,
-        Reason.SNAPSHOT_CORRUPT,
-        Reason.WARM_RESTART_FAILED,
-    }
-)
-"""These failures are not caused by the job, so they do not count toward its restart limit."""
+DISRUPTIONS = frozenset({Reason.POD_DELETED, Reason.POD_EVICTED, Reason.RESTART_REQUESTED})
+"""Drains, preemptions and requests do not count toward the restart limit. A job can take its own node down, so that counts."""
 
 INFERRED_REASONS = frozenset({Reason.HANG, Reason.NETWORK_PARTITION, Reason.LOG_RULE_TRIGGERED})
 """These faults are inferred while the ranks are still running, so they can be false positives."""
@@ -73,9 +60,7 @@ MEGATRON_SIGNATURES = (
     signatures.MEGATRON_RERUN_REQUESTED,
     signatures.MEGATRON_RESULT_INVALID,
 )
-EXTERNAL_EXIT_CODES = (-signal.SIGKILL, -signal.SIGTERM, -signal.SIGBUS, UNKNOWN_SIGNAL_EXIT_CODE, STOPPED_EXIT_CODE)
 MAX_NAME_LENGTH = 64
-_EXCEPTION = re.compile(r"[\w.]*(Error|Exception)\b")
 VOLUME_LIMIT_PATTERN = re.compile(r'Usage of EmptyDir volume "(?P<name>[^"]+)" exceeds the limit')
 CONTAINER_LIMIT_PATTERN = re.compile(
     r"exceeded its local ephemeral storage limit|ephemeral local storage usage exceeds the total limit"
@@ -103,13 +88,15 @@ class Fault:
     incarnation: int | None = None
     """If the fault is a terminated pod, this is that pod's incarnation (serial number)."""
     fingerprint: str = ""
+    """A rank's error without its numbers. It shows whether several pods have the same one."""
     signature: Signature | None = None
     is_verified: bool = False
     """Whether the GPU driver or the probe has confirmed the fault. Log text and exit codes can be forged."""
-    is_environmental: bool = True
-    """False for a deadlock, and for a rank's own exit without an error of a connection, a timeout, I/O, memory or a device."""
-    is_exception: bool = False
-    """Whether a rank has exited with an exception, or its command cannot be run."""
+    exit_code: int | None = None
+    error_type: str = ""
+    """See `AgentFailure.error_type`."""
+    output: str = ""
+    """The whole error and the lines before it."""
     peer: str | None = None
     """The IP address that the error names as the other end of a connection."""
     adapter: str | None = None
@@ -121,11 +108,11 @@ class Fault:
     diagnostics_uri: str | None = None
     """The diagnostics collected for the fault are stored at this URI."""
     checkpoint: CheckpointId | None = None
-    """The checkpoint that could not be restored."""
+    """The checkpoint that could not be restored or loaded."""
+    is_injected_load: bool = False
+    """Whether an adapter had made the script load that checkpoint."""
     nodes: int = 1
     """This many nodes failed together. If there are several, no single node is blamed."""
-    is_excused: bool = False
-    """Whether the fault repeats a symptom of an outage, and therefore does not count toward the restart limit."""
 
     @property
     def scope(self) -> Scope | None:
@@ -133,7 +120,7 @@ class Fault:
 
     @property
     def counts_toward_limit(self) -> bool:
-        is_exempt = self.is_excused or self.exit_action is ExitAction.RESTART_WITHOUT_COUNTING
+        is_exempt = self.exit_action is ExitAction.RESTART_WITHOUT_COUNTING
         return self.reason not in DISRUPTIONS and not is_exempt
 
     @property
@@ -372,7 +359,6 @@ def _build_restore_fault(pod: Pod, failure: RestoreFailure) -> Fault:
         fault,
         reason=Reason.RESTORE_FAILED,
         cause=f"checkpoint {failure.checkpoint.step} could not be restored: {failure.message}",
-        fingerprint=restore_fingerprint(failure.checkpoint),
         checkpoint=failure.checkpoint,
     )
 
@@ -390,24 +376,13 @@ def _build_reported_fault(pod: Pod, failure: AgentFailure) -> Fault:
         cause=cause,
         fingerprint=failure.fingerprint or failure.reason,
         seconds_ago=failure.at_seconds_ago,
-        is_environmental=failure.rank is None or _is_environmental(failure),
+        error_type=failure.error_type,
+        output=failure.output,
     ).with_evidence(failure)
-
-
-def _is_environmental(failure: AgentFailure | None) -> bool:
-    return failure is not None and signatures.is_environmental(failure.cause, find_signature(failure.signature))
-
-
-def _is_exception(failure: AgentFailure) -> bool:
-    return bool(_EXCEPTION.match(failure.cause)) or find_signature(failure.signature) in signatures.CODE_SIGNATURES
 
 
 def _is_aborting(failure: AgentFailure) -> bool:
     return failure.rank is not None and failure.exit_code is None and bool(failure.signature)
-
-
-def restore_fingerprint(checkpoint: CheckpointId) -> str:
-    return f"restore/{checkpoint}"
 
 
 def describe_source(source_line: str) -> str:
@@ -429,8 +404,7 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
         node=pod.node,
         cause=f"Rank {rank.rank} {outcome}.",
         fingerprint=f"{reason}/{code}",
-        is_environmental=code in EXTERNAL_EXIT_CODES or _is_environmental(failure),
-        is_exception=reason is Reason.RANK_FAILED and failure is not None and _is_exception(failure),
+        exit_code=code,
     )
     action = world.job.watchdog_config.find_exit_action(code)
     if failure is None:
@@ -440,6 +414,8 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
             fault,
             cause=join_sentences(failure.cause, fault.cause, describe_source(failure.source_line)),
             fingerprint=failure.fingerprint or fault.fingerprint,
+            error_type=failure.error_type,
+            output=failure.output,
             seconds_ago=failure.at_seconds_ago,
         )
     # The agent describes only the first failure in its pod, which explains the others.

@@ -59,9 +59,6 @@ def is_root_cause_pending(world: World, detected: list[Fault]) -> bool:
 def find_root_cause(world: World, detected: list[Fault]) -> Fault:
     """Return the most likely root cause among the faults, dated to the earliest of them, when training stopped."""
     cause = replace(detected[0], seconds_ago=max(fault.seconds_ago for fault in detected))
-    unrestored_nodes = {fault.node for fault in detected if fault.reason is Reason.RESTORE_FAILED}
-    if cause.reason is Reason.RESTORE_FAILED and len(unrestored_nodes) > 1:
-        cause = replace(cause, node=None)  # Several nodes failed to restore it, so the checkpoint itself is corrupt.
     cause = _mark_simultaneous(cause, {fault.node for fault in detected if fault.reason in POD_FAULT_REASONS})
     return blame_peer(world, attribute_failure(world, cause), detected)
 

@@ -79,7 +79,7 @@ class Job:
     status: JobStatus
     """This is the last persisted status."""
     watchdog: bool
-    """True if the watchdog label or a spec.watchdog block enables automatic restarts."""
+    """True if the watchdog label or a spec.watchdog block is set. Any job restarts after crashes and lost pods."""
     agent_image: str = ""
     """New pods get their agent from this image: the one recorded in the status, or else the operator's current one."""
     uses_trainer_image: bool = False
@@ -238,6 +238,9 @@ class Pod:
     """The trainer container is waiting for the init container with this name, which has failed or has not started."""
     init_error: str = ""
     """This describes the last failure of that init container."""
+    failed_starts: int = 0
+    start_failed_at: datetime | None = None
+    """How often that init container, or a trainer container in crash-loop backoff, has failed, and when it last did."""
     unschedulable: str = ""
     """The scheduler gives this explanation while the PodScheduled condition is False."""
     status_reason: str = ""

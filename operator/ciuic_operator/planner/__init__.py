@@ -45,7 +45,7 @@ from . import stop, waits
 from .checkpoints import resume
 from .lifecycle import admission, capacity, completion, running, startup, suspension, validation
 from .placement import pods, quota, spares
-from .recovery import divergence, drain, escalation, failure_policy, fault_rules, hang, manual_restart
+from .recovery import divergence, drain, failure_policy, fault_rules, hang, manual_restart, repairs
 from .reporting import checkpoint_risks, progress, recovery_times, transport, warnings
 
 Rule = Callable[[World], Plan | None]
@@ -64,7 +64,7 @@ class JobPhase(enum.Enum):
     PREPARING = enum.auto()
     """The ranks of the current attempt have not been started. Every restart returns to this phase."""
     ACTIVE = enum.auto()
-    """The ranks have been started. This includes restart backoff and the collection of diagnostics: their rule matches again
+    """The ranks have been started. This includes the collection of diagnostics: its rule matches again
     in each pass, so a more specific fault can take over and a stall that clears needs no restart."""
 
 
@@ -88,12 +88,13 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         pods.delete_duplicate_pods,
         fault_rules.handle_lost_pods,
         fault_rules.reclassify_eviction,
+        failure_policy.count_failed_start,
         # Unusable pods go before new ones are created. Checkpoints that only they hold are uploaded first.
         pods.wait_for_old_pods,
         pods.replace_mismatched_pods,
         pods.flush_terminating_pods,
         pods.apply_node_exclusions,
-        escalation.replace_pods,
+        repairs.replace_pods,
         # A spare fills an empty slot faster than a new pod.
         spares.promote_spares,
         capacity.restore_full_size,
@@ -105,11 +106,12 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         startup.prepare_first_attempt,
         # Each step relies on the one before: all agents are connected, all old ranks have exited, new ranks start.
         startup.report_failed_preparation,
-        escalation.wait_for_containers,
+        repairs.wait_for_containers,
         pods.wait_for_agents,
         startup.wait_for_code,
         startup.wait_for_quiescence,
         drain.wait_for_terminating_ranks,
+        failure_policy.wait_for_next_start,
         startup.start_ranks,
     ),
     JobPhase.ACTIVE: (
@@ -117,14 +119,14 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         completion.stop_at_time_limit,
         completion.enforce_deadlines,
         pods.delete_duplicate_pods,
-        # An edit may be the fix for a failure, so it does not wait for a backoff.
+        # An edit may be the fix for a failure.
         suspension.apply_update,
         # Workers that were started incorrectly may crash or exit successfully. Neither result is meaningful.
         fault_rules.check_launch,
-        # Automatic saves and resumes are the operator's doing, so their errors are not the script's, even if it catches them.
-        failure_policy.fall_back_from_checkpoint,
-        # Ranks at different steps must neither complete the job nor be retried.
-        failure_policy.fail_unresumed_job,
+        # An injected resume is the operator's doing, so its error must not let the script go on or finish.
+        fault_rules.handle_failed_injection,
+        # Ranks at different steps must not complete the job.
+        fault_rules.handle_failed_resume,
         # A diverged script may exit successfully, and a diverged trainer exits with an error.
         divergence.handle_divergence,
         # Once the final checkpoint is committed, a fault must not cause a restart.
@@ -137,8 +139,8 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         fault_rules.reclassify_eviction,
         capacity.finish_growth,  # Ranks that were asked to stop have not failed.
         manual_restart.handle_restart_request,
-        failure_policy.handle_failure,
-        # Planned restarts come after failures, so that they cannot hide one from the restart limits.
+        fault_rules.handle_failure,
+        # Planned restarts come after failures, so that they cannot hide one from the restart limit.
         drain.move_pods,
         # Inferred faults are the least certain. A log line identifies the cause better than a timeout.
         fault_rules.apply_log_rules,
@@ -210,7 +212,7 @@ def _update_records(world: World, result: Plan) -> Plan:
     """
     result = waits.supervise_wait(world, result)
     result = stop.remove_ended_stop(world, result)
-    result = escalation.remove_ended_repairs(world, result)
+    result = repairs.remove_ended_repairs(world, result)
     result = progress.clear_stale_metrics(result)
     return capacity.track_capacity_wait(world, result)
 

@@ -368,7 +368,7 @@ class TestDispatcher:
                 make_sender(alerts_dir, ReceiverType.ALERTMANAGER, alertmanager.url, name="am"),
             )
             dispatcher = AlertDispatcher(receivers, lambda: NOW)
-            dispatcher.observe(routed(["oncall", "am"], JobStatus(state=State.FAILED, reason="WatchdogOff")))
+            dispatcher.observe(routed(["oncall", "am"], JobStatus(state=State.FAILED, reason="RestartLimitExceeded")))
             dispatcher.forget(builders.UID)
             await dispatcher.flush(60.0)
         (alert,) = alertmanager.requests[0].body

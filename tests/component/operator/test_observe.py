@@ -171,7 +171,7 @@ async def test_free_nodes_are_listed_after_a_recent_failure_or_gpu_fault() -> No
 
     def failure(minutes_ago: float) -> dict[str, Any]:
         at = timestamp(NOW - timedelta(minutes=minutes_ago))
-        return {"at": at, "reason": "RankKilled", "cause": "", "fingerprint": "x", "countsTowardLimit": True, "step": 1}
+        return {"at": at, "reason": "RankKilled", "cause": "", "countsTowardLimit": True, "step": 1}
 
     assert await free() == set()
     assert await free(failureHistory=[failure(59)]) == {"free"}

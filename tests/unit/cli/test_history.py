@@ -17,7 +17,6 @@ RECOVERED = {
     "at": "2026-11-30T23:34:43Z",
     "failedAt": "2026-11-30T23:34:42.500Z",
     "reason": "RankKilled",
-    "fingerprint": "k",
     "countsTowardLimit": True,
     "step": 56,
     "slot": 1,
@@ -34,7 +33,6 @@ RECOVERED = {
 IN_PROGRESS = {
     "at": "2026-11-30T23:35:00Z",
     "reason": "NodeLost",
-    "fingerprint": "n",
     "countsTowardLimit": False,
     "step": 90,
     "slot": 0,

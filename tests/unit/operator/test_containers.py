@@ -178,7 +178,7 @@ def test_throughput_and_eta_are_cleared_when_a_job_stops() -> None:
     before = status(tokens_per_second=900_000, eta_seconds=50)
     runs = planner.plan(world(job(before), PODS, {0: training_report(0), 1: training_report(1)})).status
     ends = planner.plan(
-        world(job(before, watchdog=False), PODS, {0: exited_report(0, 1), 1: training_report(1)})
+        world(job(before, watchdog={"restarts": {"max": 0}}), PODS, {0: exited_report(0, 1), 1: training_report(1)})
     ).status
     assert (runs.tokens_per_second, runs.eta_seconds) == (900_000, 50)
     assert (ends.state, ends.tokens_per_second, ends.eta_seconds) == (State.FAILED, None, None)

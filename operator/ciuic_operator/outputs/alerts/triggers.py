@@ -48,7 +48,8 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
 def _detect_restart_alerts(job: Job, before: JobStatus, now: datetime, alert: Callable[..., Alert]) -> Iterator[Alert]:
     after, failure = job.status, job.status.last_failure
     failures = _find_consecutive_failures(after.failure_history)
-    if failure is not None and after.restarts.total > before.restarts.total:
+    is_new_restart = after.restarts.total > before.restarts.total and after.failed_starts <= before.failed_starts
+    if failure is not None and is_new_restart:
         yield alert(kind=AlertKind.RESTARTING, step=_find_known_step(job), **_get_problem_fields(failure))
     if after.reason == Reason.NO_CHECKPOINT_YET and before.reason != after.reason:
         yield alert(kind=AlertKind.NO_CHECKPOINT_YET, step=_find_failed_step(job, failures), checkpoint_step=0)

@@ -8,7 +8,6 @@ A job that takes snapshots needs no answer: a user's request uploads its next sn
 import math
 
 from ciuic_api.plurals import format_count
-from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, RECENT_FAILURES, TERMINAL, JobStatus, State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveOutcome, SaveRequest, SaveStatus
@@ -27,7 +26,6 @@ GPU_SECONDS_PER_FAILURE = 50_000 * 3600
 """Llama 3 had 419 unexpected interruptions on 16,384 GPUs in 54 days (arXiv:2407.21783, section 3.3.4)."""
 MIN_OBSERVED_SECONDS = 3600
 """Failures in the first minutes of a job say little about its next days."""
-SUDDEN_DISRUPTIONS = (Reason.NODE_LOST, Reason.POD_LOST, Reason.NETWORK_PARTITION)
 
 OWN_LOOP = SaveLimitation(
     cause="The script's training loop is not that of a supported framework.",
@@ -121,7 +119,7 @@ def estimate_failure_interval_seconds(world: World) -> int:
     recent = status.failure_history[-RECENT_FAILURES:]
     count = 0
     for entry in recent:
-        if entry.counts_toward_limit or entry.lost_steps or entry.reason in SUDDEN_DISRUPTIONS:
+        if entry.counts_toward_limit or entry.lost_steps:
             count += 1
     if count:
         since = recent[0].at

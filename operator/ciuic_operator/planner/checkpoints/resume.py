@@ -5,8 +5,8 @@ Lifecycle
 1. `begin_resume` records a Pending resume when the ranks are started.
 2. In every pass, `assess_resume` judges the evidence of all pods. The result may change as more of it arrives, for example
    when a script reaches the stage that the checkpoint belongs to. Only Failed is final.
-3. `failure_policy` stops a script whose ranks are at different steps. One that has merely started again runs on, as it would
-   in a plain Job. After a warm restart or an automatic save, it first gets another attempt without them.
+3. `fault_rules` restarts a script whose ranks are at different steps. One that has merely started again runs on, as it would
+   in a plain Job. After a warm restart, it first gets another attempt.
 4. `conclude_resume` makes a resume Unverified if its attempt ends first, and copies the result to the failure history.
 
 Invariants

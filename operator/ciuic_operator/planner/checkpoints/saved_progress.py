@@ -1,20 +1,16 @@
 """The one definition of progress between failures. See docs/design/recovery.md.
 
 A job has made progress if it is seen to have saved a later step than ever before. Uptime is no progress, and neither are steps
-that a restart repeats. Each failure records the answer, and the limits, the backoff and the escalation read those records.
+that a restart repeats. Each failure records the answer, and the restart policy reads those records.
 """
 
 from typing import NamedTuple
 
-from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Failure, JobStatus
+from ciuic_api.status.job import Failure, JobStatus, RecoveryAction
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_operator.diagnosis.faults import DISRUPTIONS
-from ciuic_operator.model.status import get_restored_step
+from ciuic_operator.model.status import get_restored_step, update_status
 from ciuic_operator.model.world import World
-
-SETBACK_REASONS = DISRUPTIONS - {Reason.AUTOMATIC_SAVE_UNUSABLE, Reason.LOAD_FAILED, Reason.WARM_RESTART_FAILED}
-"""These can send a job back to an older checkpoint through no fault of its own, so it gets credit for saving steps again."""
 
 
 class Progress(NamedTuple):
@@ -35,7 +31,7 @@ def measure_progress(world: World, status: JobStatus) -> Progress:
     known = (status.last_checkpoint, status.last_committed)
     saved_step = max([start_step, *(save.step for save in known if save and save.attempt == status.attempt)])
     target_step = status.saved_step
-    if status.ranks_started and status.last_failure is not None and status.last_failure.reason in SETBACK_REASONS:
+    if status.ranks_started and _was_set_back(status):
         target_step = min(target_step, start_step)
     # Without real steps, the numbers rise even if a script starts over, or only saves again what it has loaded.
     resume = status.resume
@@ -43,6 +39,18 @@ def measure_progress(world: World, status: JobStatus) -> Progress:
     is_inferred = world.counts_steps or bool(status.counts_saves)
     is_made = saved_step > target_step + bool(status.counts_saves) and not (is_inferred and is_doubted)
     return Progress(is_made, start_step, max(saved_step, target_step))
+
+
+def _was_set_back(status: JobStatus) -> bool:
+    """Return whether the job gets credit for saving steps again, because it has lost them through no fault of its own."""
+    failure = status.last_failure
+    if failure is None:
+        return False
+    lost = failure.checkpoint
+    if lost is None or failure.action is not RecoveryAction.PASS_OVER_CHECKPOINT:
+        return failure.reason in DISRUPTIONS
+    # A job that writes the same unusable checkpoint again and again must end.
+    return not any(entry.step >= lost.step and entry.attempt < lost.attempt for entry in status.quarantined)
 
 
 def list_failures_without_progress(status: JobStatus) -> list[Failure]:
@@ -57,12 +65,13 @@ def list_failures_without_progress(status: JobStatus) -> list[Failure]:
     return failures
 
 
-def find_stuck_failures(status: JobStatus) -> list[Failure]:
-    """Return the job's last two failures of its own if the second came without progress and at no later step."""
-    own = [entry for entry in list_failures_without_progress(status) if entry.reason not in DISRUPTIONS][-2:]
-    if len(own) == 2 and own[1].step <= own[0].step:
-        return own
-    return []
+def record_training(world: World, status: JobStatus) -> JobStatus:
+    """Remember that the job has completed a step or a save. The checkpoints of an earlier job do not count."""
+    if status.has_trained:
+        return status
+    own_attempts = {status.attempt, *(entry.attempt for entry in status.failure_history)}
+    has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt in own_attempts
+    return update_status(status, has_trained=has_saved or has_stepped(world))
 
 
 def has_stepped(world: World) -> bool:

@@ -21,7 +21,6 @@ from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.status import find_warning, get_lineage_tip, is_overdue, seconds_since
 from ciuic_operator.model.world import Job, Pod, World, get_run
 
-from .saved_progress import find_stuck_failures
 from .selection import find_complete_snapshots, find_usable_snapshots, get_quarantined, merge_attempts
 
 STALE_SECONDS = 60.0
@@ -113,9 +112,7 @@ def _is_newer_save_coming(world: World) -> bool:
 def _is_training_over(world: World) -> bool:
     """Return whether the ranks of the current attempt will write no further snapshot."""
     status = world.job.status
-    if (
-        not status.ranks_started or status.backoff is not None
-    ):  # During backoff, the failed attempt is still marked as started.
+    if not status.ranks_started:
         return True
     has_failed = any(report.failure is not None for report in world.terminating_reports.values())
     return status.stop is not None and has_failed
@@ -215,7 +212,7 @@ def is_pod_unhealthy(world: World, pod: Pod) -> bool:
     cannot_start = is_unreachable and pod.running_since is None and bool(pod.waiting_reason)
     if describe_failed_gpu(agent.report) or cannot_start:
         return True
-    return pod.node in world.job.failed_nodes and bool(find_stuck_failures(status))
+    return pod.node in world.job.failed_nodes and status.failures_without_progress > 1
 
 
 # Handoffs

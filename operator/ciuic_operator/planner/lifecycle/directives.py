@@ -44,8 +44,8 @@ from ciuic_operator.planner.checkpoints.snapshots import (
 )
 from ciuic_operator.planner.preflight.gate import get_selected_interface
 from ciuic_operator.planner.recovery.divergence import find_step_to_pin
-from ciuic_operator.planner.recovery.escalation import find_containers_to_restart
-from ciuic_operator.planner.recovery.load_fallback import has_abandoned_resumes, order_pins
+from ciuic_operator.planner.recovery.load_fallback import order_pins
+from ciuic_operator.planner.recovery.repairs import find_containers_to_restart
 from ciuic_operator.planner.recovery.warm_restart import has_run_out_of_memory, is_warm, should_keep_warm
 from ciuic_operator.planner.stop import (
     POLICIES,
@@ -297,7 +297,7 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
         parent=status.parent,
         run_start=status.run_start or 0,
         lineage=merge_attempts(status, run)[-32:],
-        injects_resume=(settings is None or settings.automatic_resume) and not has_abandoned_resumes(status),
+        injects_resume=settings is None or settings.automatic_resume,
         save=snapshot,
         save_seconds=requested_save_seconds(world),
         save_cost_seconds=(get_save_cost_milliseconds(status) or 0) / 1000,

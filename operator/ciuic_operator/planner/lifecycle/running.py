@@ -75,7 +75,7 @@ def _wait_for_first_step(world: World, status: JobStatus) -> Plan:
     reason, message = Reason.parse(status.reason), status.message
     if restore_wait := _describe_restore_wait(world):
         reason, message = Reason.WAITING_FOR_CHECKPOINT, restore_wait
-    elif reason in (Reason.NO_PROGRESS, Reason.WAITING_FOR_CHECKPOINT) or world.job.status.backoff is not None:
+    elif reason in (Reason.NO_PROGRESS, Reason.WAITING_FOR_CHECKPOINT):
         # The wait has ended.
         reason, message = Reason.RESTORING, f"Starting attempt {status.attempt}."
     kind = WaitKind.INTERVENTION if reason is Reason.WAITING_FOR_CHECKPOINT else WaitKind.FIRST_STEP

@@ -7,7 +7,6 @@ pod was deleted, because its ranks have been asked to stop. Pods of two specs ne
 
 from dataclasses import replace
 
-from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.mutability import REPLACES_PODS
 from ciuic_api.status.job import TERMINAL, JobStatus, State
@@ -115,6 +114,9 @@ def resume_job(world: World, cause: str = "") -> Plan:
         image=None,
         agent_image=None,
         failures_without_progress=0,
+        failed_starts=0,
+        next_start_time=None,
+        recreate_below=0,
         saved_step=0,
         stop=None,
     )
@@ -238,8 +240,6 @@ def _describe_retry_request(job: Job) -> str | None:
         return "a restart was requested"
     if fields := list_changed_fields(job.status.revision, job.revision):
         return f"{', '.join(fields)} changed"
-    if job.status.reason == Reason.WATCHDOG_OFF and job.watchdog:
-        return f"the label {LABEL_WATCHDOG} was set"
     return None
 
 

@@ -10,21 +10,18 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from ciuic_api.reasons import Reason
-from ciuic_api.signatures import Scope, find_signature
+from ciuic_api.signatures import Scope
 from ciuic_api.status.job import (
     MAX_EXCLUDED_NODES,
     ExcludedNode,
     ExclusionReason,
-    Failure,
     JobStatus,
     SlowRank,
 )
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.diagnosis.faults import (
     Fault,
     describe_preflight_failure,
     describe_unusable_pod,
-    restore_fingerprint,
 )
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods, find_unreachable_pods
 from ciuic_operator.model.status import parse_time, seconds_since, timestamp, update_status
@@ -32,7 +29,6 @@ from ciuic_operator.model.world import Pod, World
 
 RECENT_SECONDS = 3600
 """Older failures are not held against a node."""
-NODE_FAILURE_THRESHOLD = 2
 EXCLUDED_IMMEDIATELY = {
     Reason.GPU_FAULT: (ExclusionReason.GPU_FAULT, "a GPU failed"),
     Reason.NETWORK_PARTITION: (ExclusionReason.NETWORK_PARTITION, "its pod was unreachable from other pods"),
@@ -45,19 +41,6 @@ UNSCHEDULABLE_SECONDS = 10.0
 """If a pod stays unschedulable for this long, nodes that were excluded for failures become eligible again."""
 EXCLUSION_RETRY_SECONDS = 600
 """If no other node could take a pod from a faulty node, the next try waits this long. Each try recreates the pod."""
-NODE_FAULT_REASONS = frozenset(
-    {
-        Reason.RANK_FAILED,
-        Reason.RANK_KILLED,
-        Reason.LOG_RULE_TRIGGERED,
-        Reason.HANG,
-        Reason.GPU_FAULT,
-        Reason.AGENT_RESTARTED,
-        Reason.POD_FAILED,
-    }
-)
-"""A faulty node can cause these failures. Stop signals and evictions do not indicate a node problem. Restore failures are
-counted separately, because the checkpoint itself may be corrupt."""
 
 
 class NodeDecision(NamedTuple):
@@ -79,6 +62,7 @@ def needs_free_nodes(world: World) -> bool:
         or job.status.reason in (Reason.RUNNING_PREFLIGHT, Reason.PREFLIGHT_FAILED)
         or job.status.diagnostics_request_time is not None
         or _may_leave_flagged_node(world)
+        or any(report.failure is not None for report in world.reports.values())
         or any(report.gpu_faults or describe_preflight_failure(report) for report in world.reports.values())
         or bool(find_lost_pods(world, SUSPECT_AFTER_SECONDS) or find_unreachable_pods(world))
     )
@@ -93,14 +77,11 @@ def _may_leave_flagged_node(world: World) -> bool:
 
 
 def decide_exclusion(world: World, status: JobStatus, fault: Fault) -> NodeDecision:
-    """Decide whether a fault excludes its node, and record the exclusion in the status.
-
-    The fault must be the newest entry in the failure history. Consecutive failures on different nodes exclude no node.
-    """
+    """Exclude the node that is blamed for a fault, if its pods can run elsewhere."""
     node, lost, immediate = fault.node, fault.reason is Reason.POD_LOST, EXCLUDED_IMMEDIATELY.get(fault.reason)
     if fault.signature is not None and fault.scope in (Scope.CONTAINER, Scope.NODE):
         immediate = ExclusionReason.GPU_FAULT, f"the error {fault.signature.name} occurred"
-    if node is None or fault.scope is Scope.SPEC:
+    if node is None:
         return NodeDecision(status)
     existing = _find_exclusion(status, node)
     if existing is not None:
@@ -108,8 +89,6 @@ def decide_exclusion(world: World, status: JobStatus, fault: Fault) -> NodeDecis
         is_retry_due = immediate and _exclusion_age_seconds(world, existing) >= EXCLUSION_RETRY_SECONDS
         if existing.required or not (existing.pod_lost or lost or is_retry_due):
             return NodeDecision(status)
-    if not lost and not immediate and not _is_suspect(world, status, node, fault.reason):
-        return NodeDecision(status)
     if lost and any(agent.fresh and world.current_pods[slot].node == node for slot, agent in world.slot_agents.items()):
         return NodeDecision(status)  # Another pod on the node still sends heartbeats, so the node is healthy.
     alternatives = _find_alternative_nodes(world, node)
@@ -118,15 +97,12 @@ def decide_exclusion(world: World, status: JobStatus, fault: Fault) -> NodeDecis
     if not alternatives - _get_forbidden_nodes(world, status):
         return NodeDecision(status)
     reason = ExclusionReason.REPEATED_FAILURES
-    message = f"{NODE_FAILURE_THRESHOLD} consecutive failures, most recently {fault.reason} in attempt {status.attempt}"
+    message = f"2 consecutive failures, most recently {fault.reason} in attempt {status.attempt}"
     note = f"The previous failure was also on node {node}, so its pods are moving to another node."
     if immediate:
         reason, description = immediate
         message = f"{description} in attempt {status.attempt}"
         note = f"The pods on node {node} are moving to another node."
-    if fault.reason is Reason.RESTORE_FAILED:
-        note = f"Node {node} also failed to restore the previous checkpoint. Both will be retried on another node."
-        status = _lift_quarantine(status, node)
     return NodeDecision(exclude_node(world, status, node, reason, message), excluded=True, note=note)
 
 
@@ -204,39 +180,11 @@ def _get_forbidden_nodes(world: World, status: JobStatus) -> set[str]:
     return {*world.job.avoid_nodes, *(exclusion.node for exclusion in status.excluded_nodes if exclusion.required)}
 
 
-def _is_suspect(world: World, status: JobStatus, node: str, reason: Reason) -> bool:
-    """Return whether enough consecutive recent failures happened on one node to exclude it."""
-    reasons = {reason} if reason is Reason.RESTORE_FAILED else NODE_FAULT_REASONS
-
-    def is_node_fault(entry: Failure) -> bool:
-        recent = seconds_since(entry.at, world.now) <= RECENT_SECONDS
-        signature = find_signature(entry.signature)
-        is_in_spec = signature is not None and signature.scope is Scope.SPEC
-        return entry.reason in reasons and not is_in_spec and recent
-
-    last = [entry for entry in status.failure_history if is_node_fault(entry)][-NODE_FAILURE_THRESHOLD:]
-    fingerprints = {entry.fingerprint for entry in last}
-    if reason is Reason.RESTORE_FAILED and not fingerprints <= _find_local_restore_failures(status, node):
-        return False
-    return len(last) == NODE_FAILURE_THRESHOLD and all(entry.node == node for entry in last)
-
-
-def _find_local_restore_failures(status: JobStatus, node: str) -> set[str]:
-    """Return the fingerprints of restore failures seen only on this node. A checkpoint that fails on two is corrupt."""
-    failures = [entry for entry in status.failure_history if entry.reason == Reason.RESTORE_FAILED]
-    on_other_nodes = {entry.fingerprint for entry in failures if entry.node != node}
-    return {entry.fingerprint for entry in failures} - on_other_nodes
-
-
-def _lift_quarantine(status: JobStatus, node: str) -> JobStatus:
-    """Lift the quarantine of checkpoints that failed to restore only on this node."""
-    local_failures = _find_local_restore_failures(status, node)
-    retained = (
-        entry
-        for entry in status.quarantined
-        if restore_fingerprint(CheckpointId(entry.step, entry.attempt)) not in local_failures
-    )
-    return update_status(status, quarantined=tuple(retained))
+def lift_trial_exclusion(status: JobStatus, node: str | None) -> JobStatus:
+    """Use a node again if it was excluded only for repeated failures."""
+    lifted = (node, ExclusionReason.REPEATED_FAILURES)
+    kept = (entry for entry in status.excluded_nodes if (entry.node, entry.reason) != lifted)
+    return update_status(status, excluded_nodes=tuple(kept))
 
 
 def is_blocked_by_exclusions(world: World, pod: Pod) -> bool:

@@ -289,6 +289,8 @@ def wait_for_agents(world: World) -> Plan | None:
     worst = min(disconnected, key=lambda pod: REASON_PRIORITY.index(explain_pending_pod(world, pod).reason))
     reason, cause, remedy = explain_pending_pod(world, worst)
     message = join_sentences(cause, f"Waiting for {len(disconnected)} of {format_count(len(pods), 'pod')}.")
+    if world.job.status.failed_starts:
+        message += f" Restart {world.job.status.failures_without_progress} of {world.job.watchdog_config.restarts.max}."
     unreachable = _find_unreachable_pod(world)
     if unreachable is not None:
         return _replace_unreachable_pod(world, unreachable)
@@ -310,7 +312,7 @@ def _should_skip_kubelet_backoff(world: World, pod: Pod) -> bool:
     """Return whether a pod should be replaced to skip the kubelet's crash-loop backoff of up to five minutes.
 
     The kubelet reports CrashLoopBackOff late, so backoff is also inferred from the restart count. An agent that crashed before
-    starting ranks is not replaced: it would crash in a new pod too, and no restart limit would end that loop.
+    starting ranks is not replaced: it would crash in a new pod too.
     """
     agent = world.agents.get(pod.uid)
     if agent is None or agent.report.state is AgentState.QUIESCED or pod.running_since is not None:

@@ -47,7 +47,8 @@ from ciuic_operator.planner.placement.node_exclusion import (
     list_recent_exclusions,
 )
 from ciuic_operator.planner.placement.pods import pod_age_seconds
-from ciuic_operator.planner.recovery.escalation import escalate, is_on_every_node
+from ciuic_operator.planner.recovery.failure_policy import repair_hardware
+from ciuic_operator.planner.recovery.repairs import is_on_every_node
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, wait_for_checkpoint
 
 from .benchmark import BenchmarkProgress, evaluate_benchmark
@@ -204,21 +205,21 @@ def _handle_broken_gpu(world: World) -> Plan | None:
     if fault is None:
         return None
     assert fault.slot is not None
-    escalation, pod = escalate(world, world.job.status, fault), world.current_pods[fault.slot]
+    repair, pod = repair_hardware(world, world.job.status, fault), world.current_pods[fault.slot]
     left = list_recent_exclusions(world, EXCLUSION_RETRY_SECONDS, ExclusionReason.GPU_FAULT)
     is_new = pod_age_seconds(world, pod) < startup_wait_seconds(world)
     if fault.scope is Scope.SPEC:
         advice = "Every node would have this error. No node is excluded, and the job starts when it is gone."
-    elif escalation.note is None and is_on_every_node(world, fault):
+    elif not repair.note and is_on_every_node(world, fault):
         advice = "All nodes have this error. No node is excluded, and the job starts when it is gone."
     elif is_new and len(left) >= MAX_NODE_CHANGES and fault.scope is not Scope.CONTAINER:
         advice = f"The job has just left {len(left)} other nodes with GPU errors, so it waits before it tries another."
-    elif escalation.note is None:
+    elif not repair.note:
         advice = (
             "No other node is free. The job resumes automatically when the GPU recovers or a node becomes available."
         )
     else:
-        status, notice = escalation.status, fault.to_notice(escalation.note)
+        status, notice = repair.status, fault.to_notice(repair.note)
         return make_plan(world, status, starting_state(status), Reason.GPU_FAULT, notice, urgent=True)
     return make_blocked_plan(world, Reason.GPU_FAULT, fault.to_notice(advice))
 

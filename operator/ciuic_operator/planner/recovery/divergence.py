@@ -20,7 +20,8 @@ from ciuic_operator.model.status import find_warning, list_failures_since_start,
 from ciuic_operator.model.world import World, get_counting_origin, get_run
 from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, find_usable_snapshots, merge_attempts
 
-from .failure_policy import ROLLBACKS_ALLOWED, fail_without_retry, restart_or_fail
+from .failure_history import ROLLBACKS_ALLOWED
+from .failure_policy import fail_without_retry, restart_or_fail
 
 PROGRESS_STEPS = 1000
 """A job that has used up its rollbacks gets another only if it has advanced this many steps since the first of them."""
@@ -47,7 +48,7 @@ def handle_divergence(world: World) -> Plan | None:
         fault = replace(fault, reason=Reason.ROLLED_BACK, remedy=None, fingerprint=str(Reason.ROLLED_BACK))
         plan = restart_or_fail(world, status, fault)
         if plan.status.attempt == status.attempt:
-            return plan  # The job has failed or is in backoff.
+            return plan  # The job has failed.
         return replace(plan, status=record_rollback(plan.status, request))
     note = ""
     if may_roll_back:

@@ -1,4 +1,4 @@
-"""Planner rules for faults that have a specific cause. They come before the rank failures that these causes lead to.
+"""Planner rules that find a fault and pass it to `failure_policy`. Specific causes come before the crashes that they lead to.
 
 - A lost pod reaches neither the operator nor its peers. Its replacement does not wait for it to terminate. If it keeps
   running behind a partition, its new checkpoints are not on the lineage, and the agent server rejects it.
@@ -8,6 +8,7 @@
 - A log rule restarts or fails the job when a line matches, or when an expected line does not appear in time.
 """
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from ciuic_api.launchers import MPI_CAUSE, MPI_LAUNCHERS, MPI_REMEDY, LaunchMode
@@ -15,24 +16,127 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction
 from ciuic_api.status.job import State
+from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import Launch
-from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults
+from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults, find_gpu_faults
 from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
 from ciuic_operator.diagnosis.log_rules import LogMatch, find_matches, find_missing_lines, requires_action
-from ciuic_operator.diagnosis.root_cause import MISSED_HEARTBEAT_SECONDS, blame_peer, make_lost_pod_fault
-from ciuic_operator.model.plan import Plan, build_problem, delete_pods, make_plan, next_attempt, starting_state
+from ciuic_operator.diagnosis.root_cause import (
+    MISSED_HEARTBEAT_SECONDS,
+    blame_peer,
+    find_root_cause,
+    is_root_cause_pending,
+    make_lost_pod_fault,
+)
+from ciuic_operator.model.plan import (
+    Plan,
+    build_problem,
+    delete_pods,
+    keep_state,
+    make_plan,
+    next_attempt,
+    starting_state,
+)
 from ciuic_operator.model.status import join_sentences, update_last_failure, update_status
 from ciuic_operator.model.world import World
+from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_evidence
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
-from .failure_policy import enforce_restart_limits, fail_without_retry, restart_or_fail
+from .failure_policy import enforce_restart_limit, fail_without_retry, restart_or_fail
 from .hang import attach_diagnostics, collect_diagnostics, wait_for_diagnostics
+from .warm_restart import is_warm
 
 TOPOLOGY_OPTIONS = {
     "torchrun": "--standalone, --nnodes and --nproc-per-node",
     "accelerate launch": "--num_machines and --num_processes",
     "deepspeed": "--hostfile, --include, --num_nodes and --num_gpus",
 }
+
+
+# Crashes
+
+
+def handle_failure(world: World) -> Plan | None:
+    """End the attempt when any rank or pod fails. Every rank holds a shard of the training state.
+
+    This rule runs in every pass while the ranks are started. The death of one rank soon makes the others fail too, so it
+    first finds the root cause, for which it may wait a few seconds.
+    """
+    status = world.job.status
+    detected = find_faults(world)
+    if not detected:
+        return None
+    if all(fault.rank is not None for fault in detected):  # No pod is known to have failed.
+        if world.has_driver_succeeded:
+            return None  # The other Ray nodes have merely lost their head.
+        lost = find_lost_pods(world, SUSPECT_AFTER_SECONDS)
+        if lost:
+            return restart_or_fail(world, status, make_lost_pod_fault(lost))
+        if is_root_cause_pending(world, detected):
+            return keep_state(world)
+    fault = find_root_cause(world, detected)
+    has_raised = fault.reason is Reason.RANK_FAILED and fault.exit_action is None
+    if has_raised and fault.slot in world.reports and (load_fault := _find_load_fault(world, [fault.slot])):
+        fault = replace(load_fault, rank=fault.rank, output=fault.output, seconds_ago=fault.seconds_ago)
+    return restart_or_fail(world, status, fault)
+
+
+# Resumes
+
+
+def handle_failed_injection(world: World) -> Plan | None:
+    """End an attempt in which a load that an adapter has injected has failed, even if the script has caught the error."""
+    fault = _find_load_fault(world, world.reports)
+    if fault is None or not fault.is_injected_load:
+        return None
+    # A load also fails if a peer or a GPU does.
+    if _has_another_cause(world) or any(find_gpu_faults(world)):
+        return None
+    return _restart_unresumed(world, fault)
+
+
+def _find_load_fault(world: World, slots: Iterable[int]) -> Fault | None:
+    """Return the first exception that one of these pods has seen inside the load of the restored checkpoint."""
+    status = world.job.status
+    for slot in slots:
+        report = world.reports[slot]
+        evidence = report.checkpoint_use.resume if report.checkpoint_use is not None else None
+        if evidence is None or evidence.load_failure is None:
+            continue
+        if (report.attempt, evidence.checkpoint) != (status.attempt, status.restored):
+            continue
+        failure, step = evidence.load_failure, evidence.checkpoint.step
+        cause = f"The script could not load checkpoint {step}: {failure.error}"
+        if failure.is_injected:
+            cause = f"DeepSeekJob made the script load checkpoint {step}, which failed: {failure.error}"
+        return Fault(
+            reason=Reason.LOAD_FAILED,
+            slot=slot,
+            cause=join_sentences(cause),
+            checkpoint=evidence.checkpoint,
+            is_injected_load=failure.is_injected,
+        )
+    return None
+
+
+def handle_failed_resume(world: World) -> Plan | None:
+    """End an attempt whose ranks have resumed at different steps, or that a warm restart may have kept from resuming."""
+    status, resume = world.job.status, world.job.status.resume
+    if resume is None or (resume.attempt, resume.outcome) != (status.attempt, ResumeOutcome.FAILED):
+        return None
+    # A script that has merely started again is healthy, so it must not reach the limit.
+    may_repeat_cold = is_warm(status) and status.failures_without_progress < world.job.watchdog_config.restarts.max
+    if not may_repeat_cold and find_disagreement(list_evidence(world)) is None:
+        return None
+    fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=resume.cause or "", remedy=resume.remedy)
+    return _restart_unresumed(world, fault)
+
+
+def _restart_unresumed(world: World, fault: Fault) -> Plan:
+    """Restart, and leave out of the run whatever this attempt has saved."""
+    before = world.job.status
+    plan = restart_or_fail(world, before, fault)
+    return replace(plan, status=update_status(plan.status, parent=before.parent))
 
 
 # Lost pods
@@ -77,10 +181,10 @@ def reclassify_eviction(world: World) -> Plan | None:
         return None
     notice = fault.to_notice()
     problem = build_problem(world, fault.reason, notice).model_dump(include={"reason", "cause", "remedy"})
-    status = update_last_failure(status, **problem, fingerprint=fault.fingerprint, counts_toward_limit=True)
+    status = update_last_failure(status, **problem, counts_toward_limit=True)
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
     status = update_status(status, failures_without_progress=status.failures_without_progress + 1)
-    plan = enforce_restart_limits(world, status, fault) or make_plan(
+    plan = enforce_restart_limit(world, status, fault) or make_plan(
         world, status, status.state, fault.reason, notice, urgent=True
     )
     return replace(plan, status=update_status(plan.status, restarts=status.restarts.model_copy(update=counts)))
@@ -173,7 +277,7 @@ def apply_fatal_log_rules(world: World) -> Plan | None:
 
 
 def _has_another_cause(world: World) -> bool:
-    is_disrupted = any(fault.reason in DISRUPTIONS for fault in find_faults(world))
+    is_disrupted = any(fault.reason in (*DISRUPTIONS, Reason.NODE_LOST) for fault in find_faults(world))
     return is_disrupted or bool(find_lost_pods(world, MISSED_HEARTBEAT_SECONDS))
 
 

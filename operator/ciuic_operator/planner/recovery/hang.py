@@ -34,7 +34,6 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.checkpoints.saved_progress import has_stepped
 
 from .failure_policy import restart_or_fail
 
@@ -75,8 +74,7 @@ def _judge_stall(world: World, stall: Stall, summary: str, diagnostics: Mapping[
     if stall.seconds < stall.limit_seconds and verdict.early_evidence:
         summary = f"{summary} This counts as a hang before the timeout, because {verdict.early_evidence}."
     if fault is None:
-        is_deadlock = _is_deadlock(world, stacks, suspect)
-        fault = replace(_make_hang_fault(world, summary, suspect), is_environmental=not is_deadlock)
+        fault = _make_hang_fault(world, summary, suspect)
     if not job.watchdog:
         return _report_stall(world, status, "The job is not restarted because the watchdog is disabled.", fault)
     if not job.restarts_on(Detector.HANG):
@@ -209,16 +207,6 @@ def _describe_verdict(verdict: StallAssessment) -> str:
         evidence,
         "The job is not restarted because the script may still be working. To allow a restart, set watchdog.timeouts.",
     )
-
-
-def _is_deadlock(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:
-    """Return whether a hang is no symptom of an outage, because no rank waits for I/O and the ranks could reach each other."""
-    if not stacks or any(map(hang_attribution.may_wait_for_io, stacks)):
-        return False
-    if any(rank.phase in (Phase.DATA, Phase.CHECKPOINT, Phase.RESTORE) for rank in world.ranks):
-        return False
-    # Before its first step, a script may be sleeping between tries to reach a service.
-    return has_stepped(world) or (suspect is not None and world.job.capabilities.has_managed_loop)
 
 
 def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:

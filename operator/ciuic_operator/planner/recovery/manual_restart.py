@@ -11,14 +11,14 @@ from ciuic_operator.model.status import find_warning, join_sentences, update_sta
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
-from .failure_policy import restart_at_once
+from .failure_policy import restart_or_fail
 
 EXIT_REASONS = frozenset({Reason.RANK_STOPPED, Reason.RANK_FAILED, Reason.RANK_KILLED})
 """A script may exit in any way once it has been asked to stop."""
 
 
 def handle_restart_request(world: World) -> Plan | None:
-    """Let the ranks save and exit, and begin the next attempt. A request never hides a failure from the restart limits."""
+    """Let the ranks save and exit, and begin the next attempt. A request never hides a failure from the restart limit."""
     job = world.job
     is_stopping = is_stopping_for(job.status, StopCause.RESTART)
     if not is_stopping and not job.is_restart_requested:
@@ -39,12 +39,12 @@ def handle_restart_request(world: World) -> Plan | None:
         if assessment.outcome is StopResult.IMPOSSIBLE:
             cause = join_sentences(cause, "The ranks could not save first.", assessment.message)
     fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, cause=cause, fingerprint="requested")
-    return restart_at_once(world, job.status, fault)
+    return restart_or_fail(world, job.status, fault)
 
 
 def _is_stalled(world: World) -> bool:
     status = world.job.status
-    is_reported = status.backoff is not None or find_warning(status, Reason.NO_PROGRESS) is not None
+    is_reported = find_warning(status, Reason.NO_PROGRESS) is not None
     return is_reported or find_stall(world) is not None
 
 
@@ -53,10 +53,10 @@ def accept_restart_request(job: Job, status: JobStatus) -> JobStatus:
     if not job.is_restart_requested:
         return status
     options = RestartOptions.parse(job.restart_request)
-    status = update_status(status, handled_restart_request=job.restart_request)
+    status = update_status(status, handled_restart_request=job.restart_request, next_start_time=None)
     if options.step is None or status.attempt == 0:  # A new job may have the annotation from a copied manifest.
         return status
     if options.attempt is not None and (status.run_start or 0) <= options.attempt < status.attempt:
         status = update_status(status, parent=options.attempt)
     # The user's choice overrides what the job has concluded about its checkpoints.
-    return update_status(status, rollback=PendingRollback(to_step=options.step), quarantined=(), load_fallback=None)
+    return update_status(status, rollback=PendingRollback(to_step=options.step), quarantined=(), abandoned_attempt=0)

@@ -1,38 +1,30 @@
-"""Chooses between a warm and a cold restart, and recognizes the failures that a warm one may have caused.
+"""Chooses between a warm and a cold restart.
 
 See docs/design/scripts.md.
 
 A custom command restarts warm in all pods or in none, because its launchers and shells depend on each other. If it can start
-alone, a new pod or a spare joins a warm restart by running it in advance. A fork can never be proven to equal a new process, so
-no warm attempt alone fails a job: it is repeated cold, and that counts only toward `restarts.maxTotal`.
+alone, a new pod or a spare joins a warm restart by running it in advance.
 
 The built-in trainer forks every attempt from the same state, including the first, so its pods decide by themselves.
 """
 
-from dataclasses import replace
-
 from ciuic_api.launchers import LaunchMode, can_start_alone
 from ciuic_api.reasons import Reason
-from ciuic_api.signatures import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY, Scope
+from ciuic_api.signatures import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY
 from ciuic_api.spec.job import Prefork, StartupHook
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.status.resume import START_CAUSE_MAX, Start, StartKind
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import ForkPoint
-from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.status import (
     follows_failure,
-    join_sentences,
     list_failures_since_start,
     update_last_failure,
     update_status,
 )
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.checkpoints.saved_progress import find_stuck_failures
 
-MAX_FAILED_WARM_RESTARTS = 2
-"""Restarts are cold while the failure history has this many failed warm ones."""
-SCRIPT_REASONS = frozenset({Reason.RANK_FAILED, Reason.RANK_KILLED, Reason.HANG, Reason.LOG_RULE_TRIGGERED})
+from .failure_policy import must_start_cold
 
 
 def choose_start(world: World, status: JobStatus) -> JobStatus:
@@ -72,27 +64,11 @@ def _find_doubt(world: World, status: JobStatus) -> str | None:
     history = list_failures_since_start(status)
     if world.job.spec.command is None or not history:
         return None
-    last = history[-1]
-    if last.reason == Reason.RESTART_REQUESTED:
+    if history[-1].reason == Reason.RESTART_REQUESTED:
         return "A requested restart runs the whole command again."
-    if last.reason == Reason.LOAD_FAILED:
-        return "The checkpoint could not be loaded."
-    if last.reason == Reason.WARM_RESTART_FAILED:
-        return "The warm restart before it has failed."
-    if sum(entry.reason == Reason.WARM_RESTART_FAILED for entry in history) >= MAX_FAILED_WARM_RESTARTS:
-        return f"{MAX_FAILED_WARM_RESTARTS} recent warm restarts have failed."
-    if has_used_all_restarts(world, status):
-        return "This is the last restart that the job may have, so a warm one could not be repeated."
-    if last in find_stuck_failures(status):
-        return "The job has failed twice without progress."
+    if must_start_cold(status):
+        return "The job has failed again without a newer checkpoint."
     return None
-
-
-def has_used_all_restarts(world: World, status: JobStatus) -> bool:
-    """Return whether the job has reached `restarts.maxTotal`. That limit is on cost, so it counts failed warm restarts too."""
-    limit = world.job.watchdog_config.restarts.max_total
-    repeated = sum(entry.reason == Reason.WARM_RESTART_FAILED for entry in status.failure_history)
-    return limit is not None and status.restarts.software + status.restarts.hardware + repeated >= limit
 
 
 def _find_obstacle(world: World) -> str | None:
@@ -137,18 +113,3 @@ def has_run_out_of_memory(status: JobStatus) -> bool:
 def is_warm(status: JobStatus) -> bool:
     """Return whether the ranks of the current attempt are forked from the parents of an earlier one."""
     return status.start is not None and (status.start.attempt, status.start.kind) == (status.attempt, StartKind.WARM)
-
-
-def may_be_caused_by_warm_restart(world: World, fault: Fault) -> bool:
-    """Return whether a custom script has failed after a warm restart, before it has completed a step."""
-    job = world.job
-    if job.spec.command is None or not job.watchdog or not is_warm(job.status):
-        return False
-    is_device_error = fault.scope in (Scope.CONTAINER, Scope.NODE)  # It gets a new container, which starts cold.
-    return fault.reason in SCRIPT_REASONS and not is_device_error and not world.has_script_stepped
-
-
-def blame_warm_restart(fault: Fault) -> Fault:
-    """Return a fault as the failure of a warm restart, which counts against neither the job nor a node."""
-    cause = join_sentences(fault.cause, "This followed a warm restart, which is repeated cold.")
-    return replace(fault, reason=Reason.WARM_RESTART_FAILED, cause=cause, remedy=None, node=None)

@@ -49,6 +49,7 @@ from ciuic_operator.model.status import (
 from ciuic_operator.model.world import RECONNECT_SECONDS, Job, World, find_ray_leader, get_counting_origin, get_run
 from ciuic_operator.planner.checkpoints.requests import update_saves
 from ciuic_operator.planner.checkpoints.resume import assess_resume
+from ciuic_operator.planner.checkpoints.saved_progress import record_training
 from ciuic_operator.planner.checkpoints.selection import (
     find_automatic_saves,
     find_usable_snapshots,
@@ -59,7 +60,6 @@ from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS, UploadHe
 from ciuic_operator.planner.placement.flagged_nodes import refresh_exclusions
 from ciuic_operator.planner.placement.node_exclusion import update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
-from ciuic_operator.planner.recovery.load_fallback import has_abandoned_resumes
 from ciuic_operator.planner.recovery.manual_restart import accept_restart_request
 
 MAX_METRIC_VALUE = 1e15
@@ -80,6 +80,7 @@ def aggregate_reports(world: World) -> JobStatus:
         status = accept_restart_request(world.job, status)
     status = _update_steps(world, status)
     status = _update_checkpoints(world, status)
+    status = record_training(world, status)
     status = update_saves(world.with_status(status))
     status = update_status(status, on_restart=_preview_restart(world.job, status, reports.get(0)))
     status = _update_phase_durations(world, status)
@@ -363,7 +364,7 @@ def _preview_restart(job: Job, status: JobStatus, leader: Report | None) -> Rest
         variables, path = build_resume_variables(newest.path, newest.step), newest.path[:COMMAND_MAX]
         words = (*words, *build_resume_args(job.spec))
         is_doubted = any(finding.affects_resume for finding in leader.checkpoint_use.findings)
-        if settings.automatic_resume and not has_abandoned_resumes(status) and not is_doubted:
+        if settings.automatic_resume and not is_doubted:
             adapter = newest.framework or None
     if CheckpointId(status.last_checkpoint.step, status.last_checkpoint.attempt) in leader.automatic_checkpoints:
         path = None

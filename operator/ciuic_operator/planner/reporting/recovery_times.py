@@ -175,8 +175,6 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         record = goodput.record_resumption(record, world.now)
         if capabilities.has_managed_loop:
             record = goodput.record_restore(record, get_restored_step(after))
-    if after.reason == Reason.CRASH_LOOP and failure is not None:  # The last attempt has only repeated an earlier one.
-        record = goodput.record_restore(record, failure.start_step)
     if after.state is State.SUSPENDED:
         record = goodput.record_suspension(record, world.now)
     # A script may never report a step, and a restored run may already be complete.

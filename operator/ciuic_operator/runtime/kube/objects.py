@@ -269,6 +269,7 @@ def _summarize_pod(pod: _Pod) -> Pod:
     waiting = init.state.waiting or container.state.waiting or _Waiting()
     terminated = container.state.terminated
     last_exit = terminated or container.last_state.terminated
+    failed_starts, start_failed_at = _count_failed_starts(init, container)
     gates = tuple(gate.name for gate in pod.spec.scheduling_gates)
     return Pod(
         name=meta.name,
@@ -290,6 +291,8 @@ def _summarize_pod(pod: _Pod) -> Pod:
         waiting_message=_shorten(waiting.message),
         init_container=init.name,
         init_error=_describe_exit(init) if _has_failed(init) else "",
+        failed_starts=failed_starts,
+        start_failed_at=start_failed_at,
         unschedulable=_explain_unschedulable(pod, gates),
         status_reason=pod.status.reason or _find_condition(pod, "DisruptionTarget", "True").reason,
         status_message=_shorten(pod.status.message.strip()),
@@ -432,6 +435,16 @@ def _find_blocking_init_container(pod: _Pod, trainer: _Container) -> _Container 
         return None
     stopped = (init for init in pod.status.init_container_statuses if not init.state.running)
     return next((init for init in stopped if init.state.waiting or _has_failed(init)), None)
+
+
+def _count_failed_starts(init: _Container, trainer: _Container) -> tuple[int, datetime | None]:
+    """Return how often the container that keeps a pod from running has failed, and when it last did."""
+    failing = init if _has_failed(init) else trainer
+    last_exit = failing.state.terminated or failing.last_state.terminated
+    is_first_agent_exit = failing is trainer and trainer.restart_count == 0  # The operator may have ordered it.
+    if last_exit is None or not _has_failed(failing) or failing.state.running or is_first_agent_exit:
+        return 0, None
+    return failing.restart_count + 1, last_exit.finished_at
 
 
 def _has_failed(container: _Container) -> bool:

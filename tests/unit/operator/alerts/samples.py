@@ -38,7 +38,7 @@ COMPLETE = replace(
 FAILED = replace(
     RESTARTING,
     kind=AlertKind.FAILED,
-    reason="WatchdogOff",
+    reason="RestartLimitExceeded",
     cause="m",
     checkpoint_step=36,
     seconds=8000,

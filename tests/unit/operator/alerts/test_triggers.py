@@ -56,15 +56,9 @@ from tests.support.builders import (
 )
 from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 
-KILLED = exited_report(
-    1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
-)
+KILLED = exited_report(1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, at_seconds_ago=0.5))
 STALE = warning("CheckpointStale")
-HISTORY = (
-    Failure(
-        at="2026-11-30T11:59:52Z", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=17, cause=""
-    ),
-)
+HISTORY = (Failure(at="2026-11-30T11:59:52Z", reason="RankKilled", counts_toward_limit=True, step=17, cause=""),)
 
 
 def get_alerts(before: World, after: JobStatus | None = None) -> list[Alert]:
@@ -203,11 +197,11 @@ def test_without_watchdog_a_failure_ends_the_job() -> None:
     before = make_world(
         status(highest_step=17, last_committed=committed(10)),
         reports={0: training_report(0), 1: KILLED},
-        watchdog=False,
+        watchdog={"restarts": {"max": 0}},
     )
     (alert,) = get_alerts(before)
     assert get_kinds([alert]) == [("Failed", False)] and alert.severity is Severity.CRITICAL
-    assert (alert.reason, alert.rank, alert.seconds, alert.lost_steps) == ("WatchdogOff", 1, 300, 7)
+    assert (alert.reason, alert.rank, alert.seconds, alert.lost_steps) == ("RestartLimitExceeded", 1, 300, 7)
 
 
 def test_failed_alert_omits_location_of_earlier_failure() -> None:
@@ -616,8 +610,8 @@ def test_completion_and_suspension_resolve_alerts_quietly() -> None:
         (status(), {}, []),
         (status(warnings=(STALE,)), {}, ["CheckpointStale"]),
         (status(State.PENDING, reason="Unschedulable"), {}, ["Waiting"]),
-        (status(State.FAILED, reason="WatchdogOff"), {}, ["Failed"]),
-        (status(State.FAILED, reason="WatchdogOff"), {"ttlSecondsAfterFinished": 0}, []),
+        (status(State.FAILED, reason="RestartLimitExceeded"), {}, ["Failed"]),
+        (status(State.FAILED, reason="RestartLimitExceeded"), {"ttlSecondsAfterFinished": 0}, []),
     ],
 )
 def test_job_deletion_resolves_open_alerts(persisted: JobStatus, policy: dict[str, int], open_kinds: list[str]) -> None:

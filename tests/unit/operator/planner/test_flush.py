@@ -229,7 +229,7 @@ def test_no_flush_is_requested_while_ranks_are_running() -> None:
 
 def test_failed_job_flushes_its_snapshot() -> None:
     dead = {0: training_report(0, local_checkpoints=SNAPSHOTS), 1: exited_report(1, 1, local_checkpoints=SNAPSHOTS)}
-    before = world(job(status(highest_step=95), watchdog=False), PODS, dead)
+    before = world(job(status(highest_step=95), watchdog={"restarts": {"max": 0}}), PODS, dead)
     plan = planner.plan(before)
     assert plan.status.state is State.FAILED and requested_uploads(plan) == {SNAPSHOTS[0]}
     assert all(directive.finish and directive.grace_seconds == 300 for directive in plan.directives.values())
@@ -253,17 +253,19 @@ def test_corrupt_snapshot_is_not_flushed() -> None:
         0: training_report(0, local_checkpoints=SNAPSHOTS),
         1: exited_report(1, 1, local_checkpoints=SNAPSHOTS, restore_failed=failure),
     }
-    plan = planner.plan(world(job(status(highest_step=95), watchdog=False), PODS, ranks))
-    assert (plan.reason, plan.status.state) == (Reason.WATCHDOG_OFF, State.FAILED) and requested_uploads(plan) == {None}
+    plan = planner.plan(world(job(status(highest_step=95), watchdog={"restarts": {"max": 0}}), PODS, ranks))
+    assert (plan.reason, plan.status.state) == (Reason.RESTART_LIMIT_EXCEEDED, State.FAILED) and requested_uploads(
+        plan
+    ) == {None}
     before_a_pod_goes = NODE_EXCLUDED.model_copy(update={"quarantined": plan.status.quarantined})
     assert requested_uploads(planner.plan(preparing_world(before_a_pod_goes))) == {SNAPSHOTS[1]}
 
 
-@pytest.mark.parametrize(("to_step", "reason"), [(None, Reason.DIVERGED), (80, Reason.WATCHDOG_OFF)])
+@pytest.mark.parametrize(("to_step", "reason"), [(None, Reason.DIVERGED), (80, Reason.RESTART_LIMIT_EXCEEDED)])
 def test_diverged_model_is_not_flushed(to_step: int | None, reason: Reason) -> None:
     request = Rollback(message="the loss stays high", to_step=to_step)
     wrong = {slot: training_report(slot, local_checkpoints=SNAPSHOTS, rollback=request) for slot in (0, 1)}
-    plan = planner.plan(world(job(status(highest_step=95), watchdog=False), PODS, wrong))
+    plan = planner.plan(world(job(status(highest_step=95), watchdog={"restarts": {"max": 0}}), PODS, wrong))
     assert plan.reason is reason and requested_uploads(plan) == {None}
 
 

@@ -102,7 +102,6 @@ def test_earlier_rank_failure_does_not_prevent_reclassification() -> None:
     crashed = Failure(
         at="2026-11-30T11:59:00Z",
         reason="RankFailed",
-        fingerprint="x",
         counts_toward_limit=True,
         step=9,
         slot=1,

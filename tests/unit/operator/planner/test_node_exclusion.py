@@ -115,9 +115,8 @@ def test_two_consecutive_failures_exclude_the_node() -> None:
     simulated.start_ranks(1)
     plan = simulated.fail_rank(60, step=18)
     assert plan.status.problem is not None and plan.status.problem.cause.endswith(
-        "after step 18. The previous failure was also on node node1, so its pods are moving to another node."
+        "after step 18. The previous failure was also on node node1, so its pods are moving to another node. Restart 2 of 6."
     )
-    assert simulated.status.last_failure is not None and simulated.status.last_failure.describe() == plan.message
     assert simulated.exclusions() == {"node1": True} and simulated.status.attempt == 3
     assert deleted(simulated.plan_at(61, quiesced_report(0, 3), quiesced_report(1, 3))) == ["tiny-1-1"], (
         "the pod of the other node stays"
@@ -134,43 +133,11 @@ def test_restore_failure_on_all_nodes_excludes_none() -> None:
     assert (simulated.quarantined(), simulated.exclusions()) == ([30, 20], {})
 
 
-def test_two_restore_failures_on_one_node_lift_the_quarantine() -> None:
-    """A single restore failure quarantines the checkpoint, regardless of other failures on that node."""
-    simulated = Job()
-    simulated.fail_rank(0, step=35)
-    simulated.fail_restore(30)
-    assert (simulated.quarantined(), simulated.exclusions()) == ([30], {})
-    plan = simulated.fail_restore(20)
-    assert (simulated.quarantined(), simulated.exclusions()) == ([], {"node1": True})
-    assert plan.status.problem is not None and plan.status.problem.cause.endswith(
-        "node1 also failed to restore the previous checkpoint. Both will be retried on another node."
-    )
-
-
-def test_restore_failure_on_a_second_node_quarantines_the_checkpoint() -> None:
-    """The checkpoint is not tried a third time, and the second node is not excluded."""
-    simulated = Job(free=(node("spare", "gpu"), node("another", "gpu")))
-    for step in (30, 20):
-        simulated.fail_restore(step)
-    simulated.pods = (pod(0), pod(1, 2, node="spare"))
-    for step in (30, 20):
-        simulated.fail_restore(step)
-    assert (simulated.quarantined(), simulated.exclusions()) == ([30, 20], {"node1": True})
-
-
-def test_quarantine_remains_when_no_other_node_is_free() -> None:
-    simulated = Job(free=())
-    for step in (30, 20):
-        simulated.fail_restore(step)
-    assert (simulated.quarantined(), simulated.exclusions()) == ([30, 20], {})
-
-
 @pytest.mark.parametrize(
     ("detail", "simulated", "slots", "between"),
     [
         ("failures on different nodes", Job(), (1, 0), 60),
         ("another node failed in between", Job(), (1, 0, 1), 60),
-        ("first failure outside the window", Job(), (1, 1), HOUR + 1),
         ("no other node is free", Job(free=()), (1, 1), 60),
         ("no other node has the same devices", Job(free=(node("control-plane"),)), (1, 1), 60),
         ("the free node is excluded", Job(avoid_nodes=("spare",)), (1, 1), 60),

@@ -60,7 +60,7 @@ def test_stalled_job_has_no_throughput() -> None:
         0: training_report(0, metrics=metrics, ranks=stalled),
         1: training_report(1, ranks=(changed(stalled[0], rank=1),)),
     }
-    plan = planner.plan(world(job(status(), watchdog=False), PODS, reports))
+    plan = planner.plan(world(job(status(), watchdog={"restarts": {"max": 0}}), PODS, reports))
     assert plan.reason is Reason.NO_PROGRESS and plan.status.tokens_per_second is None
 
 

@@ -2,17 +2,13 @@
 
 from typing import Any
 
-from ciuic_api.reasons import Reason
-from ciuic_api.status.job import RestartBackoff
 from ciuic_api.wire.messages import Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.world import World
 from tests.support.builders import (
     PODS,
     JobStatus,
-    State,
     committed,
-    exited_report,
     job,
     replace,
     status,
@@ -27,15 +23,6 @@ def restart_operator(base: World, seconds: float = 2.0) -> World:
 
 def warnings(persisted: JobStatus) -> set[str]:
     return {warning.reason for warning in persisted.warnings}
-
-
-def test_backoff_survives_an_operator_restart() -> None:
-    backoff = RestartBackoff(since="2026-11-30T11:59:50Z", until="2026-11-30T12:04:00Z")
-    waits = status(State.RESTARTING, reason="RankFailed", message="ConnectionError", backoff=backoff)
-    base = world(job(waits), PODS, {slot: exited_report(slot, 1) for slot in (0, 1)})
-    plan = planner.plan(restart_operator(base))
-    assert (plan.reason, plan.status.backoff) == (Reason.RANK_FAILED, backoff)
-    assert planner.plan(restart_operator(base, 16.0)).status.backoff is None, "the reconnect period has ended"
 
 
 def test_warnings_remain_until_agents_report_recovery() -> None:

@@ -1,4 +1,4 @@
-"""Tests the choice between a warm and a cold restart, and that a warm attempt alone never fails a job."""
+"""Tests the choice between a warm and a cold restart."""
 
 import pytest
 
@@ -45,27 +45,18 @@ def test_one_pod_with_an_obstacle_makes_the_restart_cold(script: Script) -> None
 
 
 @pytest.mark.parametrize("fails_to_resume", [False, True])
-def test_failed_warm_restart_is_repeated_cold_and_not_counted(script: Script, fails_to_resume: bool) -> None:
+def test_failed_warm_restart_is_repeated_cold(script: Script, fails_to_resume: bool) -> None:
     assert start(script).kind is StartKind.WARM
     if fails_to_resume:
         script.report(1, READ | at_step(0, 0), READ | at_step(0, 1), first_step=0)
     else:
         crash(script, 0)
     status = script.status
-    assert (status.state, status.failure_history[-1].reason) == (State.RESTARTING, Reason.WARM_RESTART_FAILED)
-    assert status.failures_without_progress == 1
+    assert (status.state, status.failures_without_progress) == (State.RESTARTING, 2)
+    script.seconds += 10
     assert start(script).kind is StartKind.COLD
     script.report(1, READ | at_step(0, 0), READ | at_step(0, 1), first_step=0)
     assert script.status.state is State.RUNNING and script.status.warnings[0].reason == Reason.RESUME_FAILED
-
-
-def test_restarts_stay_cold_after_two_failed_warm_ones(script: Script) -> None:
-    for step in (100, 110):
-        assert start(script).kind is StartKind.WARM
-        crash(script, 0)
-        assert start(script).kind is StartKind.COLD
-        crash(script, step)
-    assert start(script).cause == "2 recent warm restarts have failed."
 
 
 @pytest.mark.parametrize(("signature", "may_fork"), [("OutOfMemory", False), ("GpuOutOfMemory", True)])
@@ -73,7 +64,6 @@ def test_workers_have_no_parents_after_running_out_of_memory(script: Script, sig
     script.status = update_last_failure(script.status, signature=signature)
     assert (start(script).kind is StartKind.WARM) == may_fork
     crash(script, 120)
-    assert (start(script).kind is StartKind.WARM) == may_fork
     reports = {slot: quiesced_report(slot, script.status.attempt) for slot in (0, 1)}
     plan = planner.plan(world(job(script.status, command=["python", "train.py"]), PODS, reports))
     assert {directive.may_fork for directive in plan.directives.values()} == {may_fork}
@@ -96,12 +86,3 @@ def test_spare_runs_only_a_direct_command_that_has_shown_its_fork_point(
     plan = planner.plan(world(job(current, command=command, watchdog={"spares": 1}), (*PODS, SPARE_POD), reports))
     directive = plan.directives[SPARE_POD.uid]
     assert (directive.keeps_warm, directive.per_node) == (keeps_warm, True)
-
-
-def test_last_attempt_before_a_crash_loop_is_cold(script: Script) -> None:
-    start(script)
-    crash(script, 95)
-    script.seconds += 60
-    script.report(95, exit_code=1, first_step=0)
-    assert script.status.failure_history[-1].counts_toward_limit
-    assert start(script).cause == "The job has failed twice without progress."

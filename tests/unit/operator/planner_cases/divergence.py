@@ -50,7 +50,6 @@ def rollback_history(*steps: int) -> tuple[Failure, ...]:
     entry = {
         "at": "2026-11-30T11:58:00Z",
         "reason": "RolledBack",
-        "fingerprint": "RolledBack",
         "counts_toward_limit": True,
     }
     return tuple(Failure.model_validate(entry | {"step": step, "cause": ""}) for step in steps)

@@ -240,7 +240,6 @@ LOST_PEER = report(
         rank=0,
         cause="RuntimeError: Connection closed by peer [10.0.0.2]:5",
         signature="PeerFailed",
-        fingerprint="p",
         at_seconds_ago=0.1,
     ),
 )
@@ -254,7 +253,6 @@ AFTER_POD_DELETION: dict[str, Any] = {
         Failure(
             at=_AT,
             reason="PodDeleted",
-            fingerprint="PodDeleted/Running",
             counts_toward_limit=False,
             step=17,
             slot=1,
@@ -284,12 +282,11 @@ def full_disk(used: str) -> Pod:
     return pod(1, phase="Failed", status_reason="Evicted", status_message=message)
 
 
-def make_history(*steps: int, reason: str = "RankKilled", fingerprint: str = "k") -> tuple[Failure, ...]:
+def make_history(*steps: int, reason: str = "RankKilled") -> tuple[Failure, ...]:
     return tuple(
         Failure(
             at="2026-11-30T11:58:00Z",
             reason=reason,
-            fingerprint=fingerprint,
             counts_toward_limit=True,
             step=s,
             cause="",

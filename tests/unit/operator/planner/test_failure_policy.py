@@ -1,0 +1,349 @@
+"""Tests the restart policy over whole series of failures. `test_load_fallback` has the part about checkpoints."""
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ciuic_api.reasons import Reason
+from ciuic_api.signatures import SIGNATURES
+from ciuic_api.status.job import MAX_FAILURE_HISTORY
+from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, CheckpointUse, ResumeEvidence
+from ciuic_operator import planner
+from ciuic_operator.model.status import find_warning, update_status
+from tests.support import builders
+from tests.support.builders import NOW, PODS, State
+from tests.support.failing_job import BARE_SCRIPT, BUG, SCRIPT, SLOTS, TRAINER, FailingJob
+from tests.unit.operator.planner_cases.fixtures import make_history
+
+LOOP, LIMIT = Reason.CRASH_LOOP, Reason.RESTART_LIMIT_EXCEEDED
+OVER_MEMORY = (
+    "The node was low on resource: memory. Threshold quantity: 100Mi, available: 40Mi. "
+    "Container trainer was using {}, request is 8Gi, has larger consumption of memory. "
+)
+TYPO = "NameError: name 'modle' is not defined"
+BROKEN_NODE = "RuntimeError: Error 802: system not yet initialized"
+BROKEN_CONTAINER = "RuntimeError: Failed to initialize NVML: Unknown Error"
+
+
+def with_limit(limit: int) -> dict[str, Any]:
+    return SCRIPT | {"watchdog": {"restarts": {"max": limit}}}
+
+
+# The counter
+
+
+@pytest.mark.parametrize(
+    ("spec", "limit"),
+    [
+        (TRAINER, 6),
+        (SCRIPT, 6),
+        (BARE_SCRIPT, 6),
+        (SCRIPT | {"watchdog": False}, 6),
+        *((with_limit(limit), limit) for limit in (0, 2, 20)),
+    ],
+)
+def test_job_gets_exactly_its_limit_and_the_same_again_after_a_retry(spec: dict[str, Any], limit: int) -> None:
+    job = FailingJob(spec)
+    assert job.crash_until_failed(step=1500) == (LIMIT, limit)
+    job.pods, job.restart_request, job.seconds = {}, "retry", job.seconds + 60
+    job.prepare()
+    assert job.restart().crash_until_failed(step=1500) == (LIMIT, 2 * limit)
+
+
+@pytest.mark.parametrize("watchdog", [True, False])
+@pytest.mark.parametrize(
+    ("reason", "message", "counts"),
+    [
+        ("DeletionByPodGC", "", True),
+        ("Evicted", OVER_MEMORY.format("950Gi"), True),
+        ("Evicted", OVER_MEMORY.format("8200Mi"), False),
+        ("PreemptionByScheduler", "", False),
+    ],
+    ids=["lost node", "own eviction", "eviction caused by others", "preemption"],
+)
+def test_lost_nodes_count_and_disruptions_do_not(reason: str, message: str, counts: bool, watchdog: bool) -> None:
+    job = FailingJob(SCRIPT | {"watchdog": watchdog})
+    for _ in range(7):
+        assert not job.has_failed
+        job.lose_pod(reason, message)
+    assert (job.has_failed, job.seconds > 60) == (counts, counts)
+
+
+@pytest.mark.parametrize("evidence", ["checkpoint", "first step"])
+def test_newer_checkpoint_starts_the_count_again(evidence: str) -> None:
+    job = FailingJob()
+    for step in range(10, 110, 10):
+        if evidence == "checkpoint":
+            job.train(step, step)
+        else:
+            job.rank = {"first_step": step}
+        job.crash(step=step + 2)
+    assert (job.status.restarts.total, job.status.failures_without_progress, job.seconds) == (10, 1, 10)
+
+
+def test_rising_numbers_of_a_script_that_starts_over_are_no_progress() -> None:
+    job = FailingJob(rank={"relative_step": True})
+    for attempt in range(1, 8):
+        resume = ResumeStatus(attempt=attempt, outcome=ResumeOutcome.UNVERIFIED, cause="Not read.", remedy="Load it.")
+        job.status = update_status(job.status, resume=resume)
+        job.train(25, 20 * attempt).crash(step=25)
+    assert job.status.reason == LIMIT
+
+
+@pytest.mark.parametrize(("setback", "failures"), [("PodEvicted", 1), ("NodeLost", 4)])
+def test_saving_steps_again_is_progress_only_after_a_disruption(setback: str, failures: int) -> None:
+    history, restored = make_history(1000, reason=setback), CheckpointId(500, 1)
+    before = builders.status(
+        attempt=2, failure_history=history, restored=restored, saved_step=1000, failures_without_progress=3
+    )
+    assert (
+        FailingJob(TRAINER, status=before).train(700, 690).crash(step=700).status.failures_without_progress == failures
+    )
+
+
+def test_rollbacks_stay_in_the_history_after_many_other_failures() -> None:
+    rollbacks = make_history(17, 17, reason="RolledBack")
+    job = FailingJob(TRAINER, status=builders.status(attempt=3, failure_history=rollbacks))
+    for step in range(20, 40):
+        job.train(step, step).crash(step=step)
+    assert [entry.reason for entry in job.status.failure_history[:2]] == ["RolledBack"] * 2
+
+
+@pytest.mark.parametrize(("limit", "min_seconds"), [(1, 10), (6, 1800)])
+def test_failed_init_containers_count_once_for_all_pods(limit: int, min_seconds: int) -> None:
+    job = FailingJob(with_limit(limit), status=builders.status(State.PENDING, 0, ranks_started=False))
+    for tries in range(1, 20):
+        for slot in SLOTS:
+            job.seconds += 1
+            failure: dict[str, Any] = {"failed_starts": tries, "start_failed_at": NOW + timedelta(seconds=job.seconds)}
+            job.pods[slot] = builders.pod(
+                slot, phase="Pending", init_container="fetch", init_error="no data", **failure
+            )
+            job.reconcile()
+            job.reconcile()
+        if job.has_failed:
+            break
+        assert f"of {limit}." in job.status.message
+        job.seconds += min(300, 5 * 2**tries)  # This is the kubelet's backoff.
+    assert (job.status.reason, job.status.restarts.total) == (LIMIT, limit)
+    assert "container fetch of pod tiny-0-0 failed: no data" in job.status.message
+    assert min_seconds < job.seconds < 2 * min_seconds
+
+
+# Spacing
+
+
+def test_first_restart_is_immediate_and_warm_and_the_last_follows_an_outage_of_30_minutes() -> None:
+    job = FailingJob()
+    job.crash_until_failed()
+    assert job.start_seconds == [1, 11, 71, 371, 971, 1871]
+    assert [directive.is_warm for directive in job.directives] == [True, *[False] * 5]
+    assert Reason.WAIT_OVERDUE not in job.alerts
+
+
+def test_attempt_that_ran_for_longer_than_its_spacing_does_not_wait() -> None:
+    job = FailingJob(attempt_seconds=1000)
+    job.crash_until_failed()
+    assert job.seconds == 7000
+
+
+def begin_waiting() -> FailingJob:
+    job = FailingJob().crash()
+    job.end_attempt()
+    assert job.prepare().reason is Reason.BACK_OFF
+    return job
+
+
+def test_waiting_job_shows_the_error_the_count_and_the_time() -> None:
+    status = begin_waiting().status
+    assert status.message.startswith(BUG)
+    assert "Restart 2 of 6, next start at 2026-11-30T12:00:11Z." in status.message
+    assert ["train.py" in entry.output for entry in status.failure_history] == [False, True]
+
+
+@pytest.mark.parametrize("change", [{"restart_request": "now"}, {"seconds": -3600}], ids=["request", "clock set back"])
+def test_wait_ends_early(change: dict[str, Any]) -> None:
+    assert replace(begin_waiting(), **change).prepare().status.ranks_started
+
+
+# The early end
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "result"),
+    [
+        (TYPO, 1, (LOOP, 1)),
+        ("IndentationError: unexpected indent", 1, (LOOP, 1)),
+        ("TypeError: the request timed out", 1, (LOOP, 1)),
+        ("ModuleNotFoundError: No module named 'trl'", 1, (LOOP, 1)),
+        ("torch.OutOfMemoryError: CUDA out of memory", 1, (LOOP, 1)),
+        ("train.py: error: unrecognized arguments: --lr", 2, (LOOP, 1)),
+        ("sh: 1: pyton: not found", 127, (Reason.RANK_FAILED, 0)),
+        ("ImportError: Stale file handle", 1, (LIMIT, 6)),
+        ("ray.exceptions.OutOfMemoryError: Task was killed", 1, (LIMIT, 6)),
+        ("FileNotFoundError: hf://datasets/corpus", 1, (LIMIT, 6)),
+    ],
+)
+def test_mistake_ends_only_a_job_that_has_never_trained(error: str, code: int, result: tuple[str, int]) -> None:
+    assert FailingJob().crash_until_failed(error, code=code) == result
+    assert FailingJob().train(1).crash_until_failed(error, code=code) == (LIMIT, 6)
+    assert FailingJob().train(0, 1).crash_until_failed(error, code=code) == (LIMIT, 6)
+
+
+def test_exit_code_rule_turns_the_early_end_off() -> None:
+    spec = SCRIPT | {"watchdog": {"exitCodeRules": [{"codes": [1], "action": "Restart"}]}}
+    assert FailingJob(spec).crash_until_failed(TYPO) == (LIMIT, 6)
+
+
+def test_configuration_error_ends_only_the_built_in_trainer_at_once() -> None:
+    assert FailingJob(TRAINER).crash_until_failed(code=CONFIGURATION_EXIT_CODE) == (Reason.RANK_FAILED, 0)
+    assert FailingJob(SCRIPT).crash_until_failed(code=CONFIGURATION_EXIT_CODE) == (LIMIT, 6)
+
+
+def test_preemptions_do_not_hide_a_mistake() -> None:
+    job = FailingJob().crash(TYPO)
+    for _ in range(MAX_FAILURE_HISTORY + 1):
+        job.lose_pod("PreemptionByScheduler")
+    assert job.crash(TYPO).status.reason == LOOP
+
+
+KNOWN_TEXTS = [text for entry in SIGNATURES for text in (entry.symptom or "").split("`")[1::2]]
+WORDINGS = st.lists(st.sampled_from(KNOWN_TEXTS) | st.text(max_size=20), min_size=1, max_size=3).map("\n".join)
+
+
+@settings(max_examples=40, deadline=None)
+@given(
+    error_type=st.sampled_from(["TypeError", "RuntimeError", "OSError", "KeyError", "team.Oops"]),
+    wordings=st.lists(WORDINGS, min_size=7, max_size=7),
+    place=st.sampled_from(["first start", "restart", "step", "load"]),
+)
+def test_rewording_changes_neither_the_restarts_nor_the_checkpoint(
+    error_type: str, wordings: list[str], place: str
+) -> None:
+    def follow(messages: list[str]) -> tuple[str, list[int], list[float]]:
+        job = FailingJob(free_nodes=3)
+        if place != "first start":
+            job.train(35, 10, 20, 30).crash(step=35)
+        for message in messages:
+            if job.has_failed:
+                break
+            if place == "load" and job.status.restored is not None:
+                job.fail_to_load(f"{error_type}: {message}")
+            else:
+                job.crash(f"{error_type}: {message}", 33 if place == "step" else 0)
+        return job.status.reason, job.restored_steps, job.start_seconds
+
+    assert follow(wordings) == follow(["failed"] * len(wordings))
+
+
+# Blame
+
+
+def list_replacements(job: FailingJob, error: str, count: int, slots: tuple[int, ...] = (1,)) -> list[str]:
+    """Crash several times, and return the most that was replaced after each crash."""
+    replacements = []
+    for _ in range(count):
+        pods, boots = dict(job.pods), dict(job.boots)
+        job.crash(error, slots=slots)
+        changes = {
+            "all pods": job.pods[0] != pods[0],
+            "node": job.pods[1].node != pods[1].node,
+            "pod": job.pods[1] != pods[1],
+            "container": job.boots != boots,
+        }
+        replacements.append(next((name for name, has_changed in changes.items() if has_changed), ""))
+    return replacements
+
+
+@pytest.mark.parametrize(
+    ("error", "free_nodes", "slots", "replacements"),
+    [
+        (BUG, 3, (1,), ["", "node", "all pods", "", "", ""]),
+        (BUG, 0, (1,), ["", "", "all pods", "", "", ""]),
+        (BUG, 3, SLOTS, ["", "", "all pods", "", "", ""]),
+        (BROKEN_NODE, 3, (1,), ["node"]),
+        (BROKEN_NODE, 3, SLOTS, ["", ""]),
+        (BROKEN_CONTAINER, 3, (1,), ["container", "pod", "node"]),
+    ],
+)
+def test_each_remedy_is_tried_once(
+    error: str, free_nodes: int, slots: tuple[int, ...], replacements: list[str]
+) -> None:
+    job = FailingJob(free_nodes=free_nodes).train(10, 10)
+    assert list_replacements(job, error, len(replacements), slots) == replacements
+
+
+@pytest.mark.parametrize("saves_between", [False, True])
+def test_error_that_follows_the_move_lifts_the_exclusion_and_blames_no_other_node(saves_between: bool) -> None:
+    job = FailingJob(with_limit(20), free_nodes=3).train(1, 1)
+    for step in range(2, 22):
+        if saves_between:
+            job.train(step, step)
+        job.crash(step=step)
+    assert (job.blamed_nodes, job.status.excluded_nodes) == ({"node1"}, ())
+
+
+def test_rare_failures_of_a_job_that_saves_blame_no_node() -> None:
+    job = FailingJob(free_nodes=1, attempt_seconds=3601).train(10, 10).crash().train(20, 20).crash()
+    assert not job.blamed_nodes
+
+
+def test_move_that_has_helped_stays() -> None:
+    job = FailingJob(free_nodes=1).crash().crash().train(10, 10).crash(slots=(0,))
+    assert [entry.node for entry in job.status.excluded_nodes] == ["node1"]
+
+
+def test_newer_checkpoint_allows_the_remedies_again() -> None:
+    job = FailingJob()
+    for step in (10, 20):
+        assert list_replacements(job.train(step, step), BUG, 3) == ["", "", "all pods"]
+        assert list_replacements(job, BROKEN_CONTAINER, 1) == ["container"]
+
+
+def test_all_containers_with_the_error_restart_together() -> None:
+    assert FailingJob().crash(BROKEN_CONTAINER, slots=SLOTS).boots == {0: 1, 1: 1}
+
+
+def mount(volume_type: str) -> dict[str, Any]:
+    container = {"name": "trainer", "volumeMounts": [{"name": "out", "mountPath": "/out"}]}
+    source = {"claimName": "out"} if volume_type == "persistentVolumeClaim" else {}
+    return {"podTemplate": {"spec": {"volumes": [{"name": "out", volume_type: source}], "containers": [container]}}}
+
+
+@pytest.mark.parametrize(
+    ("spec", "keeps_pods"),
+    [
+        (SCRIPT | {"watchdog": False}, True),
+        (SCRIPT | mount("emptyDir"), True),
+        (BARE_SCRIPT, True),
+        (BARE_SCRIPT | mount("persistentVolumeClaim"), False),
+        (BARE_SCRIPT | mount("persistentVolumeClaim") | {"checkpoint": {"directory": "/tmp/out"}}, True),
+        (BARE_SCRIPT | mount("persistentVolumeClaim") | {"checkpoint": {"directory": "/out"}}, False),
+    ],
+)
+def test_pods_stay_without_the_watchdog_or_with_the_only_copy_of_files(spec: dict[str, Any], keeps_pods: bool) -> None:
+    job = FailingJob(spec, free_nodes=1).train(10, 10)
+    assert (list_replacements(job, BUG, 4) == [""] * 4) == keeps_pods
+
+
+@pytest.mark.parametrize("was_read", [False, None, True])
+def test_restart_that_exits_without_a_load_or_a_step_warns(was_read: bool | None) -> None:
+    restored = CheckpointId(120, 1)
+    before = builders.status(
+        attempt=2,
+        failure_history=make_history(130),
+        restored=restored,
+        resume=ResumeStatus(attempt=2, checkpoint=restored),
+    )
+    use = CheckpointUse(detected=True, resume=ResumeEvidence(checkpoint=restored, was_read=was_read))
+    fields: dict[str, Any] = {"uploads_done": True, "checkpoint_use": use}
+    reports = {slot: builders.exited_report(slot, 0, 2, 0, **fields) for slot in (0, 1)}
+    after = planner.plan(builders.world(builders.job(before, **SCRIPT), PODS, reports)).status
+    assert after.state is State.COMPLETE and ("No step or save was seen" in after.message) == bool(was_read)
+    assert (find_warning(after, Reason.EXITED_WITHOUT_TRAINING) is None) == bool(was_read)
