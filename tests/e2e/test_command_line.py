@@ -119,8 +119,8 @@ def test_log_rules_detect_matching_and_missing_lines(apply: Apply, deepseek: Com
     job.wait("the Notify rule triggers", lambda status: _has_warning(status, "LogRuleTriggered"))
     status = job.wait("attempt 3", partial(_is_running_attempt, 3))
     assert job.uids() == uids and status["restarts"] == restarts(software=2)
-    first, second = (entry["fingerprint"] for entry in status["failureHistory"])
-    assert (first, second) == ("LogRuleTriggered/boom", "LogRuleTriggered/beats")
+    first, second = (entry["cause"] for entry in status["failureHistory"])
+    assert "boom" in first and "beats" in second
     assert "recurEverySeconds" in status["failureHistory"][-1]["cause"]
     shown = " ".join(deepseek("status", "beats", "--history", "-n", namespace).stdout.split())
     assert "LogRuleTriggered" in shown and "rank 1" in shown

@@ -81,13 +81,11 @@ def count_restarts(operator: Operator) -> int:
 
 
 def kill_rank_and_wait(victim: TrainingJob) -> None:
-    """Kill one rank and wait for the next attempt. Fail if the job is put in backoff in between."""
-    # Without new progress, a repeated kill would escalate.
+    """Kill one rank and wait for the next attempt."""
     attempt = victim.wait_step(victim.status().get("internal", {}).get("highestStep", 0) + 10)["attempt"]
     victim.signal_ranks(1)
 
     def has_recovered(status: dict[str, Any]) -> bool:
-        assert "backoff" not in status["internal"], status["internal"]["backoff"]
         return bool(status["attempt"] == attempt + 1 and status["state"] == "Running")
 
     victim.wait("the next attempt runs", has_recovered)
@@ -116,7 +114,7 @@ def test_hostile_tenant_cannot_disturb_another_job(
     for job in failing:
         job.wait(
             "the failure is recorded",
-            lambda status: status.get("failureHistory") or status.get("internal", {}).get("backoff"),
+            lambda status: status.get("failureHistory"),
         )
 
     for _ in range(2):

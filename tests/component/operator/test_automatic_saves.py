@@ -180,7 +180,7 @@ async def test_automatic_save_outlives_its_pods_and_a_store_outage(
 
 
 @pytest.mark.suite("components")
-async def test_unusable_automatic_saves_do_not_fail_the_job(
+async def test_damaged_automatic_save_does_not_fail_the_job(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     async with train(operator, job, tmp_path, nodes=1, has_store=False) as training:
@@ -189,22 +189,7 @@ async def test_unusable_automatic_saves_do_not_fail_the_job(
         (tmp_path / "until").write_text("0")
         training.kill_rank()
         await training.wait_for_resume(3, "an automatic save of step 5 with ['checkpoint-4']")
-
-        (tmp_path / "ignore").touch()
-        training.kill_rank()
-        await training.wait_for_resume(5, "its own save of step 4 with ['checkpoint-4']")
-        assert training.list_failures("reason") == ["RankKilled", "AutomaticSaveUnusable"] * 2
-
-
-@pytest.mark.suite("components")
-async def test_script_that_crashes_on_an_automatic_save_gets_its_own(
-    operator: OperatorProcess, job: LiveJob, tmp_path: Path
-) -> None:
-    async with train(operator, job, tmp_path, nodes=1) as training:
-        (tmp_path / "crash").touch()
-        training.kill_rank()
-        await training.wait_for_resume(4, "its own save of step 4")
-        assert training.list_failures("reason") == ["RankKilled", "RankFailed", "AutomaticSaveUnusable"]
+        assert training.list_failures("reason") == ["RankKilled", "RestoreFailed"]
 
 
 @pytest.mark.suite("components")

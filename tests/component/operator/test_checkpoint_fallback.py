@@ -7,7 +7,6 @@ import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -26,8 +25,6 @@ from ciuic import progress, saves
 output, control = pathlib.Path(os.environ["CIUIC_CHECKPOINT_DIR"]), pathlib.Path(sys.argv[1])
 found = sorted(int(path.name[5:]) for path in output.glob("step-*"))
 step = int((output / f"step-{found[-1]}/state").read_text()) if found else 0
-if found and (control / "needs all").exists():
-    (output / "step-30/state").read_text()
 print(f"attempt {os.environ['CIUIC_ATTEMPT']} starts at {step} with {sys.argv[2:]}", flush=True)
 if found:
     progress.restored(step)
@@ -82,9 +79,6 @@ class Script:
         print(output)
         return process.returncode, output
 
-    def list_failures(self) -> list[Any]:
-        return [entry["reason"] for entry in self.job.status()["failureHistory"]]
-
 
 @pytest.fixture
 async def script(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> AsyncIterator[Script]:
@@ -114,7 +108,9 @@ async def script(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> Asy
 
 
 @pytest.mark.parametrize("loses_pod", [False, True])
-async def test_bad_newest_checkpoint_is_pinned_and_the_one_before_it_is_used(script: Script, loses_pod: bool) -> None:
+async def test_user_is_told_how_to_leave_a_checkpoint_whose_load_cannot_be_seen(
+    script: Script, loses_pod: bool
+) -> None:
     (script.control / "damage 90").touch()
     for step in (30, 60, 95):
         await script.train_until(step)
@@ -123,25 +119,11 @@ async def test_bad_newest_checkpoint_is_pinned_and_the_one_before_it_is_used(scr
         script.pods.lose("tiny-0-0")
     else:
         os.kill(script.pods.agents["tiny-0-0"].ranks()[0], signal.SIGKILL)
-    await script.wait_for_start("attempt 4 starts at 60 with ['--step=60']")
-    await script.train_until(70)
-    assert script.list_failures()[-1] == "LoadFailed"
-    pins = f"runs/{script.job.namespace}/{script.job.name}/pins"
-    await eventually("the pin", lambda: any(name.startswith("90.a1") for name in script.s3.objects(pins)))
-    assert "Checkpoint 90 is kept" in script.job.status()["failureHistory"][-1]["cause"]
-
-
-async def test_script_that_needs_files_which_a_new_pod_lacks_starts_as_in_a_plain_job(script: Script) -> None:
-    script.job.kubectl("patch", "dsj", "tiny", "--type=merge", "-p", '{"spec": {"checkpoint": {"keep": {"last": 2}}}}')
-    for step in (30, 60, 90, 120):
-        await script.train_until(step)
-    manifests = f"runs/{script.job.namespace}/{script.job.name}/manifests"
-    await eventually("retention", lambda: len(script.s3.objects(manifests)) == 2)
-    (script.control / "needs all").touch()
-    (script.control / "until").write_text("0")
-    script.pods.lose("tiny-0-0")
-    await script.wait_for_start("attempt 5 starts at 0 with []")
-    assert "ResumeAbandoned" in (await script.run_plugin("status"))[1]
+    await eventually("the third failure", lambda: "Restart 3 of 6" in script.job.status()["message"], pause=0.1)
+    await script.job.wait_for_status("the job waits", reason="BackOff")
+    assert "If checkpoint 90 is the cause" in (await script.run_plugin("status"))[1]
+    assert (await script.run_plugin("restart", "--from-step=60"))[0] == 0
+    await script.wait_for_start("starts at 60 with ['--step=60']")
 
 
 async def test_rehearsal_saves_first_and_a_user_can_move_between_checkpoints(script: Script) -> None:

@@ -12,12 +12,6 @@ from tests.support.waiting import eventually
 __all__ = ["launch"]
 pytestmark = pytest.mark.suite("components")
 
-BAD_RECORD = """
-from ciuic import progress
-for step in range(1, 13):
-    progress.step(step)
-raise ValueError("bad record")
-"""
 REJECTS_RESUME = """
 import os, pathlib, sys, time
 if "--load" in sys.argv:
@@ -32,11 +26,12 @@ time.sleep(600)
 """
 
 
-async def test_repeated_exception_fails_the_job_the_second_time(launch: Launch, tmp_path: Path) -> None:
-    (tmp_path / "worker.py").write_text(BAD_RECORD)
+async def test_typo_fails_the_job_the_second_time(launch: Launch, tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text("print('loading')\nmodle.train()")
     status = await launch.run("python", launch.worker, nodes=1, ranksPerNode=1, watchdog={"restarts": {"max": 6}})
     assert (status["reason"], status["restarts"]["total"]) == ("CrashLoop", 1)
-    assert "ValueError: bad record" in status["message"] and "at step 12" in status["message"]
+    assert "NameError: name 'modle'" in status["message"]
+    assert "loading" in status["failureHistory"][-1]["output"]
 
 
 async def test_missing_program_is_not_retried(launch: Launch) -> None:
@@ -46,12 +41,9 @@ async def test_missing_program_is_not_retried(launch: Launch) -> None:
 
 
 @pytest.mark.parametrize("limit", [1, 2])
-async def test_total_limit_bounds_a_script_without_steps(launch: Launch, tmp_path: Path, limit: int) -> None:
-    """Its warm restarts look like failed ones, which the other limits do not count."""
+async def test_limit_bounds_a_script_without_steps(launch: Launch, tmp_path: Path, limit: int) -> None:
     (tmp_path / "worker.py").write_text("import time\ntime.sleep(2)\nraise ValueError('bad record')")
-    status = await launch.run(
-        "python", launch.worker, nodes=1, ranksPerNode=1, watchdog={"restarts": {"maxTotal": limit}}
-    )
+    status = await launch.run("python", launch.worker, nodes=1, ranksPerNode=1, watchdog={"restarts": {"max": limit}})
     assert (status["reason"], status["restarts"]["total"]) == ("RestartLimitExceeded", limit)
 
 

@@ -98,12 +98,12 @@ async def test_workers_are_forked_again_with_the_new_resume_arguments(launch: La
     await launch.job.wait_for_status("the job completes", state="Complete", attempt=3)
 
 
-@pytest.mark.parametrize("fault", ["crash", "forget"])
-async def test_failed_warm_restart_is_repeated_cold_and_not_counted(launch: Launch, tmp_path: Path, fault: str) -> None:
+@pytest.mark.parametrize(("fault", "reason"), [("crash", "RankFailed"), ("forget", "ResumeFailed")])
+async def test_failed_warm_restart_is_repeated_cold(launch: Launch, tmp_path: Path, fault: str, reason: str) -> None:
     start(launch, tmp_path, fault)
     await kill_worker(launch, 1)
     status = await wait_until_resumed(launch, 3)
-    assert [entry["reason"] for entry in status["failureHistory"]] == ["RankKilled", "WarmRestartFailed"]
+    assert [entry["reason"] for entry in status["failureHistory"]] == ["RankKilled", reason]
     assert (
         status["internal"]["start"]["kind"],
         status["restarts"]["software"],

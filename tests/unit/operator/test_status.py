@@ -135,11 +135,11 @@ def test_failed_job_has_a_separate_cause_location_and_remedy() -> None:
     crashed = training_report(1, failure=failure)
     crashed = msgspec.structs.replace(crashed, ranks=(RankState(rank=1, step=17, exit_code=1),))
     failed = planner.plan(
-        world(replace(job(status()), watchdog=False), PODS, {0: training_report(0), 1: crashed})
+        world(job(status(), watchdog={"restarts": {"max": 0}}), PODS, {0: training_report(0), 1: crashed})
     ).status
     problem = failed.problem
-    assert problem is not None and problem.reason == failed.reason == Reason.WATCHDOG_OFF
+    assert problem is not None and problem.reason == failed.reason == Reason.RESTART_LIMIT_EXCEEDED
     assert problem.cause.startswith("ModuleNotFoundError: No module named 'x'. Rank 1 exited with code 1")
     assert problem.location == "rank 1, pod tiny-1-1, node node1" and "tiny-1-1" not in problem.cause
-    assert problem.remedy is not None and "ciuic.io/watchdog" in problem.remedy
+    assert problem.remedy is not None
     assert failed.message == f"{problem.cause} Location: {problem.location}. {problem.remedy}"

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import JobStatus, State
-from ciuic_api.wire.messages import ForkPoint, Listener, Report, RestoreFailure, SaveReport, StopSave, Tier
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.messages import Listener, Report, RestoreFailure, SaveReport, StopSave, Tier
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner.checkpoints.requests import estimate_failure_interval_seconds
@@ -53,9 +53,8 @@ class Script:
     def crash(self, step: int, code: int = 1) -> Plan:
         attempt = self.status.attempt
         reports = [exited_report(slot, code, attempt, step, **HAS_AUTOMATIC) for slot in (0, 1)]
-        while (plan := self.reconcile(*reports)).status.backoff is not None:
-            self.seconds += 30
-        return plan
+        self.seconds += 30
+        return self.reconcile(*reports)
 
 
 def test_new_pod_restores_from_its_peer_on_the_newest_complete_own_save() -> None:
@@ -74,37 +73,8 @@ def test_damaged_automatic_save_in_the_store_does_not_fail_a_job_without_own_sav
     script.start({}, {}, **stored)
     failure = RestoreFailure(checkpoint=AUTOMATIC, message="it fails its checksum")
     plan = script.reconcile(quiesced_report(0, 2, restore_failed=failure), training_report(1, 2, 0))
-    assert plan.reason is Reason.AUTOMATIC_SAVE_UNUSABLE and plan.status.failures_without_progress == 0
+    assert plan.reason is Reason.RESTORE_FAILED
     assert script.start({}, {}, **stored).reason is Reason.NO_CHECKPOINT_YET
-
-
-def test_second_failure_before_a_step_gives_up_the_automatic_save_and_a_real_crash_loop_still_ends() -> None:
-    script = Script(status())
-    script.crash(15)
-    assert script.start().status.restored == AUTOMATIC
-    assert script.crash(15).reason is Reason.RANK_FAILED
-    assert script.start().status.restored == AUTOMATIC
-    assert script.crash(15).reason is Reason.AUTOMATIC_SAVE_UNUSABLE
-    assert script.start().status.restored == OWN
-    while script.crash(15).status.state is not State.FAILED:
-        assert script.start().status.failures_without_progress <= 6
-
-
-def test_errors_of_the_environment_cost_the_automatic_save_only_at_the_restart_limit() -> None:
-    script = Script(status())
-    for _ in range(6):
-        assert script.crash(15, -9).reason is not Reason.AUTOMATIC_SAVE_UNUSABLE
-        assert script.start().status.restored == AUTOMATIC
-    assert script.crash(15, -9).reason is Reason.AUTOMATIC_SAVE_UNUSABLE
-
-
-def test_automatic_save_is_given_up_only_after_a_warm_restart_was_repeated_cold() -> None:
-    script, can_fork = Script(status()), HAS_AUTOMATIC | {"fork_point": ForkPoint()}
-    script.crash(15)
-    for reason in (Reason.WARM_RESTART_FAILED, Reason.AUTOMATIC_SAVE_UNUSABLE):
-        assert script.start(can_fork, can_fork).status.restored == AUTOMATIC
-        assert script.crash(0).reason is reason
-    assert script.start().status.restored == OWN
 
 
 @pytest.mark.parametrize(

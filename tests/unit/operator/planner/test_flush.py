@@ -11,7 +11,6 @@ from ciuic_api.status.job import (
     ExcludedNode,
     ExclusionReason,
     ObservedCheckpoint,
-    RestartBackoff,
 )
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import GpuFault, RankState, Report, RestoreFailure, Rollback, Tier, UploadState
@@ -125,13 +124,11 @@ def test_gpu_fault_flushes_the_snapshot_before_the_node_is_rebooted() -> None:
     )
 
 
-def test_drain_during_backoff_flushes_the_snapshot() -> None:
-    """The pod deletion is a different failure, so it also ends the backoff."""
-    backoff = RestartBackoff(since="2026-11-30T11:59:50Z", until="2026-11-30T12:00:50Z")
+def test_drain_after_a_crash_flushes_the_snapshot() -> None:
     dead = {0: training_report(0, local_checkpoints=SNAPSHOTS), 1: exited_report(1, 1, local_checkpoints=SNAPSHOTS)}
-    before = world(job(status(State.RESTARTING, highest_step=95, backoff=backoff)), PODS, dead)
+    before = world(job(status(State.RESTARTING, highest_step=95)), PODS, dead)
     plan = planner.plan(drain_pod(before, 1))
-    assert (plan.reason, plan.status.backoff, plan.status.attempt) == (Reason.POD_DELETED, None, 2)
+    assert (plan.reason, plan.status.attempt) == (Reason.POD_DELETED, 2)
     assert requested_uploads(plan) == {SNAPSHOTS[0]}
     assert not plan.directives[PODS[1].uid].run, "a terminating pod starts no ranks"
 
@@ -210,9 +207,8 @@ def test_suspension_during_a_restart_flushes_the_snapshot() -> None:
     assert deletes("tiny-0-0", "tiny-1-1")(late) and "was not saved within 301 s" in late.message
 
 
-def test_suspension_during_backoff_flushes_the_snapshot() -> None:
-    backoff = RestartBackoff(since="2026-11-30T11:59:50Z", until="2026-11-30T12:04:00Z")
-    paused = status(State.RESTARTING, reason="RankFailed", highest_step=95, backoff=backoff)
+def test_suspension_after_a_crash_flushes_the_snapshot() -> None:
+    paused = status(State.RESTARTING, reason="RankFailed", highest_step=95)
     dead = {slot: exited_report(slot, 1, step=95, local_checkpoints=SNAPSHOTS, uploads_done=True) for slot in (0, 1)}
     before = world(job(paused, runPolicy={"suspend": True}), PODS, dead)
     first = planner.plan(before)

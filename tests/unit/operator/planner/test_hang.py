@@ -299,30 +299,6 @@ def test_persistent_partition_blames_no_node(scenario: dict[str, Any], moves: bo
     assert ([item.node for item in again.status.excluded_nodes] == ["node1"]) == moves
     (*_, second) = again.status.failure_history
     assert (second.node is not None) == moves
-    if not moves:
-        later = plan(partitioned_world(3, first, second, seconds=7200.0, **scenario))
-        assert later.status.backoff is not None, "further restarts back off"
-
-
-def test_repeated_hang_backs_off_and_is_not_counted() -> None:
-    """A network volume that is down blocks the ranks without an error."""
-    frames = ("python3.11/pathlib.py:1050 read_bytes",)
-    reports = [stalled_report(slot, 1000.0, diagnostics=make_diagnostics(slot, frames)) for slot in (0, 1)]
-    history = plan(make_hang_world(diagnostics_requested(), *reports)).status.failure_history
-    delayed = plan(make_hang_world(diagnostics_requested(failure_history=history), *reports))
-    assert (delayed.reason, delayed.status.attempt) == (Reason.HANG, 1) and delayed.status.backoff is not None
-    after = plan(replace(make_hang_world(delayed.status, *reports), now=NOW + timedelta(seconds=60))).status
-    assert [entry.counts_toward_limit for entry in after.failure_history] == [True, False]
-
-
-def test_healed_partition_clears_backoff() -> None:
-    """The status must stop reporting the backoff even before the first step completes."""
-    (first,) = plan(partitioned_world(2)).status.failure_history
-    waits = plan(partitioned_world(2, first)).status
-    assert waits.reason == Reason.NETWORK_PARTITION and waits.backoff is not None
-    starts = (RankState(rank=slot, phase=Phase.RESTORE, step=0, stalled_seconds=1.0) for slot in (0, 1))
-    healed = plan(world(job(waits), PODS, {rank.rank: training_report(rank.rank, ranks=(rank,)) for rank in starts}))
-    assert (healed.reason, healed.status.backoff, healed.status.attempt) == (Reason.RESTORING, None, 1)
 
 
 def test_diagnostics_of_an_earlier_stall_are_ignored() -> None:

@@ -160,12 +160,6 @@ def test_only_corrections_retry_a_failed_job(reason: str, fields: dict[str, Any]
     assert (planner.plan(world(edited(failed, **fields))).reason is Reason.RESUMED) is is_retried
 
 
-@pytest.mark.parametrize("has_label", [True, False])
-def test_watchdog_label_retries_a_job_that_failed_without_it(has_label: bool) -> None:
-    failed = job(status(State.FAILED, reason="WatchdogOff"), watchdog=has_label)
-    assert (planner.plan(world(failed)).reason is Reason.RESUMED) is has_label
-
-
 def test_edit_that_fails_a_job_does_not_retry_it() -> None:
     lowered = edited(
         status(State.RESTARTING, 2, False, allocated_at="2026-01-01T00:00:00Z"), runPolicy={"activeDeadlineSeconds": 1}

@@ -111,9 +111,9 @@ CASES: tuple[Case, ...] = (
         Reason.AGENT_RESTARTED,
     ),
     Case(
-        "no rollback without the watchdog",
-        world(job(status(), watchdog=False), PODS, diverged(ROLLBACK)),
-        Reason.WATCHDOG_OFF,
+        "no rollback above the restart limit",
+        world(job(status(), watchdog={"restarts": {"max": 0}}), PODS, diverged(ROLLBACK)),
+        Reason.RESTART_LIMIT_EXCEEDED,
         all_of(attempt(1, True, State.FAILED), lambda plan: plan.status.rollback is None),
     ),
     Case(

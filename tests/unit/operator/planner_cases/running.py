@@ -3,7 +3,7 @@
 from msgspec import structs
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
+from ciuic_api.status.resume import ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, ResumeEvidence, Transport, TransportUse
 from ciuic_operator.model import goodput
@@ -166,10 +166,10 @@ CASES: tuple[Case, ...] = (
         message_contains("Rank 1"),
     ),
     Case(
-        "without watchdog it fails",
+        "a crash restarts the ranks without the watchdog too",
         world(job(status(), watchdog=False), PODS, ONE_DEAD),
-        Reason.WATCHDOG_OFF,
-        all_of(attempt(1, True, State.FAILED), message_contains("SIGKILL", 'ciuic.io/watchdog: "true"')),
+        Reason.RANK_KILLED,
+        all_of(attempt(2, False, State.RESTARTING), message_contains("SIGKILL", "Restart 1 of 6.")),
     ),
     Case(
         "a deleted pod",
@@ -508,24 +508,6 @@ CASES: tuple[Case, ...] = (
             {slot: structs.replace(training_report(slot), checkpoint_use=AT_DIFFERENT_STEPS) for slot in (0, 1)},
         ),
         Reason.RESUME_FAILED,
-        attempt(1, True, State.FAILED),
-    ),
-    Case(
-        "a script that has not loaded an automatic save is restarted",
-        world(
-            job(
-                status(
-                    resume=ResumeStatus(
-                        attempt=1, outcome=ResumeOutcome.FAILED, checkpoint=CheckpointId(9, 1), is_automatic=True
-                    )
-                ),
-                command=["python", "x.py"],
-                checkpoint={"path": "s3://ckpt/a"},
-            ),
-            PODS,
-            {slot: training_report(slot) for slot in (0, 1)},
-        ),
-        Reason.AUTOMATIC_SAVE_UNUSABLE,
         attempt(2, False, State.RESTARTING),
     ),
     Case(

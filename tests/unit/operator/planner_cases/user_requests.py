@@ -89,9 +89,7 @@ CASES: tuple[Case, ...] = (
         all_of(
             attempt(2, False, State.RESTARTING),
             message_contains("Rank 1 triggered log rule boom: boom! Location: rank 1, pod tiny-1-1"),
-            lambda p: (
-                p.status.restarts.software == 1 and p.status.failure_history[-1].fingerprint == "LogRuleTriggered/boom"
-            ),
+            lambda p: p.status.restarts.software == 1,
         ),
     ),
     Case(
