@@ -1,7 +1,7 @@
 """A training loop without PyTorch that saves step 4 itself, and makes an automatic save of each step from the third on.
 
-Usage: automatic_saves.py CONTROL_DIRECTORY. It trains up to the step in the file `until`, and waits there. If the file `ignore`
-exists, an automatic save is not loaded, and if `crash` exists, loading one fails. The pods have no process group, so each waits
+Usage: automatic_saves.py CONTROL_DIRECTORY. It trains up to the step in the file `until`, and waits there.
+The pods have no process group, so each waits
 until its agent is ready for the next save. With the file `large`, its own save has a large file for each rank, and with `read`, it
 reads that before it trains.
 """
@@ -43,11 +43,6 @@ if (control / "read").exists() and os.environ["CIUIC_RESUME_FROM"]:
     assert Path(os.environ["CIUIC_RESUME_FROM"], f"large_{rank}.bin").read_bytes() == LARGE_CONTENT
 # The path of the directory is part of a stage's identity, and only in these tests does a spare have another one.
 origin, own_save = checkpoints.begin_stage("Test", None), os.environ["CIUIC_RESUME_FROM"] or None
-if origin not in (None, own_save):
-    if (control / "crash").exists():
-        raise RuntimeError("cannot load")
-    if (control / "ignore").exists():
-        origin = own_save
 if origin is not None:
     (step,) = {int(Path(origin, f"rank_{other}.bin").read_text()) for other in range(int(os.environ["WORLD_SIZE"]))}
     checkpoints.report_load(origin)
