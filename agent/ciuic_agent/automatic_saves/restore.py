@@ -14,6 +14,7 @@ from pathlib import Path
 
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.directories import restore_plan
 from ciuic_agent.directories.restore_plan import Downloader, RestoredAutomaticSave, RestorePlan
 from ciuic_agent.peers.parts import Holders, PartReader
@@ -60,7 +61,11 @@ def plan_restore(
     own_dir = own.get_files_dir(checkpoint) if is_here else None
     root = storage.create_restored_dir(size_bytes, own_dir)
     if root is None:
-        raise DamagedCheckpointError(f"neither the memory nor the disk has room for its {format_bytes(size_bytes)}")
+        raise RestoreRefusedError(
+            f"neither the memory nor the disk has room for the automatic save {checkpoint.step}"
+            f" ({format_bytes(size_bytes)}); give the pod more of either, or choose an older checkpoint with"
+            " `kubectl deepseek restart --from-step`"
+        )
     plan = confine(restore_plan.plan_automatic_save(config, downloader, checkpoint, slot, str(root)))
 
     def fetch() -> None:

@@ -342,16 +342,14 @@ class ScriptSource(CheckpointSource):
     def _restore(self, directive: Directive, is_needed: Callable[[], bool]) -> RestoredAutomaticSave:
         downloader = Downloader(self._repository, is_needed)
         confine = partial(self._own.confine, directive=directive, is_automatic=True)
-        with _writing_files():
-            return plan_restore(self._config, self._storage, directive, downloader, confine)
+        return plan_restore(self._config, self._storage, directive, downloader, confine)
 
     def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
         """Fetch the files of an automatic save while the ranks initialize. They wait for the fact to be cleared."""
         current = self._attempt
         if current is None or not current.is_fetching or self._restored is None:
             return
-        with _writing_files():
-            self._restored[1].fetch()
+        self._restored[1].fetch()
         self._own.observe_resume()
         current.is_fetching, current.has_restored_files = False, True
         if current.directory is not None:
@@ -442,15 +440,6 @@ class ScriptSource(CheckpointSource):
 
     def get_outputs(self) -> SourceOutputs:
         return self._own.get_outputs()
-
-
-@contextmanager
-def _writing_files() -> Iterator[None]:
-    """Give up an automatic save, instead of failing the pod, if there is no place for its files."""
-    try:
-        yield
-    except OSError as error:
-        raise DamagedCheckpointError(f"its files cannot be written: {error}") from error
 
 
 def _read_reported(attempt_dir: Path) -> list[AutomaticSave]:

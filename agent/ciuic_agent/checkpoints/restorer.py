@@ -22,15 +22,17 @@ from ciuic_agent.threads import run_in_thread
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
-from ciuic_store.backends.base import StoreError, StoreRejectedError, StoreUnreachableError
+from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.snapshots.memory_tier import MemoryTierError, ShardCorrupt
+from ciuic_store.snapshots.memory_tier import MemoryTierFull, ShardCorrupt, SnapshotNotFoundError
 
 logger = logging.getLogger(__name__)
 
 RETRY_SECONDS = 1.0
 SLOW_RESTORE_SECONDS = 600.0
 """A restore that takes longer than this is reported, because all other pods are waiting for it."""
+_DAMAGE_ERRORS = (DamagedCheckpointError, ShardCorrupt, ObjectNotFoundError, SnapshotNotFoundError)
+"""Only these prove that content is wrong or gone. Any other failed fetch says nothing about the checkpoint."""
 
 
 class Restorer:
@@ -133,10 +135,10 @@ class Restorer:
 
     def _record_error(self, checkpoint: CheckpointId | None, error: Exception) -> None:
         """Blame an error that a retry would repeat on the checkpoint or on this pod."""
-        if checkpoint is not None and isinstance(error, (DamagedCheckpointError, StoreError, MemoryTierError)):
+        if checkpoint is not None and isinstance(error, _DAMAGE_ERRORS):
             is_local_copy = isinstance(error, ShardCorrupt)
             self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(error), is_local_copy=is_local_copy))
-        elif isinstance(error, InsufficientMemoryError):
+        elif isinstance(error, (InsufficientMemoryError, MemoryTierFull)):
             self._record_pod_failure("MemoryTierFull", str(error))
         elif isinstance(error, RestoreRefusedError):
             self._record_pod_failure("RestoreBroken", str(error))

@@ -64,7 +64,9 @@ def request(
         response = connection.getresponse()
         if response.status == HTTPStatus.FORBIDDEN:
             raise StoreUnreachableError("the peer rejected the token of this attempt")
-        if response.status != 200:
+        if response.status not in (HTTPStatus.OK, HTTPStatus.NOT_FOUND):
+            raise StoreUnreachableError(f"the peer has answered with HTTP {response.status}")
+        if response.status == HTTPStatus.NOT_FOUND:
             raise DamagedCheckpointError(
                 f"the peer does not have checkpoint {checkpoint} of rank {rank} (HTTP {response.status})"
             )

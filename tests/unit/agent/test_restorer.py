@@ -10,8 +10,9 @@ import pytest
 from ciuic_agent.checkpoints import restorer
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.snapshots.memory_tier import MemoryTierFull
 from tests.support.waiting import eventually
 
 
@@ -72,6 +73,17 @@ async def test_ranks_start_before_a_restore_is_complete(monkeypatch: pytest.Monk
         assert (restore.restored, restore.checkpoint_failure) == (checkpoint, None)
         errors.pop()
         await eventually("the damage is reported", lambda: restore.checkpoint_failure is not None)
+
+
+@pytest.mark.parametrize(
+    "error", [StoreError(), MemoryTierFull(), OSError(errno.ENOSPC, "full"), MemoryError()], ids=repr
+)
+async def test_failed_fetch_does_not_blame_the_checkpoint(error: Exception) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        restore = Restorer(threads, lambda: None)
+        restore.start(CheckpointId(10, 1), lambda: error, lambda: True)
+        await eventually("the restore fails", lambda: restore.pod_failure or restore.checkpoint_failure)
+    assert restore.checkpoint_failure is None
 
 
 async def test_read_only_directory_is_reported_with_a_remedy() -> None:
