@@ -27,7 +27,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
@@ -37,10 +37,10 @@ from typing import Any, Union
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir, read_instruction
-from ciuic.ipc.checkpoint_directory import Briefing, Digest, Observations, Save, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import Briefing, Digest, LoadError, Observations, Save, Scope, TrainingStage
 from ciuic.protocol.records import Finding
 
-from . import training_stages
+from . import errors, exits, training_stages
 from .patching import after_fork, find_distributed, get_argument, guarded, log, wrap
 from .pending_files import pending_files
 from .state_digest import StateTracker
@@ -55,6 +55,9 @@ SAVE_TIMEOUT_SECONDS = 10.0
 FETCH_TIMEOUT_SECONDS = 6 * 3600.0
 MAX_ENTRIES = 64
 MAX_CLAIMS = 256
+MAX_ERROR_CHARACTERS = 4096
+_LOAD_MARK = "_ciuic_is_load_error"
+"""This attribute marks an exception of the script's own load. A reference to it would keep its frames' tensors alive."""
 
 
 class CheckpointEvents:
@@ -85,6 +88,10 @@ class CheckpointEvents:
         self._step_at_last_save = 0
         self._is_own_resume = False
         """Whether the script has itself asked for a checkpoint."""
+        self._injected: str | None = None
+        """The checkpoint that the running stage was given, unless the script has asked for the same one."""
+        self._restored_reads = 0
+        self._has_stepped = self._has_reported_load_error = False
         vars(self).pop("_briefing", None)
         self._forget_state()
 
@@ -189,6 +196,7 @@ class CheckpointEvents:
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
 
         self._is_loading, self._refusal = False, None
+        self._has_stepped, self._injected = False, None
         self._is_own_resume = bool(requested) and not self._briefing.automatic_directory
         self._forget_state()
         self.resume_obstacle = new.find_resume_obstacle(stages)
@@ -203,6 +211,8 @@ class CheckpointEvents:
             return None
         log(f"resuming {framework} from {previous.checkpoint}")
         self._is_loading = True
+        if not self._is_own_resume or _is_other_checkpoint(requested, previous.checkpoint):
+            self._injected = previous.checkpoint
         return previous.checkpoint
 
     @contextmanager
@@ -216,17 +226,67 @@ class CheckpointEvents:
             *loaders: The names of the framework's loading functions, if the block does more than load. An error then counts
                 only if it has passed through one of them.
         """
+        reads = self._restored_reads
         try:
             yield
         except BaseException as error:  # The errors of torch.distributed.checkpoint are not of the class `Exception`.
-            self._report_load_error(error, loaders)
+            if not loaders or errors.has_passed_through(error, loaders):
+                if self._is_loading and self._injected:
+                    self._report_load_error(error, self._injected)
+                elif self._is_loading or self._restored_reads > reads:
+                    self._mark_load_error(error)
+            raise
+
+    @contextmanager
+    def reading(self, path: object = None) -> Iterator[None]:
+        """Run a load that the script may have started itself.
+
+        An error is reported only if it ends the process, and if this block or one within it names the restored checkpoint.
+        """
+        reads = self._restored_reads
+        self._count_read(path)
+        try:
+            yield
+        except BaseException as error:
+            if self._restored_reads > reads:
+                self._mark_load_error(error)
             raise
 
     @guarded
-    def _report_load_error(self, error: BaseException, loaders: Collection[str]) -> None:
-        if self._is_loading and (text := training_stages.describe_load_error(error, loaders)):
-            self._update(load_error=text)
-            self._wait_for_report()
+    def _count_read(self, path: object) -> None:
+        if isinstance(path, (str, os.PathLike)) and self.is_restored(path):
+            self._restored_reads += 1
+
+    @guarded
+    def _mark_load_error(self, error: BaseException) -> None:
+        if not self._has_stepped and self.last_save is None:  # Otherwise the file may be a newer one.
+            vars(error)[_LOAD_MARK] = True
+            exits.fatal_error_callbacks.add(self._report_fatal_error)
+
+    def _report_fatal_error(self, error: BaseException) -> None:
+        is_of_load = any(_LOAD_MARK in vars(cause) for cause in errors.list_chain(error, with_handled=False))
+        if is_of_load:
+            self._report_load_error(error, None)
+
+    @guarded
+    def _report_load_error(self, error: BaseException, injected: str | None) -> None:
+        if isinstance(error, (KeyboardInterrupt, SystemExit)) or self._has_reported_load_error:
+            return
+        chain = errors.list_chain(error)
+        is_external = any(errors.is_external(cause) and not self._is_missing_part(cause, injected) for cause in chain)
+        message = errors.format_error(error)[:MAX_ERROR_CHARACTERS]
+        self._update(load_error=LoadError(message, injected is not None, is_external))
+        self._wait_for_report()
+        self._has_reported_load_error = True
+
+    def _is_missing_part(self, error: BaseException, injected: str | None) -> bool:
+        """Return whether an injected checkpoint lacks a file that was never saved. Without us, the script would not need it."""
+        if injected is None or not isinstance(error, FileNotFoundError):
+            return False
+        if not isinstance(error.filename, (str, os.PathLike)):
+            return False
+        path, checkpoint = Path(error.filename).resolve(), Path(injected).resolve()
+        return path.is_relative_to(checkpoint) and checkpoint.is_dir() and str(path) not in self.remote_files
 
     def _wait_for_report(self) -> None:
         # The agent answers before it updates its report. After the second answer, the report precedes this rank's exit.
@@ -286,6 +346,7 @@ class CheckpointEvents:
     def note_step(self, job_step: int) -> None:
         """Remember the last completed step, real or counted. The heartbeats call this, and it does no I/O."""
         self._is_loading = self._is_loading and job_step <= self._job_step
+        self._has_stepped = self._has_stepped or job_step > self._job_step
         self._job_step = job_step
 
     @guarded
@@ -697,6 +758,13 @@ def _choose_directory(save: Path) -> Path:
             break
         directory = parent
     return directory
+
+
+def _is_other_checkpoint(requested: object, checkpoint: str | None) -> bool:
+    """Return whether a script has named another path. Values such as True and "last" stand for the newest checkpoint."""
+    if not isinstance(requested, (str, os.PathLike)):
+        return False
+    return os.access(requested, os.F_OK) and _resolve(requested) != checkpoint
 
 
 def _resolve(path: PathLike) -> str:

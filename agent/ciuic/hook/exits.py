@@ -23,12 +23,12 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc import launchers, processes, ray_cluster
-from ciuic.ipc.attempt_directory import Fact
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
 from ciuic.ipc.exits import get_own_code_file
-from ciuic.ipc.processes import ProcessRecord, Program, Role
+from ciuic.ipc.processes import FatalError, ProcessRecord, Program, Role
 from ciuic.system import procfs
 
-from . import shell_scripts
+from . import errors, shell_scripts
 from .patching import after_fork, before_call, guarded, wrap
 
 MAX_TEXT_CHARACTERS = 16 * 1024
@@ -36,13 +36,66 @@ MAX_TEXT_CHARACTERS = 16 * 1024
 _libc = ctypes.CDLL(None)
 _libc.fopen.restype = ctypes.c_void_p
 
+fatal_error_callbacks: set[Callable[[BaseException], object]] = set()
+"""These get the uncaught exception before the process exits, possibly more than once."""
+
+
+def _get_uncaught_exception() -> BaseException | None:
+    return getattr(sys, "last_value", None)  # The interpreter sets this even if a library has replaced sys.excepthook.
+
 
 def format_uncaught_exception() -> str:
     """Return the traceback of the exception that has ended the main thread, or an empty string."""
-    error = getattr(sys, "last_value", None)  # The interpreter sets this even if a library has replaced sys.excepthook.
-    if error is None:
-        return ""
-    return "".join(traceback.format_exception(type(error), error, error.__traceback__))[-MAX_TEXT_CHARACTERS:]
+    error = _get_uncaught_exception()
+    return "" if error is None else _format_traceback(error)
+
+
+def _format_traceback(error: BaseException) -> str:
+    return _limit_text("".join(traceback.format_exception(type(error), error, error.__traceback__)))
+
+
+def _limit_text(text: str) -> str:
+    """Cut the middle of a long text. Only whole words are kept, because a part of a secret would not be redacted."""
+    if len(text) <= MAX_TEXT_CHARACTERS:
+        return text
+    half = MAX_TEXT_CHARACTERS // 2
+    return f"{text[:half].rpartition(' ')[0]} […] {text[-half:].partition(' ')[2]}"
+
+
+def record_uncaught_exception(directory: Path) -> bool:
+    """Publish the exception that has ended the main thread, and return whether there is one."""
+    error = _get_uncaught_exception()
+    if error is not None:
+        _record_fatal_error(directory, error)
+    return error is not None
+
+
+@guarded
+def _record_fatal_error(directory: Path, error: BaseException) -> None:
+    root = errors.find_root(error)
+    record = FatalError(
+        error_type=errors.format_type(error),
+        message=_limit_text(errors.format_error(error)),
+        root="" if root is error else _limit_text(errors.format_error(root)),
+        traceback=_format_traceback(error),
+    )
+    processes.publish(directory, error=record)
+    for callback in list(fatal_error_callbacks):
+        callback(error)
+
+
+def run_spawned_worker(original: Callable[..., Any], function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Wrap the entry point of `torch.multiprocessing.spawn`, which catches a worker's exception and exits silently."""
+
+    def run(*arguments: Any) -> Any:
+        try:
+            return function(*arguments)
+        except Exception as error:
+            if ATTEMPT_DIR in os.environ:
+                _record_fatal_error(get_attempt_dir(), error)
+            raise
+
+    return original(run, *args, **kwargs)
 
 
 def find_recorded_ancestor(directory: Path) -> ProcessRecord | None:
@@ -128,12 +181,10 @@ class ExitRecorder:
     def _record_python_exit(self) -> None:
         if self._pid != os.getpid():
             return
-        exception = format_uncaught_exception()
-        self._record_code(1 if exception else 0)
+        self._record_code(0 if _get_uncaught_exception() is None else 1)
         # Handlers run in reverse order, so this one precedes the destructors of libraries, which sometimes abort.
         self._register_c_handler()
-        if exception:
-            processes.publish(self._directory, traceback=exception)
+        record_uncaught_exception(self._directory)
 
     def _exec(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Count handing over to another program as a clean end. A Python program starts a new record."""

@@ -317,10 +317,10 @@ class Registration:
         """Record that the main thread has ended, with its uncaught exception if there is one."""
         if self._pid != os.getpid() or self._has_ended:
             return
-        self._has_ended, traceback = True, exits.format_uncaught_exception()
-        if traceback:
+        self._has_ended = True
+        if exits.record_uncaught_exception(self._directory):
             self._crashed_at = time.monotonic()
-        processes.publish(self._directory, has_ended=True, traceback=traceback)
+        processes.publish(self._directory, has_ended=True)
 
     def _exit_if_stuck(self) -> None:
         """Exit if the main thread of a worker has crashed and something else keeps the process alive."""

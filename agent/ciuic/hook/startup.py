@@ -32,7 +32,7 @@ from ciuic import progress
 from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir
 
-from . import activity, adapters, launcher_support, numa_binding, ray_support, registration, trackers
+from . import activity, adapters, exits, launcher_support, numa_binding, ray_support, registration, trackers
 from .divergence import divergence
 from .forks import fork_point
 from .heartbeats import heartbeats
@@ -180,6 +180,7 @@ def _watch_libraries(*, is_in_ray: bool) -> None:
     _watch_launcher("accelerate.commands.launch", "_validate_launch_command", "accelerate launch")
     after_import("torch.distributed.distributed_c10d", _watch_process_group)
     after_import("torch.distributed.rendezvous", _watch_rendezvous)
+    after_import("torch.multiprocessing.spawn", lambda module: wrap(module, "_wrap", exits.run_spawned_worker))
     _watch_progress_api()
     step_timer.is_enabled = not is_in_ray  # An actor waits for its driver, which looks like loading data.
     activity.install()

@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 import traceback
 import zlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -40,7 +40,6 @@ _SEARCH_PACKAGES = (
     *("optuna.", "hyperopt.", "ray.tune.", "wandb.agents.", "sklearn.model_selection."),
     *("skopt.", "ax.", "nevergrad.", "flaml.", "smac.", "bayes_opt."),
 )
-MAX_CAUSES, SUMMARY_CHARACTERS, DETAIL_CHARACTERS = 4, 300, 600
 
 IS_OFF = (
     "The job does not resume for the script, because of checkpoint.automaticResume or the warning ResumeAbandoned.",
@@ -211,20 +210,3 @@ def is_called_by_search() -> bool:
     """Return whether a library for hyperparameter searches has called the current function."""
     modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
     return any(module.startswith(_SEARCH_PACKAGES) for module in modules)
-
-
-def describe_load_error(error: BaseException, loaders: Collection[str]) -> str:
-    """Return the text of an error and its causes, or "" if `loaders` names functions and it has passed through none."""
-    functions = {frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)}
-    if isinstance(error, (KeyboardInterrupt, SystemExit)) or (loaders and functions.isdisjoint(loaders)):
-        return ""
-    summary = " ".join(f"{type(error).__name__}: {error}".split())
-    if len(summary) > SUMMARY_CHARACTERS:
-        summary = f"{summary[: SUMMARY_CHARACTERS - 3]}..."
-    lines = [summary]
-    cause: BaseException | None = error
-    while cause is not None and len(lines) <= MAX_CAUSES:
-        # Ray and PyTorch put the traceback of another process into the message, so the real error is at its end.
-        lines.append(f"{type(cause).__name__}: {str(cause)[-DETAIL_CHARACTERS:]}")
-        cause = cause.__cause__ or cause.__context__
-    return "\n".join(lines)

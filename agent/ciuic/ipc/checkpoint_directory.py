@@ -99,6 +99,16 @@ class Comparison:
 
 
 @dataclass(frozen=True)
+class LoadError:
+    """An exception inside the load of the restored checkpoint."""
+
+    message: str
+    is_injected: bool
+    is_external: bool
+    """Whether it means trouble with I/O, the network, a device or memory, and so says nothing about the checkpoint."""
+
+
+@dataclass(frozen=True)
 class Observations:
     """Everything that one process has observed about checkpoints in the current attempt."""
 
@@ -125,8 +135,7 @@ class Observations:
     """How the state after the restart compares with the digest of the restored checkpoint."""
     loaded: tuple[str, ...] = ()
     """The absolute paths that the process has loaded."""
-    load_error: str = ""
-    """The error of an injected load. The first line is its summary, and the rest has its details and causes."""
+    load_error: LoadError | None = None
     first_steps: dict[str, int] = field(default_factory=dict)
     """The step at which the framework began to train, by stage identity. The key is empty without a stage."""
     findings: tuple[Finding, ...] = ()

@@ -110,6 +110,18 @@ class Reply:
 
 
 @dataclass(frozen=True)
+class FatalError:
+    """The uncaught exception of a main thread. All fields are empty if there was none."""
+
+    error_type: str = ""
+    message: str = ""
+    """The class and the message, as a traceback prints them."""
+    root: str = ""
+    """The same for the first exception of the chain, if that is another one."""
+    traceback: str = ""
+
+
+@dataclass(frozen=True)
 class ProcessRecord:
     """Everything that one process has published in the current attempt. Times are monotonic, and texts are not redacted."""
 
@@ -129,8 +141,7 @@ class ProcessRecord:
     request: Request = field(default_factory=Request)
     has_ended: bool = False
     """Whether the main thread has ended by itself. Other threads may keep the process alive."""
-    traceback: str = ""
-    """The uncaught exception of the main thread."""
+    error: FatalError = field(default_factory=FatalError)
 
     @property
     def awaits_acknowledgment(self) -> bool:

@@ -4,7 +4,6 @@ The startup hook reports the first step, errors while loading, and how the train
 sees only Python, and most files are opened by C++ or Rust, so inotify tells whether the restored files have been read.
 """
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
@@ -15,14 +14,15 @@ from ciuic.ipc.progress import Progress, Source
 from ciuic_agent.directories.names import is_pointer, is_within
 from ciuic_agent.directories.processes import ProcessObserver
 from ciuic_agent.directories.restore_plan import RestorePlan
-from ciuic_agent.ranks.exit_cause import mask_numbers
-from ciuic_api.signatures import is_environmental
+from ciuic_agent.ranks.hidden_failures import MAX_ERROR_CHARACTERS
+from ciuic_agent.ranks.tracebacks import join_message, shorten
 from ciuic_api.wire.messages import LoadFailure, ResumeEvidence, StateVerdict
 from ciuic_store.archive import read_version
+from ciuic_store.redaction import redact
 
 MIN_TRAINING_SECONDS = 3.0
 """Before this time, a load and the next save can follow each other so closely that they look like a backup."""
-_PATH = re.compile(r"/[^\s'\"]+")
+ERROR_CHARACTERS = 300
 
 
 def limit_digests(digests: Iterable[Digest]) -> tuple[Digest, ...]:
@@ -49,13 +49,13 @@ def _get_severity(comparison: Comparison) -> tuple[bool, StateVerdict]:
     return comparison.is_fatal, comparison.verdict
 
 
-def find_load_failure(errors: Iterable[str]) -> LoadFailure | None:
-    """Judge the load errors of a pod's processes. Each begins with its summary. One that blames the environment excuses all."""
-    texts = sorted(filter(None, errors))
-    if not texts or any(map(is_environmental, texts)):
+def find_load_failure(observations: Iterable[Observations]) -> LoadFailure | None:
+    """Judge a pod's load by its first error, which may have caused the others. The observations are oldest first."""
+    first = next((record.load_error for record in observations if record.load_error is not None), None)
+    if first is None or first.is_external:
         return None
-    summary = texts[0].partition("\n")[0]
-    return LoadFailure(error=summary, fingerprint=mask_numbers(_PATH.sub("/", summary)))
+    message = join_message(redact(first.message[:MAX_ERROR_CHARACTERS]).splitlines())
+    return LoadFailure(error=shorten(message, ERROR_CHARACTERS), is_injected=first.is_injected)
 
 
 class ReadMonitor:
@@ -168,9 +168,9 @@ class ResumeObserver:
             first_steps = self._read_explicit_steps(processes.progress)
 
         worst = find_worst_comparison(processes.observations)
-        load_failure = find_load_failure(record.load_error for record in processes.observations)
+        load_failure = find_load_failure(processes.observations)
         if worst is not None and worst.is_fatal:
-            load_failure = LoadFailure(error=worst.cause, fingerprint="wrong weights")
+            load_failure = LoadFailure(error=worst.cause, is_injected=True)
         return ResumeEvidence(
             checkpoint=plan.part.checkpoint,
             is_confirmed=plan.part.is_confirmed,

@@ -108,7 +108,6 @@ class DirectoryCheckpoints:
         """The files of the restored checkpoint that are fetched once the ranks train, or wait for them."""
         self._injects_resume = True
         self._resume_path = ""
-        self._is_directory_new = False
         self._room_findings: tuple[Finding, ...] | None = None
         self._error = ""
 
@@ -349,7 +348,6 @@ class DirectoryCheckpoints:
         preparer.prepare(self._volumes)
         is_withdrawn = any(volume.has_record(directive.attempt, WITHDRAWN) for volume in self._volumes)
         self._resume_path = plan.name if plan is not None and not is_withdrawn else ""
-        self._is_directory_new = any(volume.read_restore().added for volume in self._volumes)
 
     def _serve_ranges(
         self, plan: RestorePlan | None, downloader: Downloader, automatic: RestoredAutomaticSave | None
@@ -495,7 +493,6 @@ class DirectoryCheckpoints:
             watcher.use,
             findings=(*watcher.use.findings, *(self._room_findings or ())),
             newest=watcher.newest,
-            is_directory_new=self._is_directory_new,
             problem=self._error,
         )
 

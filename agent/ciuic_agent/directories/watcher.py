@@ -631,9 +631,7 @@ class AttemptWatcher:
 
 def _describe_checkpoint(path: str, part: Part, stages: Iterable[TrainingStage]) -> ScriptCheckpoint:
     framework = next((stage.framework for stage in stages if stage.checkpoint == path), "")
-    return ScriptCheckpoint(
-        path=path, step=part.script_step, framework=framework, is_training_state=part.is_training_state
-    )
+    return ScriptCheckpoint(path=path, step=part.script_step, framework=framework)
 
 
 def _merge_endings(pods: Iterable[PodRecord]) -> Ending | None:

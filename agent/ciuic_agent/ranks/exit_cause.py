@@ -1,31 +1,42 @@
 """Explains the failure of a rank from its exit code, its last log lines and what NVML showed before it started.
 
-`describe_failure` finds three things. The cause is the line that a person would quote. The fingerprint is that line without its
-numbers, so that the operator can tell when a failure repeats. The signature names a known kind of error, such as a GPU that is out
-of memory, and tells the operator how to recover.
+The type of the error comes from the startup hook's record, or else from the structure of the traceback. The cause is the message
+that a person would quote, and the output adds its context. The fingerprint is its main line without numbers, so that the operator
+can tell when a failure repeats. The signature names a known kind of error, such as a GPU that is out of memory.
 """
 
 import re
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX
+from ciuic.ipc.processes import FatalError
 from ciuic.system.cgroup_memory import OomKill
+from ciuic_agent.ranks.tracebacks import CHAINED, Traceback, format_output, join_message, list_tracebacks, shorten
 from ciuic_api import signatures
 from ciuic_api.signatures import Signature, match_signature
-from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, UNKNOWN_SIGNAL_EXIT_CODE, AgentFailure, GpuUsage
+from ciuic_api.wire.messages import (
+    MISSING_COMMAND,
+    PEER_FAILED_EXIT_CODE,
+    UNKNOWN_SIGNAL_EXIT_CODE,
+    USAGE_ERROR,
+    AgentFailure,
+    GpuUsage,
+)
 
 SEARCHED_LINES = 20
 """Only this many final log lines are searched for the error, because earlier errors may have been handled."""
 WANDB_PREFIX = "wandb: "
 """Lines with this prefix are ignored, because the long summary that wandb prints at exit would hide the error."""
 LINE_CHARACTERS = 400
-RAW_CHARACTERS = 4 * LINE_CHARACTERS
-"""The length limit of a log line before its ANSI escape sequences are removed."""
-CAUSE_CHARACTERS = 160
+MESSAGE_CHARACTERS = 1000
+FINGERPRINT_CHARACTERS = 160
+EXCEPTION_EXIT_CODE, USAGE_EXIT_CODE = 1, 2
+NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE = 127, 126
+"""The shell's conventional exit codes for a command that is not found or cannot be executed."""
 
 _ERROR = re.compile(r"^\s*[\w.]*(Error|Exception|Interrupt|Exit|BdbQuit)\b")
 _NATIVE_ERROR = re.compile(r"^(  what\(\): +|.* Aborting process on rank \d+ due to )")
@@ -34,8 +45,16 @@ _NATIVE_FRAME = re.compile(r"^(frame #\d+: |Exception raised from )")
 """Matches the lines of a C++ stack trace."""
 _BACKGROUND_ERROR = re.compile(r"^Exception (ignored|in thread)\b")
 """Matches the start of a traceback from a background thread or a finalizer, which does not cause the rank's exit."""
-_CHAINED = re.compile(r"^(The above exception was|During handling of the above)")
-"""Matches the line that Python prints between chained tracebacks."""
+_USAGE = re.compile(r"^ ?[Uu]sage: |^ {7}.*\n[^\s:][^:\n]*: error: |^\S+: can't open file ", re.MULTILINE)
+"""Matches a usage text, the end of a long one from argparse, or the interpreter's message for a missing script."""
+_LAUNCHER_ERRORS = {
+    "torch.distributed.elastic.multiprocessing.errors.ChildFailedError",
+    "torch.multiprocessing.spawn.ProcessRaisedException",
+    "torch.multiprocessing.spawn.ProcessExitedException",
+}
+"""These classes say only that a worker has failed."""
+_MISSING_MODULE = re.compile(r"^\S*python[\d.]*: (No module named |Error while finding .* \(ModuleNotFoundError: )")
+"""Matches the message of `python -m`, which prints no traceback."""
 _TRAINER_ERROR = re.compile("^" + r"\d+".join(map(re.escape, FATAL_ERROR_PREFIX.split("{rank}"))))
 """Matches the prefix of the built-in trainer's fatal error message."""
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ")
@@ -56,14 +75,17 @@ def describe_failure(
     *,
     idle_gpus: Sequence[GpuUsage] = (),
     local_rank: int = 0,
+    recorded: FatalError | None = None,
 ) -> AgentFailure:
     """Summarize and classify the exit of a rank. `exit_code` is None if the rank has only announced its abort.
 
     `lines` are its last log lines, oldest first. `oom_kill` is set if the kernel has killed any process in this container
-    since the ranks started. `idle_gpus` is the usage of the pod's GPUs before the ranks started.
+    since the ranks started. `idle_gpus` is the usage of the pod's GPUs before the ranks started. `recorded` is what the startup
+    hook has seen of the exit. Secrets must have been removed from it and from the lines.
     """
-    shortened = [_RANK_PREFIX.sub("", _sanitize_line(line[:RAW_CHARACTERS]))[:LINE_CHARACTERS] for line in lines]
+    shortened = [_clean_line(line) for line in lines]
     relevant = list(filter(_is_relevant, shortened))
+    main_lines = _drop_background_errors(relevant)
     was_killed = exit_code in (-signal.SIGKILL, UNKNOWN_SIGNAL_EXIT_CODE)
 
     # 1. Find the line that says what happened.
@@ -73,19 +95,25 @@ def describe_failure(
         cause = oom_kill.message
     else:
         cause = _find_fatal_error(relevant)
+    if not cause and recorded is not None:
+        cause = _clean_line(recorded.message.partition("\n")[0]).strip()
     # The exit code is left out, because the same error makes some ranks exit and others abort.
     fingerprint = mask_numbers(cause)
-    if not cause and (exit_code or 0) > 0 and relevant:
-        # The last line is the best guess for a rank that exited by itself. For a killed rank it is unrelated.
-        cause = relevant[-1].strip()
-    explanation, source_line = _find_explanation(relevant, cause), _find_source_line(relevant, cause)
+    if not cause and exit_code is not None and (exit_code > 0 or exit_code == -signal.SIGABRT):
+        # The last line is the best guess for a rank that ended by itself. For a killed rank it is unrelated.
+        own_lines = list(takewhile(lambda line: line != "Fatal Python error: Aborted", relevant))
+        cause = own_lines[-1].strip() if own_lines else ""
+    source_line = _find_source_line(relevant, cause)
+    prefixed = {clean for clean, line in zip(shortened, lines, strict=True) if _RANK_PREFIX.match(line)}
+    whole, root = _read_message(relevant, cause, prefixed, recorded)
+    output = format_output(relevant, _find_error_start(relevant, cause))
 
     # 2. Recognize the kind of error, from which the operator chooses the recovery.
     if oom_kill is not None:
-        explanation = ""
         known = KnownError(signatures.OUT_OF_MEMORY if oom_kill.at_limit else signatures.NODE_OUT_OF_MEMORY)
         if not was_killed:  # The victim is usually a child process, such as a data loader worker.
             cause = "; ".join(filter(None, (cause, f"a process of this pod was killed: {oom_kill.message}")))
+        whole, root = cause, ""
     elif exit_code == PEER_FAILED_EXIT_CODE:
         known = KnownError(signatures.PEER_FAILED)
     else:
@@ -98,11 +126,16 @@ def describe_failure(
     # 3. Add what other lines say about the error.
     detail = _sanitize_line(known.detail[:LINE_CHARACTERS])
     if detail and detail not in cause:
-        cause, fingerprint = f"{cause.removesuffix('.')}. Last error: {detail}", mask_numbers(detail)
-    elif explanation:
-        cause = f"{cause} {explanation}"
-    if exit_code and known.signature is None and (origin := _find_environmental_origin(relevant, cause)):
-        cause, known = f"{cause.removesuffix('.')}. Caused by: {origin}", KnownError(match_signature(origin))
+        fingerprint = mask_numbers(detail)
+    cause = whole
+    if detail not in cause:
+        cause = f"{cause.removesuffix('.')}. Last error: {detail}"
+    if root not in cause:
+        cause = f"{cause.removesuffix('.')}. Caused by: {root}"
+        # A program may expect an error of its code or image, such as that of an optional import.
+        signature = match_signature(root)
+        if known.signature is None and signature is not None and signature.scope is not signatures.Scope.SPEC:
+            known = KnownError(signature)
 
     message = f"rank {rank} {_describe_exit_code(exit_code)}"
     if cause:
@@ -119,7 +152,33 @@ def describe_failure(
         peer=known.peer,
         adapter=known.adapter,
         source_line=source_line,
+        error_type=_find_error_type(exit_code, main_lines, recorded),
+        output=output,
     )
+
+
+def _find_error_type(exit_code: int | None, lines: Sequence[str], recorded: FatalError | None) -> str:
+    """Return `AgentFailure.error_type`, given the lines of the main thread."""
+    if recorded is not None and recorded.error_type and recorded.error_type not in _LAUNCHER_ERRORS:
+        return _sanitize_line(recorded.error_type[:LINE_CHARACTERS])
+    if exit_code in (NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE):
+        return MISSING_COMMAND
+    recent = lines[-SEARCHED_LINES:]
+    if exit_code == USAGE_EXIT_CODE and _USAGE.search("\n".join(recent)):
+        return USAGE_ERROR
+    if exit_code != EXCEPTION_EXIT_CODE or not lines:
+        return ""
+    types = {found.error_type for found in list_tracebacks(lines) if found.reaches_top} - _LAUNCHER_ERRORS
+    if not types and _MISSING_MODULE.match(lines[-1]):
+        return ModuleNotFoundError.__name__
+    # The hook would have recorded an uncaught exception. Of several, the text cannot show which is only quoted or logged.
+    if recorded is not None or len(types) != 1:
+        return ""
+    return types.pop()
+
+
+def _clean_line(line: str) -> str:
+    return _RANK_PREFIX.sub("", _sanitize_line(shorten(_ANSI_ESCAPE.sub("", line), MESSAGE_CHARACTERS)))
 
 
 def _is_relevant(line: str) -> bool:
@@ -135,20 +194,6 @@ def _recognize_error_at(
     if known.signature is signatures.GPU_OUT_OF_MEMORY:
         return replace(known, signature=attribute_gpu_memory("\n".join(whole[start:]), idle_gpus, local_rank))
     return known
-
-
-def _find_environmental_origin(lines: Sequence[str], error: str) -> str:
-    """Return the error of the environment that a program has wrapped in another exception, or an empty string."""
-    origin = ""
-    for line, after in pairwise(_drop_background_errors(lines)):
-        if not _ERROR.match(line) or line.startswith(" "):
-            continue
-        if _CHAINED.match(after):
-            if signatures.is_environmental(line):
-                origin = line
-        elif line not in error:
-            origin = ""  # An earlier chain has ended, and was handled.
-    return origin
 
 
 def _find_last_index(lines: Sequence[str], error: str) -> int | None:
@@ -167,25 +212,63 @@ def _find_source_line(lines: Sequence[str], error: str) -> str:
     return ""
 
 
-def _find_explanation(lines: Sequence[str], error: str) -> str:
-    """Return the further lines of a multi-line exception as one line, or an empty string.
+def _find_traceback(lines: Sequence[str], index: int) -> Traceback | None:
+    """Return the traceback that ends in a line, or whose message quotes the frames before that line."""
+    found = list_tracebacks(lines[: index + 1])
+    follows_frames = lines[index - 1].startswith("  ") and _ERROR.match(lines[index])
+    if found and (found[-1].error == index or follows_frames):
+        return found[-1]
+    return None
 
-    Output that follows an exception may be unrelated, so a line counts only if it is indented or follows a colon.
+
+def _find_error_start(lines: Sequence[str], error: str) -> int:
+    index = max((index for index, line in enumerate(lines) if error and error in line), default=None)
+    if index is None:
+        return len(lines)
+    found = _find_traceback(lines, index)
+    if found is not None:
+        return found.start
+    while index > 0 and lines[index - 1].startswith(" "):  # The header is no longer among the last lines.
+        index -= 1
+    return index
+
+
+def _read_message(
+    lines: Sequence[str], error: str, prefixed: Container[str], recorded: FatalError | None
+) -> tuple[str, str]:
+    """Return the whole message of an error and that of the root of its chain, which may be empty, as one line each.
+
+    Output that follows an exception may be unrelated. Without a record, a line therefore counts only if it is indented, follows a
+    colon, or had the rank prefix of PyTorch's tracebacks.
     """
-    index = _find_last_index(lines, error)
-    if index is None or not _ERROR.match(error):
-        return ""
-    parts = []
-    for before, line in pairwise(lines[index:]):
-        if not line.startswith((" ", "\t")) and not before.rstrip().endswith(":"):
-            break
-        parts.append(line.strip())
-    text = " ".join(parts)
-    return text if len(text) <= LINE_CHARACTERS else f"{text[:LINE_CHARACTERS]}…"
+
+    def read_from(index: int) -> list[str]:
+        message = [lines[index]]
+        for before, line in pairwise(lines[index:]):
+            is_continued = line.startswith((" ", "\t")) or before.rstrip().endswith(":") or line in prefixed
+            if CHAINED.match(line) or not is_continued:
+                break
+            message.append(line)
+        return message
+
+    def join(message: Sequence[str], max_characters: int) -> str:
+        return shorten(join_message(list(filter(_is_relevant, map(_clean_line, message)))), max_characters)
+
+    message, root = [error], []
+    if recorded is not None and recorded.message:
+        message, root = recorded.message.splitlines(), recorded.root.splitlines()
+    elif (index := _find_last_index(lines, error)) is not None and _ERROR.match(error):
+        message = read_from(index)
+        found = _find_traceback(lines, index)
+        if found is not None and found.root != found.error:
+            root = read_from(found.root)
+    return join(message, MESSAGE_CHARACTERS), join(root, LINE_CHARACTERS)
 
 
 def _sanitize_line(line: str) -> str:
     """Remove ANSI escape sequences and replace unprintable characters, so that the line is safe to show in a terminal."""
+    if line.isprintable():
+        return line
     return "".join(
         character if character.isprintable() or character == "\t" else "\ufffd"
         for character in _ANSI_ESCAPE.sub("", line)
@@ -238,7 +321,7 @@ def _drop_background_errors(lines: Sequence[str]) -> list[str]:
     main_lines: list[str] = []
     in_background_error = after_background_error = False
     for line in lines:
-        if _BACKGROUND_ERROR.match(line) or (after_background_error and _CHAINED.match(line)):
+        if _BACKGROUND_ERROR.match(line) or (after_background_error and CHAINED.match(line)):
             in_background_error = True
         elif in_background_error:
             in_background_error = line.startswith((" ", "Traceback"))
@@ -251,7 +334,7 @@ def _drop_background_errors(lines: Sequence[str]) -> list[str]:
 
 def mask_numbers(text: str) -> str:
     """Mask steps, addresses and times in an error message, so that repetitions of the same failure compare equal."""
-    return _NUMBER.sub("#", text)[:CAUSE_CHARACTERS]
+    return _NUMBER.sub("#", text)[:FINGERPRINT_CHARACTERS]
 
 
 # --- Recognition of the errors in `ciuic_api.signatures` ---

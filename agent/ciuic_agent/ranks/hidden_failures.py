@@ -12,16 +12,18 @@ record nothing is concluded, so commands without Python and commands without the
 import logging
 import signal
 from collections.abc import Container
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 
 from ciuic.ipc import exits, processes
-from ciuic.ipc.processes import ProcessRecord, Program, Role
+from ciuic.ipc.processes import FatalError, ProcessRecord, Program, Role
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, find_exit, signal_group
 from ciuic_store.redaction import redact
 
 logger = logging.getLogger(__name__)
 
+MAX_ERROR_CHARACTERS = 32 * 1024
+"""The hook writes less, but a script can write anything into its record."""
 PROPAGATION_SECONDS = 2.0
 """A command has this long to exit after a failure below it. Its exit code may name the signal, which a record cannot."""
 
@@ -30,7 +32,7 @@ PROPAGATION_SECONDS = 2.0
 class ProgramExit:
     pid: int
     program: Program
-    traceback: str
+    error: FatalError
     exit_code: int
     seen_at: float
 
@@ -49,6 +51,8 @@ class ProgramExits:
         """The first failed worker or launcher of each local rank."""
         self._latest: dict[int, ProgramExit] = {}
         """The most recently started program of each local rank, among those that have ended."""
+        self._last_exits: dict[int, ProgramExit] = {}
+        """The same with the real exit code, and including tools and the agent's own children."""
         self._trainers: set[int] = set()
         """The programs whose children have trained."""
         self._ended: set[int] = set()
@@ -70,6 +74,7 @@ class ProgramExits:
                 continue
             if record.pid not in seen:
                 newly_ended.append(record)
+                self._note_exit(record, ended.code, now)
                 self._add(record, 0 if record.pid in children else ended.code, now)
             has_diverged = record.divergence is not None and bool(record.divergence.cause)
             has_results = record.checkpoints.updated_at or record.saver.updated_at or has_diverged
@@ -86,6 +91,25 @@ class ProgramExits:
         if has_command_ended and not self._has_worker and latest is not None and latest.exit_code:
             return latest
         return None
+
+    def find_error(self, local_rank: int, exit_code: int) -> FatalError | None:
+        """Return the exception behind a command's exit code, which may be empty, or None if no program has a record."""
+        failure, last = self._failures.get(local_rank), self._last_exits.get(local_rank)
+        if failure is not None and failure.program.role is Role.WORKER:
+            return failure.error
+        if last is None:
+            return None
+        # A library's destructor may abort after the exception. With any other code, something else has ended the command.
+        if last.exit_code and exit_code in (last.exit_code, -signal.SIGABRT):
+            return last.error
+        return FatalError()
+
+    def _note_exit(self, record: ProcessRecord, exit_code: int, now: float) -> None:
+        program = record.program
+        ended = ProgramExit(record.pid, program, record.error, 0 if record.is_tolerated else exit_code, now)
+        local_rank = program.local_rank % self._ranks_per_node
+        if program.role and program.started_at >= self._last_exits.get(local_rank, ended).program.started_at:
+            self._last_exits[local_rank] = ended
 
     def has_running_worker(self, local_rank: int) -> bool:
         for record in processes.read_records(self._directory):
@@ -113,7 +137,7 @@ class ProgramExits:
             )
         if is_stopped_service or is_tolerated:
             exit_code = 0
-        ended = ProgramExit(record.pid, program, record.traceback, exit_code, now)
+        ended = ProgramExit(record.pid, program, record.error, exit_code, now)
         local_rank = program.local_rank % self._ranks_per_node
         self._has_worker = self._has_worker or program.role is Role.WORKER
         if program.started_at >= self._latest.get(local_rank, ended).program.started_at:
@@ -122,9 +146,12 @@ class ProgramExits:
             self._failures.setdefault(local_rank, ended)
 
 
-def add_traceback(rank: RankProcess, traceback: str) -> None:
-    """Append a traceback to a rank's last lines, unless it was printed there and not to a file."""
-    lines = redact(traceback).splitlines()
+def add_error(rank: RankProcess, error: FatalError | None) -> None:
+    """Give a rank the error from a record, and append its traceback to the last lines unless it was printed there."""
+    if error is None:
+        return
+    rank.error = FatalError(*(redact(text[:MAX_ERROR_CHARACTERS]) for text in astuple(error)))
+    lines = rank.error.traceback.rstrip().splitlines()
     if lines and not any(line.endswith(lines[-1]) for line in list(rank.lines)):
         rank.lines.extend(lines)
 
@@ -168,15 +195,15 @@ class PerRankProcesses(RankProcesses):
         """Add what the records of its programs say to the exit of a command."""
         if rank.exit_code == 0 or rank.rank in self._killed:
             self._correct_exit(rank, local_rank)
-        elif rank.has_parent and (failure := self._exits.find_failure(local_rank, has_command_ended=False)):
-            add_traceback(rank, failure.traceback)
+        elif rank.exit_code is not None:
+            add_error(rank, self._exits.find_error(local_rank, rank.exit_code))
 
     def _correct_exit(self, rank: RankProcess, local_rank: int) -> None:
         if failure := self._exits.find_failure(local_rank, has_command_ended=True):
             log_hidden_failure(rank, failure)
             rank.exit_code = rank.reaped_code = failure.exit_code
             rank.exited_at = min(failure.seen_at, rank.exited_at or failure.seen_at)
-            add_traceback(rank, failure.traceback)
+            add_error(rank, failure.error)
         elif self._exits.has_running_worker(local_rank):
             rank.exit_code = rank.reaped_code = 1
             rank.lines.append("The command ended while its worker was still running. Remove `&`, or add `wait`.")

@@ -21,7 +21,7 @@ from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import ProcessRecord, Role, Stage, Worker
 from ciuic.system import procfs
 from ciuic_agent.ranks import shell
-from ciuic_agent.ranks.hidden_failures import ProgramExits, add_traceback, log_hidden_failure
+from ciuic_agent.ranks.hidden_failures import ProgramExits, add_error, log_hidden_failure
 from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.processes import (
     ExitNotifier,
@@ -309,7 +309,7 @@ class LauncherProcesses(RankProcesses):
             if failure.program.role is not Role.WORKER:
                 self._workers.pop(rank.rank, None)
                 rank.lines.clear()
-            add_traceback(rank, failure.traceback)
+            add_error(rank, failure.error)
             rank.exit_code = None
             rank.record_exit(failure.exit_code, failure.seen_at)
 
@@ -330,7 +330,13 @@ class LauncherProcesses(RankProcesses):
         worker = self._workers.get(rank.rank)
         if not rank.exit_code or self._launcher is None:
             return
-        if worker is not None and worker.traceback:
-            add_traceback(rank, worker.traceback)
-        elif not rank.lines and rank.exit_code != -signal.SIGKILL:
+        error = rank.error or self.exits.find_error(list(self.members).index(rank.rank), rank.exit_code)
+        if worker is not None and not worker.is_tolerated:
+            # The worker may have ended just after its record was read.
+            record = processes.read_record(self._discovery.attempt_dir, worker.pid)
+            if record.error.error_type:
+                add_error(rank, record.error)
+                return
+        if not rank.lines and rank.exit_code != -signal.SIGKILL:
             rank.lines.extend(list(self._launcher.lines))
+        add_error(rank, error)

@@ -10,6 +10,7 @@ from the best available witness.
 import asyncio
 import ctypes
 import enum
+import errno
 import logging
 import os
 import re
@@ -25,9 +26,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ciuic.ipc import exits, fork_points, rank_env
+from ciuic.ipc.processes import FatalError
 from ciuic.system import procfs
 from ciuic_agent.log import write_line
-from ciuic_agent.ranks.exit_cause import announces_abort
+from ciuic_agent.ranks.exit_cause import NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE, announces_abort
 from ciuic_agent.ranks.output import RankOutput, render_line
 from ciuic_agent.threads import Worker
 from ciuic_api.launchers import SHELLS
@@ -46,8 +48,6 @@ EOF_TIMEOUT_SECONDS = 0.3
 """The time to wait for EOF after a rank exits. A child such as `tee` may still forward output, or never close the pipe."""
 ABORT_GRACE_SECONDS = 1.0
 """After announcing an abort, PyTorch waits 15 s before it exits. It gets only this long to dump its flight recorder."""
-NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE = 127, 126
-"""The shell's conventional exit codes for a command that is not found or cannot be executed."""
 LineCallback = Callable[[int, str, bool], None]
 """A callback that receives a rank, its output text, and whether that is a complete line or progress bar update."""
 Fork = Callable[[Sequence[int]], int | None]
@@ -96,10 +96,12 @@ class RankProcess:
     """The command that starts this rank, if it runs once per pod. The rank's output pipe then outlives the process."""
     has_parent: bool = False
     """Whether the worker has failed below a parent that stays at its fork point, so that the command does not end."""
+    error: FatalError | None = None
+    """How the startup hook has seen the rank end, without secrets. It is None if only the output can tell."""
 
     def reset(self) -> None:
         """Prepare for the next worker of the same command, which writes to the same pipe."""
-        self.reaped_code = self.exit_code = self.exited_at = self.aborted_at = None
+        self.reaped_code = self.exit_code = self.exited_at = self.aborted_at = self.error = None
         self.has_parent, self.terminated, self.started_at = False, False, time.monotonic()
         self.lines.clear()
 
@@ -157,6 +159,8 @@ def start_rank(
     except (OSError, ValueError) as error:
         os.close(reader)
         process.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
+        if isinstance(error, OSError) and error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC):
+            process.error = FatalError(type(error).__name__)  # The command may exist, as on a stale mount.
         line = f"{command[0]} cannot be started: {error}"
         process.lines.append(redact(line))
         write_line(f"[rank {rank}] {line}".encode(errors="replace"))

@@ -35,6 +35,7 @@ from ciuic.protocol.named_values import MAX_VALUES
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.interpreter import is_python
 from ciuic_agent.ranks.activity import ActivityTracker
+from ciuic_agent.ranks.hidden_failures import add_error
 from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.per_node import LauncherProcesses
 from ciuic_agent.ranks.processes import ExitNotifier, RankProcess, RankProcesses, send_signal
@@ -248,7 +249,8 @@ class RayCluster(RankProcesses):
         if exit_code:
             self._first.lines.extend(list(self._command.lines))
             if failure := self.launched.exits.find_failure(0, has_command_ended=True):
-                self._first.lines.extend(redact(failure.traceback).splitlines())
+                self._first.lines.extend(redact(failure.error.traceback).splitlines())
+            add_error(self._first, self.launched.exits.find_error(0, exit_code))
             if self._is_head:
                 self._failed_actor = find_failed_actor(self._first.lines)
         for rank in self.members.values():

@@ -149,6 +149,7 @@ def find_first_failure(
         oom_kill,
         idle_gpus=idle_gpus,
         local_rank=local_rank,
+        recorded=first.error,
     )
 
 

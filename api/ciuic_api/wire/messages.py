@@ -426,7 +426,7 @@ class ResumeEvidence(Message, frozen=True, kw_only=True):
     is_other_stage: bool = False
     """Whether the script is training in a stage other than the checkpoint's, and has not yet reached that one."""
     load_failure: LoadFailure | None = None
-    """The error of a load that the hook has injected, or the wrong weights that it has led to."""
+    """The error or the wrong weights of an injected load, or the error of the script's own load if it has ended the process."""
     state: StateVerdict | None = None
     """How the training state compares with the saved one, or None if no rank of this pod has compared it."""
     state_cause: Sentence = ""
@@ -439,8 +439,6 @@ class ScriptCheckpoint(Message, frozen=True, kw_only=True):
     step: Int64 | None = None
     framework: Name = ""
     """The framework whose training loop has saved it, if an adapter can pass it to that loop."""
-    is_training_state: bool = False
-    """Whether the script was seen to train, or the save was declared to be a checkpoint. Otherwise it may be any result."""
 
 
 class CheckpointUse(Message, frozen=True, kw_only=True):
@@ -456,8 +454,6 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """This is None unless the attempt has restored a checkpoint."""
     newest: ScriptCheckpoint | None = None
     """The last one that this attempt has saved, or else the restored one."""
-    is_directory_new: bool = False
-    """Whether the directory began without a checkpoint and has only restored ones, as on the disk of a new pod."""
     step_is_known: bool = True
     """False if the newest checkpoint's number only counts saves, because neither the script nor a name shows a step."""
     stage: Int64 = 0

@@ -16,7 +16,7 @@ from ciuic_agent.directories.source import DELETION_POLL_SECONDS, MIN_REFERENCE_
 from ciuic_agent.directories.volume import Volume
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import AgentState, Report, ResumeEvidence, RetentionPolicy
+from ciuic_api.wire.messages import AgentState, LoadFailure, PinOrders, Report, ResumeEvidence, RetentionPolicy
 from ciuic_store.archive import Part
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
@@ -111,7 +111,9 @@ class Job:
         self.rendezvous = reports[0].rendezvous
         return set.intersection(*(set(report.local_checkpoints) for report in reports))
 
-    async def start(self, restore: CheckpointId | None = None, keep_last: int = 3) -> None:
+    async def start(
+        self, restore: CheckpointId | None = None, keep_last: int = 3, abandoned: tuple[CheckpointId, ...] = ()
+    ) -> None:
         link = attempt_link(len(self.lineage) + 1, restore.attempt if restore else None, restore)
         self.lineage += (link,)
         for slot, pod in self.pods.items():
@@ -123,7 +125,7 @@ class Job:
                 lineage=self.lineage,
                 parent=link.parent,
                 path_key=self.path_key,
-                keep=RetentionPolicy(last=keep_last),
+                keep=RetentionPolicy(last=keep_last, pins=PinOrders(abandoned=abandoned)),
             )
             await self.server.send_directive(pod.incarnation, directive)
 
@@ -214,6 +216,26 @@ async def test_framework_survives_an_interrupted_save_and_a_lost_pod(job: Job, s
     outputs = {name for name in job.s3.objects() if name.startswith("outputs/")}
     assert outputs == {"outputs/a3/final/model.safetensors", "outputs/a3/latest"}
     assert "manifests/30.a3.json" in job.s3.objects()
+
+
+async def test_job_that_gives_up_its_checkpoint_resumes_from_later_ones(job: Job) -> None:
+    await job.launch(FRAMEWORK, shared=False, nodes=1)
+    await job.execute("save(10)")
+    await job.wait_for_commit("10.a1")
+    await job.stop_ranks()
+    await job.start(CheckpointId(10, 1))
+    send_command(job.pods[0], "with checkpoints.reading(origin): raise KeyError('weights')")
+    use = (await job.server.wait_for_report(0, "the exit", lambda r: r.attempt == 2 and r.failure)).checkpoint_use
+    assert use is not None and use.resume is not None
+    assert use.resume.load_failure == LoadFailure(error="KeyError: 'weights'", is_injected=False)
+
+    await job.stop_ranks()
+    await job.start(abandoned=(CheckpointId(10, 1),))
+    await job.execute("assert not origin and not os.environ['CIUIC_RESUME_FROM']; save(5)")
+    await job.wait_for_commit("5.a3")
+    await job.stop_ranks()
+    await job.start(CheckpointId(5, 3), abandoned=(CheckpointId(10, 1),))
+    await job.wait_for_training("{root}/checkpoint-5")
 
 
 async def test_each_stage_is_checkpointed_resumed_and_uploaded(job: Job) -> None:

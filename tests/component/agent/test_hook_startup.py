@@ -33,7 +33,7 @@ def test_worker_registers_silently_and_imports_no_third_party_package(attempt: H
     code = "import sys; assert not {'torch', 'numpy', 'msgspec', 'pydantic', 'psutil'} & set(sys.modules)"
     assert attempt.run(code, LOCAL_RANK="1", RANK="5", WORLD_SIZE="8") == ""
     record = attempt.read_workers()[1]
-    assert (record.worker.rank, record.worker.world_size, record.traceback) == (5, 8, "")
+    assert (record.worker.rank, record.worker.world_size, record.error.traceback) == (5, 8, "")
     assert attempt.readers[1].read() is None
 
 
@@ -75,7 +75,11 @@ def test_setting_controls_the_hook(tmp_path: Path, enabled: bool) -> None:
 def test_exception_is_recorded_despite_a_custom_excepthook(attempt: HookedAttempt) -> None:
     attempt.run("import sys; sys.excepthook = print; raise ValueError('bad batch')", exit_code=1, LOCAL_RANK="0")
     record = attempt.read_workers()[0]
-    assert record.has_ended and record.traceback.endswith("ValueError: bad batch\n") and "train.py" in record.traceback
+    assert (
+        record.has_ended
+        and record.error.traceback.endswith("ValueError: bad batch\n")
+        and "train.py" in record.error.traceback
+    )
 
 
 @pytest.mark.parametrize(

@@ -229,3 +229,30 @@ async def test_pytorch_worker_without_the_hook_is_reported(pod: Pod) -> None:
     await pod.wait_for(lambda r: r.hook_missing)
     await pod.start(f"{TORCHRUN} worker.py")
     assert not (await pod.wait_for(has_both_steps)).hook_missing
+
+
+@pytest.mark.parametrize(
+    ("prefix", "per_node"),
+    [(f"exec {sys.executable}", False), (sys.executable, False), (TORCHRUN, True), (sys.executable, True)],
+)
+async def test_error_type_is_that_of_the_uncaught_exception(pod: Pod, prefix: str, per_node: bool) -> None:
+    logged = "import traceback\ntry: len(1)\nexcept TypeError: traceback.print_exc(); text = traceback.format_exc()\n"
+    for arguments, code, error_type, cause in (
+        ("a.py", f"{logged}class Stop(Exception): pass\nraise Stop('a\\n' + text)", "Stop", "Stop: a TypeError"),
+        (
+            "a.py > log 2>&1",
+            "raise OSError('a\\nb') from KeyError(1)",
+            "OSError",
+            "OSError: a b. Caused by: KeyError: 1",
+        ),
+        ("a.py", f"{logged}exit(1)", "", "TypeError"),
+        ("a.py", "(", "SyntaxError", "never closed"),
+        ("a.py --x", "import argparse; argparse.ArgumentParser().parse_args()", "UsageError", "--x"),
+        ("missing.py", "", "UsageError", "missing.py"),
+        ("-m missing", "", "ModuleNotFoundError", "missing"),
+        ("a.py", "import os; os.execlp('sh', 'sh', '-c', 'missing')", "CommandNotFound", "missing"),
+    ):
+        (pod.agent.directory / "a.py").write_text(code)
+        await pod.start(f"{prefix} {arguments}", per_node)
+        failure = (await pod.wait_for(lambda r: r.failure)).failure
+        assert failure is not None and failure.error_type == error_type and cause in failure.cause, failure

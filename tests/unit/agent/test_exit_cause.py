@@ -1,12 +1,17 @@
 """Tests of deriving the cause of a rank's exit from its last log lines and the cgroup counters."""
 
+import traceback
 from pathlib import Path
 
 import pytest
+from hypothesis import given
 
+from ciuic.hook import errors
+from ciuic.ipc.processes import FatalError
 from ciuic.system.cgroup_memory import MemoryStats, detect_oom_kill, find_own_cgroup, read_memory_stats
 from ciuic_agent.ranks.exit_cause import describe_failure
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE
+from tests.support.error_messages import MESSAGES
 
 LEAK = "See https://nanobind.readthedocs.io/en/latest/refleaks.html"
 MISSING = "training.data.path: /cache/tokens/manifest.json cannot be read; make the directory"
@@ -190,3 +195,64 @@ def test_the_same_failure_has_the_same_fingerprint() -> None:
 )
 def test_failure_is_classified_by_the_full_final_error(exit_code: int, lines: list[str], signature: str) -> None:
     assert describe_failure(0, exit_code, lines, 0.0).signature == signature
+
+
+def raised(error: str, function: str = "<module>", depth: int = 1) -> list[str]:
+    frames = [f'  File "/app/train.py", line 9, in {function}', "    main()"] * depth
+    return ["Traceback (most recent call last):", *frames, *error.split("\n")]
+
+
+@given(message=MESSAGES)
+def test_rewording_never_changes_the_error_type(message: str) -> None:
+    with pytest.raises(ValueError) as caught:
+        exec("raise ValueError(message)", {"message": message})
+    lines = "".join(traceback.format_exception(caught.type, caught.value, caught.tb.tb_next)).split("\n")
+    for recorded in (None, FatalError(errors.format_type(caught.value), errors.format_error(caught.value))):
+        assert describe_failure(0, 1, lines, 0.0, recorded=recorded).error_type == "ValueError"
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "lines", "error_type"),
+    [
+        (1, raised("my.Stop"), "my.Stop"),
+        (1, ['  File "a.py", line 1', "    (", "SyntaxError: never closed"], "SyntaxError"),
+        (1, [*raised("TypeError: a"), "During handling of the above", *raised("OSError: b")], "OSError"),
+        (
+            1,
+            [*raised("TypeError"), *raised("torch.distributed.elastic.multiprocessing.errors.ChildFailedError:")],
+            "TypeError",
+        ),
+        (1, raised("TypeError: handled", "download"), ""),
+        (1, ["TypeError: logged"], ""),
+        (1, IN_A_THREAD, ""),
+        (-9, raised("TypeError: logged"), ""),
+        (2, ["Usage: a.py [OPTIONS]", "Error: No such option: --x"], "UsageError"),
+        (2, [*["            [--rate RATE]"] * 200, "a.py: error: unrecognized arguments: --x"], "UsageError"),
+        (2, ["ls: cannot access '/data': Stale file handle"], ""),
+    ],
+)
+def test_error_type_without_the_hook(exit_code: int, lines: list[str], error_type: str) -> None:
+    assert describe_failure(0, exit_code, lines, 0.0).error_type == error_type
+
+
+def test_long_traceback_loses_only_frames() -> None:
+    chain = [
+        *raised("KeyError: 'root'"),
+        "The above exception was the direct cause",
+        *raised("RuntimeError: a\nEJ0001", depth=80),
+    ]
+    failure = describe_failure(0, 1, ["mapping failed", *(f"[rank1]: {line}" for line in chain)], 0.0)
+    assert failure.cause == "RuntimeError: a EJ0001. Caused by: KeyError: 'root'"
+    assert failure.output.startswith("mapping failed\nTraceback") and len(failure.output) <= 2048
+    assert failure.output.endswith("main()\nRuntimeError: a\nEJ0001") and "KeyError: 'root'" in failure.output
+
+
+def test_long_message_is_cut_with_a_mark() -> None:
+    failure = describe_failure(0, 1, raised("ValueError: a" + f"\n {'x' * 900}" * 10 + " advice"), 0.0)
+    for text in (failure.cause, failure.output):
+        assert "ValueError: a" in text and "[…]" in text and text.endswith("advice") and len(text) <= 2048
+
+
+def test_abort_is_explained_by_the_line_before_it() -> None:
+    lines = ["Memory access fault", "Fatal Python error: Aborted", '  File "train.py", line 8 in <module>']
+    assert describe_failure(0, -6, lines, 0.0).cause == "Memory access fault"

@@ -3,11 +3,13 @@
 import json
 import os
 import shutil
+import tempfile
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import given, settings
 
 from ciuic.hook import training_stages
 from ciuic.hook.checkpoints import CheckpointEvents
@@ -15,6 +17,8 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Scope, TrainingStage
 from ciuic_agent.directories.resume import find_load_failure
+from ciuic_api.wire.messages import LoadFailure
+from tests.support.error_messages import MESSAGES
 
 
 class Script:
@@ -48,6 +52,17 @@ class Script:
 
     def read(self) -> Any:
         return json.loads(json.dumps(asdict(processes.read_record(self._directory, os.getpid()).checkpoints)))
+
+    def find_load_failure(self) -> LoadFailure | None:
+        return find_load_failure([processes.read_record(self._directory, os.getpid()).checkpoints])
+
+    def fail_load(self, error: BaseException, **options: Any) -> LoadFailure | None:
+        self.train("out", finishes=False)
+        self.restart()
+        assert self.events.begin_stage("Trainer", self.base / "out", [0], **options)
+        with pytest.raises(type(error)), self.events.loading():
+            raise error
+        return self.find_load_failure()
 
     def train(
         self, directory: str, setting: int = 0, *, finishes: bool = True, **options: Any
@@ -205,32 +220,55 @@ def chain(error: Exception, cause: Exception) -> Exception:
     return error
 
 
+class RayError(Exception):
+    pass
+
+
+class RayTaskError(RayError):
+    def __init__(self, cause: Exception) -> None:
+        self.cause = cause
+
+
 @pytest.mark.parametrize(
-    ("error", "is_of_checkpoint"),
+    ("create_error", "is_of_checkpoint"),
     [
-        (AttributeError("'Model' object has no attribute 'keys'"), True),
-        (FileNotFoundError(2, "No such file or directory", "/out/10/model"), True),
-        (MemoryError(), False),
-        (RuntimeError("CUDA out of memory. Tried to allocate 2 GiB"), False),
-        (RuntimeError("CUDA error: an illegal memory access was encountered"), False),
-        (RuntimeError("DefaultCPUAllocator: can't allocate memory"), False),
-        (RuntimeError("Connection closed by peer [10.0.0.1]:1"), False),
-        (OSError(28, "No space left on device"), False),
-        (chain(ValueError("cannot load"), OSError(5, "Input/output error")), False),
-        (ConnectionError("the agent cannot download a file"), False),
-        (SystemExit(1), False),
+        (AttributeError, True),
+        (RuntimeError, True),
+        (lambda text: RayTaskError(KeyError(text)), True),
+        (lambda text: RayTaskError(OSError(text)), False),
+        (lambda text: chain(ValueError(text), OSError(text)), False),
+        (type("ClientError", (Exception,), {"__module__": "botocore.exceptions"}), False),
+        (type("OutOfMemoryError", (RuntimeError,), {"__module__": "torch"}), False),
+        (RayError, False),
+        (FileNotFoundError, False),
+        (MemoryError, False),
+        (SystemExit, False),
     ],
-    ids=repr,
 )
-def test_only_an_error_of_the_checkpoint_is_a_load_failure(
-    script: Script, error: BaseException, is_of_checkpoint: bool
+@given(message=MESSAGES)
+@settings(max_examples=10, deadline=None)
+def test_type_decides_about_a_load_failure_in_any_wording(
+    create_error: Any, is_of_checkpoint: bool, message: str
 ) -> None:
-    script.train("out", finishes=False)
-    script.restart()
-    assert script.events.begin_stage("Trainer", script.base / "out", [0])
-    with pytest.raises(type(error)), script.events.loading():
-        raise error
-    assert (find_load_failure([script.read()["load_error"]]) is not None) == is_of_checkpoint
+    with tempfile.TemporaryDirectory() as base, pytest.MonkeyPatch.context() as monkeypatch:
+        failure = Script(Path(base), monkeypatch).fail_load(create_error(message))
+    assert (failure is not None and failure.is_injected) == is_of_checkpoint
+
+
+@pytest.mark.parametrize(
+    ("path", "is_mounted", "counts"),
+    [("out/10/model", True, True), ("out/10/model", False, False), ("data", True, False)],
+)
+def test_missing_file_counts_only_inside_the_injected_checkpoint(
+    script: Script, path: str, is_mounted: bool, counts: bool
+) -> None:
+    if is_mounted:
+        (script.base / "out/10").mkdir(parents=True)
+    assert (script.fail_load(FileNotFoundError(2, "missing", str(script.base / path))) is not None) == counts
+
+
+def test_script_may_catch_the_error_of_a_resume_that_it_has_requested(script: Script) -> None:
+    assert script.fail_load(KeyError("weights"), requested=True) is None
 
 
 @pytest.mark.parametrize("place", ["loader", "other function", "after a step", "own load"])
@@ -247,11 +285,6 @@ def test_error_must_come_from_the_injected_load(script: Script, place: str) -> N
     with pytest.raises(KeyError), script.events.loading("restore" if place == "other function" else "load"):
         load()
     assert bool(script.read()["load_error"]) == (place == "loader")
-
-
-def test_error_is_the_same_for_another_checkpoint() -> None:
-    first, second = (find_load_failure([f"ValueError: nothing in {path}"]) for path in ("/a/last", "/a/step-5"))
-    assert first is not None and second is not None and first.fingerprint == second.fingerprint
 
 
 def test_other_files_of_a_trainer_are_not_its_checkpoint(script: Script) -> None:

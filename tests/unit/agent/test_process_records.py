@@ -86,7 +86,7 @@ def test_an_invalid_field_does_not_hide_the_others(tmp_path: Path) -> None:
 
 
 def test_unreadable_records_are_empty(tmp_path: Path) -> None:
-    (tmp_path / "process-1.json").write_bytes(b'{"pid": 1, "traceback": "\xff"}')
+    (tmp_path / "process-1.json").write_bytes(b'{"pid": 1, "error": {"traceback": "\xff"}}')
     (tmp_path / "process-2.json").write_text("[" * 100_000)
     os.mkfifo(tmp_path / "process-3.json")
     write_json(tmp_path / "process-4.json", RECORD)

@@ -19,7 +19,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_call, get_argument, guarded, is_compiling, wrap
+from ..patching import get_argument, guarded, is_compiling, wrap
 from . import pytorch
 from .adapter import BuiltInAdapter
 from .saving import replacing
@@ -76,8 +76,12 @@ def _claim_companions(directory: Path) -> None:
     )
 
 
-def _report_load(*args: Any, **kwargs: Any) -> None:
-    checkpoints.report_load(get_argument(args, kwargs, 0, "input_dir"))
+def _load_state(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    directory = get_argument(args, kwargs, 0, "input_dir")
+    with checkpoints.reading(directory):
+        result = original(*args, **kwargs)
+    checkpoints.report_load(directory)
+    return result
 
 
 def _backward(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -94,7 +98,7 @@ def _attach(module: Any) -> None:
     wrap(accelerator, "save_state", _save_state)
     checkpoints.claim_exports(accelerator, "save_model", 1, "save_directory")
     # Unlike `load_state`, this function also receives the path when Accelerate has chosen it.
-    after_call(module, "load_accelerator_state", _report_load)
+    wrap(module, "load_accelerator_state", _load_state)
     wrap(accelerator, "backward", _backward)
     for method in ("save_state", "save_model"):
         heartbeats.report_as_phase(accelerator, method, Phase.CHECKPOINT)

@@ -128,7 +128,7 @@ def _finish_decoupled_save(engine: Any, /, *_args: Any, **_kwargs: Any) -> None:
 
 
 def _load_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
-    with remote_files.listing_remote_files():
+    with remote_files.listing_remote_files(), checkpoints.reading():
         result = original(engine, *args, **kwargs)
     _report_load(engine, result, args, kwargs)
     return result

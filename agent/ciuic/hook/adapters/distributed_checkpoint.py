@@ -119,6 +119,15 @@ def _finish_when_done(future: Any, path: str, scope: Scope, step: int | None = N
 # --- Loads ---
 
 
+def _attach_loader(module: Any) -> None:
+    wrap(module, "_load_state_dict", _load_state_dict)
+
+
+def _load_state_dict(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with checkpoints.reading(getattr(get_argument(args, kwargs, 1, "storage_reader"), "path", None)):
+        return original(*args, **kwargs)
+
+
 def _attach_reader(module: Any) -> None:
     wrap(getattr(module, "FileSystem", None), "create_stream", _open_stream)
     if checkpoints.require(NAME, module.FileSystemReader, "read_data"):
@@ -404,7 +413,11 @@ def _attach_trainer(module: Any) -> None:
 
 ADAPTER = BuiltInAdapter(
     NAME,
-    {f"{NAME}.state_dict_saver": _attach_saver, f"{NAME}.filesystem": _attach_reader},
+    {
+        f"{NAME}.state_dict_saver": _attach_saver,
+        f"{NAME}.state_dict_loader": _attach_loader,
+        f"{NAME}.filesystem": _attach_reader,
+    },
     pytorch.TESTED_VERSIONS,
     ranged_files=r"(^|/)__\d+_\d+\.distcp$",
     is_unfinished=is_unfinished,

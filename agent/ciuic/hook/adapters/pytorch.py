@@ -157,11 +157,13 @@ def _is_new_file_of_script(file: object) -> bool:
 def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Wrap `torch.load`. A file that is still in the store is downloaded first, and the load is reported."""
     source = get_argument(args, kwargs, 0, "f")
-    if source is not None and not is_compiling():
-        args, kwargs = replace_argument(args, kwargs, 0, "f", remote_files.fetch_file(source))
-    result = original(*args, **kwargs)
+    if source is None or is_compiling():
+        return original(*args, **kwargs)
+    args, kwargs = replace_argument(args, kwargs, 0, "f", remote_files.fetch_file(source))
     path = source if isinstance(source, (str, os.PathLike)) else getattr(source, "name", None)
-    if isinstance(path, (str, os.PathLike)) and not is_compiling():
+    with checkpoints.reading(path):
+        result = original(*args, **kwargs)
+    if isinstance(path, (str, os.PathLike)):
         checkpoints.report_load(path)
     return result
 
@@ -173,7 +175,13 @@ def _save_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any
     return original(*args, **kwargs)
 
 
+def _load_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with checkpoints.reading(get_argument(args, kwargs, 0, "filename")):
+        return original(*args, **kwargs)
+
+
 def _attach_safetensors(module: Any) -> None:
+    wrap(module, "load_file", _load_safetensors)
     wrap(module, "save_file", _save_safetensors)
     # It opens the file in native code, which raises no audit event.
     before_call(module, "load_file", lambda filename, *_, **__: pending_files.wait_for_path(filename))
