@@ -9,6 +9,7 @@ Exit codes:
     0   All steps completed.
     75  Stopped by SIGTERM.
     76  Another rank's checkpoint shard is damaged.
+    78  Only a change of the spec or of the inputs can help.
     1   Any other error, with a message or traceback on stderr.
 """
 
@@ -26,6 +27,7 @@ from typing import NoReturn
 
 import pydantic
 
+from ciuic.hook import errors
 from ciuic.hook.forks import forking
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, progress, rank_env
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
@@ -34,8 +36,16 @@ from ciuic.system import ptrace
 from ciuic_api.spec.elastic import find_partition_error
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_api.training.spec import LENGTH_REQUIRED, Training
-from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
-from ciuic_trainer.errors import ConfigurationError, DivergedError, PeerDamagedError, TrainerError
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
+from ciuic_store.backends.base import ObjectNotFoundError, StoreError
+from ciuic_trainer.errors import (
+    ConfigurationError,
+    DivergedError,
+    MissingInputError,
+    PeerDamagedError,
+    ResourceError,
+    TrainerError,
+)
 
 FAILED_EXIT_CODE = 1
 
@@ -59,9 +69,11 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
     ptrace.allow_tracing()
     flight_recorder.start_dump_server(environ)
     fault_injection.install_handler(environ)
+    is_resumed = False
     with tempfile.TemporaryDirectory(prefix="ciuic-rank-") as scratch:
         try:
             env = read_rank_env(environ, Path(scratch))
+            is_resumed = env.restore is not None
             training = read_training(env, arguments)
             from .trainer import train
 
@@ -73,7 +85,21 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
             return 0 if is_complete else STOPPED_EXIT_CODE
         except TrainerError as error:
             print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + str(error), file=sys.stderr, flush=True)
-            return PEER_FAILED_EXIT_CODE if isinstance(error, PeerDamagedError) else FAILED_EXIT_CODE
+            return choose_exit_code(error, is_resumed=is_resumed)
+
+
+def choose_exit_code(error: TrainerError, *, is_resumed: bool) -> int:
+    """Return the exit code for an error. The one that fails the job at once requires that no cause of it can go away."""
+    if isinstance(error, PeerDamagedError):
+        return PEER_FAILED_EXIT_CODE
+    if not isinstance(error, ConfigurationError):
+        return FAILED_EXIT_CODE
+    for cause in errors.list_chain(error):
+        if isinstance(cause, (MissingInputError, FileNotFoundError, NotADirectoryError, ObjectNotFoundError)):
+            return FAILED_EXIT_CODE if is_resumed else CONFIGURATION_EXIT_CODE
+        if isinstance(cause, (ResourceError, StoreError)) or errors.is_external(cause):
+            return FAILED_EXIT_CODE
+    return CONFIGURATION_EXIT_CODE
 
 
 def read_rank_env(environ: Mapping[str, str], scratch: Path) -> RankEnv:

@@ -33,7 +33,7 @@ from ciuic_trainer.engine.adapter import (
     skip_matrix_initialization,
 )
 from ciuic_trainer.engine.device import Device
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.kernels.selection import find_optimizer_problem
 from ciuic_trainer.model.build import (
     build_model,
@@ -219,7 +219,7 @@ def allocate_zeros_on_disk(tensor: torch.Tensor, directory: str) -> torch.Tensor
             os.posix_fallocate(file.fileno(), 0, tensor.nbytes)  # Otherwise a full disk causes SIGBUS later.
             mapped = mmap.mmap(file.fileno(), tensor.nbytes)
     except OSError as error:
-        raise ConfigurationError(
+        raise ResourceError(
             f"{ZERO}: nvme_path {directory} cannot store {format_bytes(tensor.nbytes)}: {error.strerror}; mount a local disk"
             " with enough free space there, using spec.cache or podTemplate"
         ) from error

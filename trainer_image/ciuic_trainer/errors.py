@@ -11,6 +11,14 @@ class ConfigurationError(TrainerError):
     """The training configuration is invalid or does not match the data or the accelerator."""
 
 
+class MissingInputError(ConfigurationError):
+    """A file of the model or the data does not exist. If the job has trained before, its volume may only be late."""
+
+
+class ResourceError(ConfigurationError):
+    """A configured hub, volume or device cannot be used now. Another attempt may succeed with the same spec."""
+
+
 class RestoreError(TrainerError):
     """The checkpoint is damaged, or belongs to a different rank, world size, model or dataset."""
 

@@ -23,7 +23,7 @@ from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.training.memory_estimate import MemoryBudget
 from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES, SnapshotSpace
 from ciuic_trainer.engine.device import Device, find_vendor
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ResourceError
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90 minutes."""
@@ -77,7 +77,7 @@ def open_device(env: RankEnv, *, deterministic: bool) -> Device:
         make_deterministic()
     module = torch.get_device_module(vendor.device)
     if not module.is_available():
-        raise ConfigurationError(f"accelerator {env.accelerator!r}: this pod has no {vendor.device} device")
+        raise ResourceError(f"accelerator {env.accelerator!r}: this pod has no {vendor.device} device")
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or max(1, count_usable_cpus() // env.local_world_size)))
     if vendor.device == "cpu":
         os.environ.setdefault("LOCAL_SIZE", str(env.local_world_size))  # DeepSpeed would start numactl every step

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.training.model import Model, ScoringFunc
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.processes.ranks import call, job
 
@@ -83,7 +84,7 @@ def test_model_without_document_isolation_needs_masking_off(
     model = {"config": MASKS_WITHOUT_POSITIONS, "parameters": 250_000}
     with job(context, tmp_path, training(data, model=model, **SHORT_RUN | {"steps": 1})) as running:
         attempt = running.start(1)
-        assert attempt.wait() == (1, 1), attempt.outputs()
+        assert attempt.wait() == (CONFIGURATION_EXIT_CODE, CONFIGURATION_EXIT_CODE), attempt.outputs()
     for rank in (0, 1):
         assert (
             f"rank {rank}: training.model.config.model_type is 'opt', a model that cannot isolate "

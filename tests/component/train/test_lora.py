@@ -14,6 +14,7 @@ from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.repository import CheckpointRepository
 from ciuic_trainer.commands.export import main as export_checkpoint
@@ -202,7 +203,7 @@ def test_resume_with_dropout_is_exact_and_needs_the_same_weights(
 
         call(context, write_model, source, 1)
         refused = running.start(3, restore=CheckpointId(STEPS, 2))
-        assert refused.wait() == (1,)
+        assert refused.wait() == (CONFIGURATION_EXIT_CODE,)
         assert f"the weights in {source} have changed since the checkpoint was written" in refused.output(0)
 
 

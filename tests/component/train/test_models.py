@@ -10,6 +10,7 @@ import pytest
 
 from ciuic.ipc.progress import Phase, ProgressReader
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from tests.component.train.jobs import LIKE_V2_LITE, MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
 from tests.support.processes.ranks import call, job
@@ -122,5 +123,5 @@ def test_oversized_model_is_rejected_before_it_is_built(context: ForkServerConte
     )
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)
-        assert attempt.wait() == (1, 1), attempt.outputs()
+        assert attempt.wait() == (CONFIGURATION_EXIT_CODE, CONFIGURATION_EXIT_CODE), attempt.outputs()
     assert re.search(r"training needs about [\d.]+ [GT]iB per rank .* but each rank has only ", attempt.output(0))

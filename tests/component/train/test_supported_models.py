@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from tests.component.train.jobs import commit_snapshot
 from tests.component.train.patches import after_build
 from tests.component.train.published_configs import SUPPORTED, UNSUPPORTED, build_model, write_model
@@ -213,7 +214,7 @@ def test_unsupported_model_gets_a_reason(context: ForkServerContext, tmp_path: P
     (tmp_path / "model/config.json").write_text(json.dumps(UNSUPPORTED[name]))
     with job(context, tmp_path / "job", fields, world_size=1) as running:
         attempt = running.start(1)
-        assert attempt.wait() == (1,), attempt.outputs()
+        assert attempt.wait() == (CONFIGURATION_EXIT_CODE,), attempt.outputs()
     reasons = re.findall(rf"training.model.pretrained: {re.escape(str(tmp_path))}/model (.*)", attempt.output(0))
     assert reasons, attempt.outputs()
     check_row(name, f"It {reasons[-1]}.")

@@ -17,7 +17,7 @@ from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import BEST, ExportError, select_checkpoint
 from ciuic_store.snapshots.shard_format import Shard, parse_shard
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.storage import open_remote_folder
 
 FIELD = "training.export.checkpoint"
@@ -41,7 +41,7 @@ def open_best_shard(env: RankEnv, best: CheckpointId) -> Iterator[Shard]:
             torch.distributed.broadcast_object_list(choice)
             folder.wait_for(lambda: _download_shard(run, choice[0], env, file))
         except (DamagedCheckpointError, ConfigurationError, ExportError, OSError) as error:
-            raise ConfigurationError(
+            raise ResourceError(
                 f"{FIELD}: the best checkpoint, of step {best.step}, cannot be read: {error}; set the field to Last, or export"
                 " another step with `kubectl deepseek checkpoints export`"
             ) from error

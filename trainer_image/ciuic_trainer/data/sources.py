@@ -15,7 +15,7 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import Model
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_store.backends.base import PART_BYTES, StoreError
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.storage import S3_SCHEME, RemoteFolder, open_remote_folder
 
 from .cache import RESERVATION_SECONDS, RemoteShard, ShardCache
@@ -129,7 +129,7 @@ class RemoteFiles:
                 with self._folder.wait_for(partial(self._cache.open, self._shards[shard.file])) as file:
                     self._tokens[shard.file] = _map_shard(file)
             except OSError as error:
-                raise ConfigurationError(
+                raise ResourceError(
                     f"spec.cache cannot be used: {error}; check the permissions of the volume"
                 ) from error
         return self._tokens[shard.file]

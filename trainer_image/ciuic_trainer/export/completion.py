@@ -16,7 +16,7 @@ from ciuic_trainer.checkpoints.snapshot import compute_state_digests, get_persis
 from ciuic_trainer.engine.adapter import Engine, full_shape, partition_size
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.engine.digest import reduce_digests
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.model.pretrained_config import read_stored_config
 from ciuic_trainer.preparation.job_data import JobData
@@ -103,7 +103,7 @@ class CompletionExport:
                 self._claim(folder, path)
             yield folder
         except OSError as error:
-            raise ConfigurationError(
+            raise ResourceError(
                 f"{FIELD}: {path} cannot be written: {error}; check the volume's permissions and free space"
             ) from error
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, MissingInputError
 from ciuic_trainer.storage import ObjectRange, RemoteFolder
 
 FIELD = "training.model.pretrained"
@@ -48,7 +48,7 @@ class LocalWeightFiles:
         self._directory = directory
         self._mapped: dict[str, memoryview] = {}
         if missing := [file for file in self.names if not (directory / file).is_file()]:
-            raise ConfigurationError(
+            raise MissingInputError(
                 f"{FIELD}: {name} has no {missing[0]}; use a complete copy of the model with safetensors weights"
             )
 

@@ -26,7 +26,7 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import RAW_DATA_FIELDS, RUN_SCHEME, OnInvalid, Source, Training
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles
 from ciuic_trainer.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.pretrained.source import open_tokenizer
 from ciuic_trainer.storage import S3_SCHEME, RemoteFolder, open_folder, open_remote_folder
 
@@ -163,7 +163,7 @@ class JobData:
                 except ConfigurationError as error:
                     raise ConfigurationError(f"{FIELD}: {error}") from error
                 except OSError as error:
-                    raise ConfigurationError(
+                    raise ResourceError(
                         f"{FIELD}: {path} cannot be tokenized: {error}; check the file permissions and the pod's free disk"
                         " space, or run `ciuic-tokenize` in advance"
                     ) from error

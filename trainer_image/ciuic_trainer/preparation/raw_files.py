@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple
 
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, MissingInputError
 from ciuic_trainer.storage import S3_SCHEME, ObjectRange, RemoteFolder, open_remote_folder
 
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}
@@ -93,7 +93,7 @@ def _drop_secondary_files(files: list[RawFile]) -> list[RawFile]:
 
 def _require_files(path: str, files: list[RawFile]) -> list[RawFile]:
     if not files:
-        raise ConfigurationError(
+        raise MissingInputError(
             f"{path} has no manifest.json and no data files ({', '.join(DATA_SUFFIXES)}); check the path"
         )
     return files

@@ -17,7 +17,7 @@ from tqdm import tqdm
 
 from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.wire.agent_config import CACHE_ENV
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ResourceError
 from ciuic_trainer.model.weight_files import FIELD
 
 from . import modelscope
@@ -122,23 +122,23 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
     try:
         yield endpoint
     except GatedRepoError as error:
-        raise ConfigurationError(
+        raise ResourceError(
             f"{field}: access to {model_id} is restricted; accept its license, and set HF_TOKEN from a Secret in spec.env"
         ) from error
     except RepositoryNotFoundError as error:
-        raise ConfigurationError(
+        raise ResourceError(
             f"{field}: {endpoint} has no {kind} {model_id}; correct the name, set HF_TOKEN for a private {kind}, or use an"
             " absolute path for a directory"
         ) from error
     except RevisionNotFoundError as error:
         if kind == "model":
             field = "training.model.revision"
-        raise ConfigurationError(
+        raise ResourceError(
             f"{field}: {model_id} has no revision {revision} at {endpoint}; use an existing branch, tag or commit"
         ) from error
     except Exception as error:  # The HTTP and Xet clients raise their own error types.
         cause = " ".join(str(error.__cause__ or error).split())
-        raise ConfigurationError(
+        raise ResourceError(
             f"{field}: cannot download {model_id} from {endpoint}: {cause}; check the network and the free disk space, set"
             f" HF_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
         ) from error

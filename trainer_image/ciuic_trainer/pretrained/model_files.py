@@ -4,7 +4,7 @@ import hashlib
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, MissingInputError
 from ciuic_trainer.model.weight_files import CONFIG, FIELD
 from ciuic_trainer.storage import Folder
 
@@ -45,7 +45,7 @@ def compute_revision(name: str, directory: Path, saved_revision: str | None) -> 
     Raises ConfigurationError if the file is missing, or if its digest is not `saved_revision`.
     """
     if not (directory / CONFIG).is_file():
-        raise ConfigurationError(f"{FIELD}: {name} has no {CONFIG}; name the directory that contains this file")
+        raise MissingInputError(f"{FIELD}: {name} has no {CONFIG}; name the directory that contains this file")
     revision = f"sha256:{hashlib.sha256((directory / CONFIG).read_bytes()).hexdigest()[:16]}"
     if saved_revision is not None and saved_revision.startswith("sha256:") and saved_revision != revision:
         raise ConfigurationError(

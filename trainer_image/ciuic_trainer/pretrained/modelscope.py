@@ -14,7 +14,7 @@ import msgspec
 
 from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.wire.agent_config import CACHE_ENV
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ResourceError
 
 DEFAULT_BRANCH = "master"
 _COMMIT = re.compile(r"[0-9a-f]{40}")
@@ -130,16 +130,16 @@ def _connect(name: str, kind: str, revision: str, field: str) -> Iterator[Any]:
     try:
         yield HubApi(config)
     except (AuthenticationError, PermissionDeniedError) as error:
-        raise ConfigurationError(
+        raise ResourceError(
             f"{field}: access to {name} is restricted; request access, and set MODELSCOPE_API_TOKEN from a Secret in spec.env"
         ) from error
     except NotExistError as error:
-        raise ConfigurationError(
+        raise ResourceError(
             f"{field}: {config.endpoint} has no {kind} {name.removeprefix(MODELSCOPE_SCHEME)} with the revision {revision};"
             f" correct the name or the revision, or set MODELSCOPE_API_TOKEN for a private {kind}"
         ) from error
     except Exception as error:  # The HTTP client raises its own error types.
-        raise ConfigurationError(
+        raise ResourceError(
             f"{field}: cannot download {name} from {config.endpoint}: {' '.join(str(error).split())}; check the network and"
             f" the free disk space, set MODELSCOPE_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
         ) from error

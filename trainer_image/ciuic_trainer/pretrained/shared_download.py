@@ -13,7 +13,7 @@ import torch.distributed
 
 from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ResourceError
 from ciuic_trainer.model.weight_files import (
     BATCH_BYTES,
     FIELD,
@@ -62,7 +62,7 @@ def require_disk_space(model_id: str, directory: Path, names: Sequence[str]) -> 
         return
     needed_bytes = sum(sizes.get(name, 0) for name in names if not (directory / name).is_file()) - received_bytes
     if needed_bytes > free_bytes:
-        raise ConfigurationError(
+        raise ResourceError(
             f"{FIELD}: this pod must download {needed_bytes / 1e9:,.1f} GB of {model_id}, but {directory} has only"
             f" {free_bytes / 1e9:,.1f} GB free; set spec.cache to a larger disk, or copy the model to a volume or S3"
         )
@@ -114,7 +114,7 @@ class SharedWeightFiles:
         pieces = [ObjectRange(self.names[number], start, end) for number, start, end in request.view(-1, 3).tolist()]
         data = bytearray().join(self._local.read(pieces))
         if len(data) != sum(piece.size_bytes for piece in pieces):
-            raise ConfigurationError(f"{FIELD}: a weight file of {self.name} is truncated; remove it from the cache")
+            raise ResourceError(f"{FIELD}: a weight file of {self.name} is truncated; remove it from the cache")
         return torch.frombuffer(data, dtype=torch.uint8) if data else torch.empty(0, dtype=torch.uint8)
 
     def _send(self, outgoing: list[torch.Tensor]) -> Sequence[torch.Tensor]:
