@@ -10,7 +10,9 @@ import typer
 from rich.text import Text
 
 from ciuic_api.pod_log import LogLine
+from ciuic_api.status.job import State
 from ciuic_cli.common.console import err, out, print_line
+from ciuic_cli.views.progress import ProgressReporter
 from deepseekjob import Job
 from deepseekjob.cluster.job_summary import JobSummary
 from deepseekjob.errors import NotFoundError
@@ -39,7 +41,16 @@ def show_logs(
     """
     job = Job(cluster_options.connect(), name, run_options.build_settings())
     printer, polls = LinePrinter(timestamps=timestamps, records=json), deque[JobSummary](maxlen=1)
-    printer.print_lines(job.logs(rank, follow=follow, tail=tail, attempt=attempt, records=json, on_poll=polls.append))
+    reporter = ProgressReporter(job.format_command("stop"))
+
+    def report(status: JobSummary) -> None:
+        text = reporter.describe_changes(status)
+        is_news = bool(polls) or status.state == State.RESTARTING
+        if text and is_news and status.last_failure is not None:
+            printer.print_message(text)
+        polls.append(status)
+
+    printer.print_lines(job.logs(rank, follow=follow, tail=tail, attempt=attempt, records=json, on_poll=report))
     if not polls:  # No existing job was followed.
         return
     try:

@@ -4,7 +4,6 @@ Standard output has only the job's log, or with --detach only its name.
 """
 
 import os
-import re
 import shlex
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -16,12 +15,11 @@ from rich.text import Text
 
 from ciuic.protocol.units import format_bytes
 from ciuic_api.plurals import format_count
-from ciuic_api.reasons import Reason, Severity
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.status.job import State
-from ciuic_api.status.problems import Problem
 from ciuic_cli.common.console import err, print_hint
 from ciuic_cli.common.output import OutputFormat, print_data
+from ciuic_cli.views.progress import ProgressReporter
 from ciuic_cli.views.status import render_job
 from deepseekjob import Job, Task
 from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs
@@ -110,7 +108,7 @@ def run_project(
         typer.Option("--time", help="Save and fail after 90m, 12h, 2d or H:MM:SS. Queued time does not count."),
     ] = None,
     max_restarts: Annotated[
-        int | None, typer.Option(help="Most restarts after the job's own failures (default: 6 without progress).")
+        int | None, typer.Option(help="Most restarts after failures without a newer checkpoint (default: 6).")
     ] = None,
     resume: Annotated[
         str | None, typer.Option(metavar="NAME", help="Start from a copy of this job's newest checkpoint.")
@@ -238,41 +236,13 @@ def _print_plan(plan: JobPlan, output: OutputFormat) -> None:
     print_hint(f"Would run `{shlex.join(plan.job['spec']['command'])}`: {plan.describe()}.")
 
 
-class ProgressReporter:
-    """Describes a job's state and its warnings, once for each change."""
-
-    def __init__(self) -> None:
-        self._reported: set[str] = set()
-
-    def describe_changes(self, job: JobSummary) -> str | None:
-        texts: dict[str, str] = {}
-        # The state's message may name a failure so briefly that no poll sees it.
-        failure = job.last_failure
-        if failure is not None and not job.is_finished:
-            texts[f"failure {failure.attempt}"] = f"Attempt {failure.attempt} ended: {_describe_problem(failure)}"
-        is_explained = failure is not None and job.state == State.RESTARTING and job.reason == failure.reason
-        if job.state == State.RUNNING:
-            texts[job.state] = f"Running on {format_count(job.nodes, 'pod')}."
-        elif job.reason and not job.is_finished and not is_explained:
-            text = f"{job.state}: {job.message}"
-            if job.problem:
-                text = f"{job.state}: {_describe_problem(job.problem)}"
-            texts[re.sub(r"\d+", "", text)] = text  # Another count or pod is not worth a line.
-        for warning in job.other_warnings:
-            if Reason.parse(warning.reason).entry.severity is not Severity.INFO and job.state != State.FAILED:
-                texts[warning.reason] = f"warning: {_describe_problem(warning)}"
-        changes = [text for key, text in texts.items() if key not in self._reported]
-        self._reported = set(texts)
-        return "\n".join(changes) or None
-
-
-def _describe_problem(problem: Problem) -> str:
-    return f"{problem.cause} {problem.remedy or ''}".strip()
-
-
 def _follow(job: Job) -> int:
     """Print the job's log and the changes of its state until it ends or the user detaches. Returns the exit code."""
-    operator, reporter, printer = OperatorMonitor(job.cluster), ProgressReporter(), LinePrinter()
+    operator, reporter, printer = (
+        OperatorMonitor(job.cluster),
+        ProgressReporter(job.format_command("stop")),
+        LinePrinter(),
+    )
 
     def report(status: JobSummary) -> None:
         operator.report_change()

@@ -188,10 +188,10 @@ def _convert_policies(source: Spec, notes: list[str]) -> Json:
     if pod_restarts is not None:
         # Each start of a pod has its own restarts by torchrun.
         restarts = min((pod_restarts + 1) * ((worker_restarts or 0) + 1) - 1, MAX_RESTARTS)
-        fields["watchdog"] = {"restarts": {"max": restarts, "maxTotal": restarts, "failOnRepeat": False}}
+        fields["watchdog"] = {"restarts": {"max": restarts}}
         notes.append(
-            f"spec.runPolicy.backoffLimit became watchdog.restarts, which allows {restarts} restarts in total. Without that"
-            " block, the job restarts as long as it saves progress, and fails as soon as it repeats an exception."
+            f"spec.runPolicy.backoffLimit became watchdog.restarts.max, which allows {restarts} restarts. The count"
+            " starts again after each newer checkpoint."
         )
     elif worker_restarts is not None:
         fields["watchdog"] = {"restarts": {"max": min(worker_restarts, MAX_RESTARTS)}}

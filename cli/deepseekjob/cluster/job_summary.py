@@ -197,8 +197,7 @@ def _is_retry_pending(job: Json, status: JobStatus) -> bool:
     request = get_annotations(job).get(ANNOTATION_RESTART, "")[:MAX_REQUEST_CHARACTERS]
     is_requested = request not in ("", status.handled_restart_request)
     is_edited = status.revision is not None and generation > status.revision.generation
-    has_gained_watchdog = status.reason == Reason.WATCHDOG_OFF and has_watchdog(job)
-    return is_requested or is_edited or has_gained_watchdog
+    return is_requested or is_edited
 
 
 def describe_excluded_nodes(status: JobStatus) -> dict[str, str]:

@@ -148,7 +148,7 @@ def _set_recovery(spec: Json, task: Task) -> None:
     if task.time_limit is not None:
         spec.setdefault("runPolicy", {})["activeDeadlineSeconds"] = parse_time_limit(task.time_limit)
     if task.max_restarts is not None:
-        spec.setdefault("watchdog", {}).setdefault("restarts", {})["maxTotal"] = task.max_restarts
+        spec.setdefault("watchdog", {}).setdefault("restarts", {})["max"] = task.max_restarts
 
 
 def _set_queue(job: Json, task: Task, job_class: JobClass) -> None:

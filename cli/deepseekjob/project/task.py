@@ -66,7 +66,7 @@ class Task:
     time_limit: str | timedelta | None = None
     """How long the job may hold its nodes before it saves and fails, such as `90m`, `12h`, `2d` or `1-12:00:00`."""
     max_restarts: int | None = None
-    """How often the job may restart after its own failures. Drains, preemptions and lost nodes do not count."""
+    """How often the job may restart after failures without a newer checkpoint. Drains and preemptions do not count."""
     resume: str | None = None
     """The name of a job, which may have been deleted. The new job starts from a copy of its newest checkpoint."""
     resume_args: str | Sequence[str] = ()

@@ -142,7 +142,7 @@ def test_output_keeps_other_objects_and_string_types() -> None:
     copied, job = load_documents(result.stdout)
     assert copied == config
     assert job["spec"]["command"] + job["spec"]["args"] == ["python", "a.py", "--lr", "3e-5", "y"]
-    assert job["spec"]["watchdog"] == {"restarts": {"max": 0, "maxTotal": 0, "failOnRepeat": False}}
+    assert job["spec"]["watchdog"] == {"restarts": {"max": 0}}
     assert '"y"' in result.stdout and "# Review: spec.runPolicy.backoffLimit" in result.stdout
 
 

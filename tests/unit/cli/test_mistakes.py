@@ -171,7 +171,7 @@ def plan_spec(project: Project, **settings: Any) -> Any:
 def test_limits_and_numbers_become_fields(project: Project, limit: Any, seconds: int) -> None:
     spec = plan_spec(project, time_limit=limit, max_restarts=0, resume_args="--load 'a b'", cpu=2, env={"LR": 0.1})
     assert (spec["command"], spec["env"]) == (TRAIN, [{"name": "LR", "value": "0.1"}])
-    assert spec["runPolicy"] == {"activeDeadlineSeconds": seconds} and spec["watchdog"] == {"restarts": {"maxTotal": 0}}
+    assert spec["runPolicy"] == {"activeDeadlineSeconds": seconds} and spec["watchdog"] == {"restarts": {"max": 0}}
     assert spec["checkpoint"] == {"resumeArgs": ["--load", "a b"]} and spec["resources"]["requests"] == {"cpu": "2"}
 
 

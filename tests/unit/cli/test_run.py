@@ -14,7 +14,7 @@ from ciuic_api.names import MAX_JOB_NAME
 from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.status.job import Failure
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_cli.commands.run import ProgressReporter
+from ciuic_cli.views.progress import ProgressReporter
 from ciuic_store.backends.directory import DirectoryStore
 from deepseekjob.cluster.job_summary import summarize_job
 from deepseekjob.errors import ClientError
@@ -191,19 +191,22 @@ def test_any_directory_gives_a_valid_name(directory: str) -> None:
 
 
 def test_each_wait_is_described_once() -> None:
-    job, reporter = summarize_job(load_recording("starting")["job"], []), ProgressReporter()
+    job, reporter = summarize_job(load_recording("starting")["job"], []), ProgressReporter("stop it")
     messages = ["Waiting for 2 pods.", "Waiting for 1 pods.", "Downloading the code.", "Installing requirements.txt."]
     texts = [reporter.describe_changes(job.model_copy(update={"message": text, "problem": None})) for text in messages]
     assert [text and text.partition(": ")[2] for text in texts] == [messages[0], None, *messages[2:]]
 
 
 def test_cause_of_each_restart_is_described_once() -> None:
-    job, reporter = summarize_job(load_recording("starting")["job"], []), ProgressReporter()
+    job, reporter = summarize_job(load_recording("starting")["job"], []), ProgressReporter("stop it")
     reporter.describe_changes(job)
     for attempt in (1, 2):
         failure = Failure(reason="PodDeleted", cause="The pod was deleted.", at="2026-01-01T00:00:00Z", attempt=attempt)
         job = job.model_copy(update={"failure_history": (failure,), "state": "Restarting", "reason": failure.reason})
-        assert reporter.describe_changes(job) == f"Attempt {attempt} ended: The pod was deleted."
+        hint = "\nThe job restarts by itself. To stop it:  stop it" if attempt == 1 else ""
+        assert reporter.describe_changes(job) == f"Attempt {attempt} ended: The pod was deleted.{hint}"
+        job = job.model_copy(update={"reason": "BackOff", "problem": failure, "message": f"Restart {attempt} of 6."})
+        assert reporter.describe_changes(job) == f"Restarting: Restart {attempt} of 6."
         assert reporter.describe_changes(job) is None
 
 

@@ -1,0 +1,49 @@
+"""The messages about a job that accompany its log."""
+
+import re
+
+from ciuic_api.plurals import format_count
+from ciuic_api.reasons import Reason, Severity
+from ciuic_api.status.job import State
+from ciuic_api.status.problems import Problem
+from deepseekjob.cluster.job_summary import JobSummary
+
+
+class ProgressReporter:
+    """Describes a job's state and its warnings, once for each change."""
+
+    def __init__(self, stop_command: str) -> None:
+        self._stop_command = stop_command
+        self._reported: set[str] = set()
+
+    def describe_changes(self, job: JobSummary) -> str | None:
+        texts: dict[str, str] = {}
+        # The state's message may name a failure so briefly that no poll sees it.
+        failure = job.last_failure
+        is_explained = failure is not None and job.state == State.RESTARTING and job.reason == failure.reason
+        if failure is not None and not job.is_finished:
+            key = f"failure {failure.attempt}"
+            problem = job.problem if is_explained and job.problem else failure  # It also has the count of restarts.
+            texts[key] = f"Attempt {failure.attempt} ended: {_describe_problem(problem)}"
+            has_just_restarted = job.state == State.RUNNING and bool(self._reported) and key not in self._reported
+            if job.state == State.RESTARTING or has_just_restarted or "stop" in self._reported:
+                texts["stop"] = f"The job restarts by itself. To stop it:  {self._stop_command}"
+        if job.state == State.RUNNING:
+            texts[job.state] = f"Running on {format_count(job.nodes, 'pod')}."
+        elif job.reason == "BackOff":  # Each wait is shown, although only its numbers differ.
+            texts[f"backoff {failure and failure.attempt}"] = f"{job.state}: {job.message}"
+        elif job.reason and not job.is_finished and not is_explained:
+            text = f"{job.state}: {job.message}"
+            if job.problem:
+                text = f"{job.state}: {_describe_problem(job.problem)}"
+            texts[re.sub(r"\d+", "", text)] = text  # Another count or pod is not worth a line.
+        for warning in job.other_warnings:
+            if Reason.parse(warning.reason).entry.severity is not Severity.INFO and job.state != State.FAILED:
+                texts[warning.reason] = f"warning: {_describe_problem(warning)}"
+        changes = [text for key, text in texts.items() if key not in self._reported]
+        self._reported = set(texts)
+        return "\n".join(changes) or None
+
+
+def _describe_problem(problem: Problem) -> str:
+    return f"{problem.cause} {problem.remedy or ''}".strip()
