@@ -81,7 +81,7 @@ async def measure_scenarios() -> None:
 
 Measured once with `make bench NAME=script-hangs` on {datetime.now(UTC):%Y-%m-%d}, commit {commit}. A
 [plain DDP script](../benchmarks/script_hangs/train.py) ran on two CPU ranks with the default watchdog settings. The
-operator and the agents were local processes. The target is to detect a hang within 120 s when one rank stands out.
+operator and the agents were local processes. The target is 120 s for a stopped rank, and 630 s for a blocked one.
 
 | scenario | result |
 | --- | --- |

@@ -35,6 +35,7 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir
 from . import activity, adapters, launcher_support, numa_binding, ray_support, registration, trackers
 from .divergence import divergence
 from .forks import fork_point
+from .group_timeouts import TimeoutObserver
 from .heartbeats import heartbeats
 from .installer import installer
 from .patching import after_import, before_call, guarded, wrap
@@ -179,6 +180,7 @@ def _watch_libraries(*, is_in_ray: bool) -> None:
     _watch_launcher("torch.distributed.launcher.api", "launch_agent", "torchrun")
     _watch_launcher("accelerate.commands.launch", "_validate_launch_command", "accelerate launch")
     after_import("torch.distributed.distributed_c10d", _watch_process_group)
+    after_import("torch.distributed.distributed_c10d", TimeoutObserver)
     after_import("torch.distributed.rendezvous", _watch_rendezvous)
     _watch_progress_api()
     step_timer.is_enabled = not is_in_ray  # An actor waits for its driver, which looks like loading data.

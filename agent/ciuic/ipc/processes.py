@@ -120,6 +120,8 @@ class ProcessRecord:
     """The PID of the program that has started this worker as a child process. Only it knows whether the work has failed."""
     is_tolerated: bool = False
     """Whether a shell or a program above the process handles its failure, as with `|| echo skipped`."""
+    group_timeout_seconds: float = 0.0
+    """The longest process group timeout that the script has raised above its framework's default, or 0."""
     fork_point: ForkPoint | None = None
     ray: RayProcess = field(default_factory=RayProcess)
     adapters: tuple[AdapterUse, ...] = ()

@@ -22,6 +22,7 @@ from ciuic.system import cgroup_memory, procfs
 from ciuic.system.procfs import list_descendants
 from ciuic_agent.ranks.reporting import RankInfo
 from ciuic_api import frames as shown_frames
+from ciuic_api.signatures import SIGNATURES, Scope
 from ciuic_api.wire.messages import (
     MAX_OUTPUT_LINE_CHARACTERS,
     MAX_OUTPUT_LINES,
@@ -32,6 +33,7 @@ from ciuic_api.wire.messages import (
 )
 
 SAMPLE_INTERVAL_SECONDS = 1.0
+MAX_SEARCHED_CHARACTERS = 16_000
 MAX_CHILDREN = 64
 """At most this many child processes are inspected per rank, which usually fits between the rank's two stack samples."""
 CHILDREN_TIMEOUT_SECONDS = 3.0
@@ -64,8 +66,18 @@ def select_output(targets: Sequence[RankInfo]) -> tuple[RankOutput, ...]:
         while sum(map(len, lines)) > MAX_OUTPUT_CHARACTERS // len({other.rank for other in targets}):
             del lines[0]
         if lines:
-            selected.append(RankOutput(rank=target.rank, lines=tuple(lines)))
+            selected.append(
+                RankOutput(rank=target.rank, lines=tuple(lines), signature=_find_hardware_error(target.lines))
+            )
     return tuple(selected)
+
+
+def _find_hardware_error(lines: Sequence[str]) -> str:
+    text = "\n".join(lines)[-MAX_SEARCHED_CHARACTERS:]
+    for signature in SIGNATURES:
+        if signature.scope is Scope.NODE and signature.pattern and re.search(signature.pattern, text):
+            return signature.name
+    return ""
 
 
 def _inspect_pod() -> dict[str, Any]:

@@ -36,6 +36,7 @@ from ciuic_agent.ranks.reporting import (
     MetricsTracker,
     RankInfo,
     StartupStage,
+    add_group_timeout,
     add_step_origin,
     describe_progress,
     find_first_failure,
@@ -415,7 +416,8 @@ class RankGroup:
         pid = rank.running_pid or (rank.launcher or rank).running_pid
         if pid is None or rank.exit_code is not None:
             return state
-        state = replace(state, main_thread_ended=worker is not None and worker.has_ended)
+        if worker is not None:
+            state = add_group_timeout(replace(state, main_thread_ended=worker.has_ended), worker.group_timeout_seconds)
         return self._activity[state.rank].update(state, pid, reader.read_activity(), rank.last_output_at, now)
 
     def measure_command_idle_seconds(self, now: float) -> float | None:

@@ -38,7 +38,7 @@ from ciuic_agent.ranks.activity import ActivityTracker
 from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.per_node import LauncherProcesses
 from ciuic_agent.ranks.processes import ExitNotifier, RankProcess, RankProcesses, send_signal
-from ciuic_agent.ranks.reporting import RankInfo, add_step_origin, describe_progress
+from ciuic_agent.ranks.reporting import RankInfo, add_group_timeout, add_step_origin, describe_progress
 from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, STOPPED_EXIT_CODE, Actor, Directive, RankState, RayState
 from ciuic_store.redaction import redact
 
@@ -181,6 +181,7 @@ class RayCluster(RankProcesses):
         self._failed_actor: Actor | None = None
         self._memory = cgroup_memory.read_memory_stats()
         self._activity = ActivityTracker(list_pids=lambda _: list(self._running))
+        self._group_timeout_seconds = 0.0
         self._next_scan_at = 0.0
         self._is_stopping = False
         self._signaled: set[int] = set()
@@ -277,10 +278,12 @@ class RayCluster(RankProcesses):
         self._next_scan_at = now + SCAN_SECONDS
         self.progress.refresh()
         for pid in self.progress.readers:
-            process = processes.read_record(self._directory, pid).ray
+            record = processes.read_record(self._directory, pid)
+            process = record.ray
             if process.role is Role.NONE or not procfs.is_running(pid):
                 continue
             self._running[pid] = process
+            self._group_timeout_seconds = max(self._group_timeout_seconds, record.group_timeout_seconds)
             if process.role in (Role.ACTOR, Role.DRIVER):
                 self._notifier.watch(pid)
 
@@ -310,7 +313,7 @@ class RayCluster(RankProcesses):
 
     def observe(self, states: Sequence[RankState], now: float) -> tuple[RankState, ...]:
         """Return the ranks' states with the idle time of the whole pod."""
-        state = add_step_origin(states[0], self.progress.read())
+        state = add_group_timeout(add_step_origin(states[0], self.progress.read()), self._group_timeout_seconds)
         if state.exit_code is None:
             # The steps of every role are activity, also those that do not number the job's steps.
             records = filter(None, (reader.read() for reader in self.progress.readers.values()))

@@ -34,6 +34,7 @@ from ciuic_api.wire.messages import (
 from ciuic_store.redaction import redact
 
 RATE_WINDOW_STEPS = 30
+MAX_REPORTED_TIMEOUT_SECONDS = 1e9
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,6 +101,13 @@ def add_step_origin(state: RankState, progress: Progress | None) -> RankState:
     return replace(
         state, first_step=progress.first_step if is_known else None, relative_step=progress.source is Source.COUNTED
     )
+
+
+def add_group_timeout(state: RankState, seconds: float) -> RankState:
+    """Return the state with the timeout from a process's record, which may hold any number."""
+    if seconds > 0:
+        return replace(state, group_timeout_seconds=min(seconds, MAX_REPORTED_TIMEOUT_SECONDS))
+    return state
 
 
 def has_stepped(progress: Progress, restored_step: int) -> bool:

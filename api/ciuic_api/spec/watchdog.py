@@ -53,7 +53,8 @@ class Timeouts(Schema):
     default, a timeout is 4 times the observed p99 phase duration, and at least 30 s (10 minutes for the data phase and
     for a custom `command`). Until a rank has completed a phase 20 times, the default is 10 minutes for init, step and
     exit, and 30 minutes for the other phases. For a custom `command`, collectives, forward passes and I/O count as progress.
-    If log output is its only signal, the longest timeout that is set applies."""
+    If log output is its only signal, the longest timeout that is set applies. A timeout that is set here also overrides
+    the timeout of the script's process group."""
 
     init_seconds: Annotated[int | None, _timeout_field("initSeconds")] = None
     """The timeout for starting the process and initializing the process group and the training engine."""

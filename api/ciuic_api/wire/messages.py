@@ -129,6 +129,8 @@ class RankState(Message, frozen=True, kw_only=True):
     """Whether a custom script keeps writing output although it makes no progress."""
     main_thread_ended: bool = False
     """Whether the main thread of a custom script has ended while its process is still running."""
+    group_timeout_seconds: Seconds = 0.0
+    """The process group timeout of a custom script if it is above its framework's default, and otherwise 0."""
 
 
 class PhaseTime(Message, frozen=True, kw_only=True):
@@ -189,6 +191,8 @@ class RankOutput(Message, frozen=True, kw_only=True):
 
     rank: Int64
     lines: Annotated[tuple[OutputLine, ...], limit(MAX_OUTPUT_LINES, keeps_end=True, is_detail=True)] = ()
+    signature: Name = ""
+    """The name of a hardware error in the rank's recent output, if there is one."""
 
 
 class Diagnostics(Message, frozen=True, kw_only=True):

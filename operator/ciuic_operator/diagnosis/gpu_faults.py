@@ -10,8 +10,6 @@ from ciuic_api.wire.messages import Report
 from ciuic_operator.model.plan import Notice
 from ciuic_operator.model.status import join_sentences
 
-NO_OUTPUT_TIMEOUT_SECONDS = 300.0
-"""After a GPU fault, ranks that do not report progress count as stalled once they have logged nothing for this long."""
 MAX_DETAIL_LENGTH = 120
 
 

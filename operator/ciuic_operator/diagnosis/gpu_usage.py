@@ -49,14 +49,6 @@ def find_idle_suspect(reports: Sequence[Report], stall_seconds: float) -> Suspec
     return Suspect(rank=min(idle), explanation=explanation, location="idle-gpu")
 
 
-def may_be_computing(reports: Iterable[Report], rank: int | None) -> bool:
-    """Return whether the rank's GPU has recently done work. The result is False if its utilization is unknown."""
-    if rank is None:
-        return False
-    gpu = map_ranks_to_gpus(reports).get(rank)
-    return gpu is not None and gpu.busy_percent is not None and gpu.idle_seconds < MIN_STEADY_SECONDS
-
-
 def describe_idle_gpus(reports: Iterable[Report]) -> str:
     """Return a sentence that counts the idle GPUs, or an empty string if no utilization is known."""
     gpus = [gpu for report in reports for gpu in report.gpus if gpu.busy_percent is not None]

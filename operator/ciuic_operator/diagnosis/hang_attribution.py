@@ -35,10 +35,6 @@ DOWNLOAD_MODULE = "ciuic_trainer/storage.py"
 RENDEZVOUS_FRAME = "ciuic_trainer/rank_setup.py", "join_process_group"
 """Ranks of the built-in trainer wait for the rendezvous in this file and function."""
 STANDARD_LIBRARY_FRAME = re.compile(r"(lib(64)?/)?python3\.\d+/(?!(site|dist)-packages/)")
-IO_FRAME = re.compile(
-    r"socket|ssl|http|urllib|requests|boto|fsspec|grpc|retry|connect|subprocess|shutil|pathlib|storage|serialization|checkpoint"
-    r"|save|load|fetch|\bread|write"
-)
 WAITING_FUNCTIONS = frozenset({"wait", "synchronize", "wait_all", "barrier", "monitored_barrier"})
 TRANSFER_FUNCTIONS = frozenset(
     {"send", "recv", "send_object_list", "recv_object_list", "batch_isend_irecv", "_wait_batch_p2p", "wait_for_peer"}
@@ -294,12 +290,6 @@ def find_ranks_waiting_for_storage(stacks: Sequence[Stack]) -> list[int]:
     if not all(_waits_for_file(stack) or waits_for_others(stack) or _waits_on_device(stack) for stack in stacks):
         return []
     return [stack.rank for stack in stacks if _waits_for_file(stack)]
-
-
-def may_wait_for_io(stack: Stack) -> bool:
-    """Return whether a rank may be waiting for a volume or a service. Only a readable stack can rule that out."""
-    is_blocked = stack.process_state == "D" or stack.busy_children
-    return is_blocked or not stack.frames or any(map(IO_FRAME.search, stack.frames))
 
 
 def _waits_for_file(stack: Stack) -> bool:

@@ -8,12 +8,12 @@ A wrong restart destroys more work than a late one, so a hang is established in 
 3. Assessment: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is infinite if
    the job may be doing legitimate work that nothing reports.
 
-CPU usage only delays a restart and never prevents one, because hung ranks can spin.
+Only a rank that cannot continue gets the short limit. One that sleeps may be waiting for a service, and a hung one can spin.
 """
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.wire.messages import AgentState, RankState, Stack
@@ -26,16 +26,18 @@ from ciuic_operator.model.phase_timeouts import (
 from ciuic_operator.model.world import World
 
 from . import ray_actors
-from .gpu_usage import find_idle_suspect, may_be_computing
+from .gpu_usage import find_idle_suspect
 from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
 
 LAUNCHED_STATES = (AgentState.RUNNING, AgentState.EXITED)
 """Agents in these states have launched their ranks."""
 EARLY_CHECK_SECONDS = 90.0
-"""A custom script is inspected after this long without activity, well before its default timeout, if a hang is likely.
+"""The short limit, for a rank that is stopped, has exited or has a confirmed GPU fault.
 
-A script that is merely slow is inspected early only once its step times are known, and later if they are long.
+Any other stall in a script's training loop gets a warning then, once its step times are known, and later if they are long.
 """
+MAX_GROUP_TIMEOUT_SECONDS = 7200.0
+"""A script's own timeout delays a restart up to this duration, because copied configurations often allow years."""
 UNATTRIBUTED_TIMEOUT_FACTOR = 3.0
 """A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
 MAX_IDLE_CPU_SHARE = 0.1
@@ -83,12 +85,21 @@ def _seconds_until_check(world: World, rank: RankState) -> float:
         if world.has_halted_rank:
             seconds = EARLY_CHECK_SECONDS
         elif rank.instrumented and rank.phase is Phase.STEP:
-            seconds = min(seconds, _get_short_timeout_seconds(world))
+            seconds = min(seconds, _get_warning_seconds(world))
     return seconds - _get_idle_seconds(rank)
 
 
-def _get_short_timeout_seconds(world: World) -> float:
-    """Return the timeout for a script's rank that sleeps in a step. It is infinite until the step times are known."""
+def has_passed_short_limit(world: World) -> bool:
+    """Return whether all running ranks have been idle for the short limit, or for the timeout that the spec sets instead."""
+    running = [rank for rank in world.ranks if rank.exit_code is None]
+    for rank in running:
+        if _get_idle_seconds(rank) < (find_configured_timeout(world, rank) or EARLY_CHECK_SECONDS):
+            return False
+    return bool(running)
+
+
+def _get_warning_seconds(world: World) -> float:
+    """Return when a script that is idle in a step gets a warning. This is infinite until the step times are known."""
     status = world.job.status
     step = next((duration for duration in status.phase_durations if duration.phase is Phase.STEP), None)
     if step is None:
@@ -172,9 +183,30 @@ class StallAssessment:
     hang_seconds: float
     early_evidence: str = ""
     """The reason why `hang_seconds` can be shorter than the timeout, as a clause that follows "because"."""
+    is_extended: bool = False
+    """Whether the stall would already be a hang if the script had not raised its process group's timeout."""
 
 
 def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAssessment:
+    """Decide when a stall is a hang. A script's own timeout extends the wait, unless a rank cannot continue."""
+    verdict = _weigh_evidence(world, stall, stacks)
+    script_seconds = _find_script_timeout(world, verdict.suspect)
+    if verdict.early_evidence or script_seconds <= verdict.hang_seconds:
+        return verdict
+    return replace(verdict, hang_seconds=script_seconds, is_extended=stall.seconds >= verdict.hang_seconds)
+
+
+def _find_script_timeout(world: World, suspect: Suspect | None) -> float:
+    """Return the seconds for which the script lets its ranks wait, or 0 if it has not said so or the spec overrides it."""
+    running = [rank for rank in world.ranks if rank.exit_code is None]
+    for rank in running:
+        may_be_blocking = suspect is None or suspect.rank in (None, rank.rank)
+        if may_be_blocking and find_configured_timeout(world, rank) is not None:
+            return 0.0
+    return min(max((rank.group_timeout_seconds for rank in running), default=0.0), MAX_GROUP_TIMEOUT_SECONDS)
+
+
+def _weigh_evidence(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAssessment:
     """Weigh the stack traces and GPU metrics of a stalled job. The first rule that applies decides."""
     if world.uses_ray:
         return _assess_ray_stall(world, stall, stacks)
@@ -230,11 +262,6 @@ def _assess_script_stall(
         return StallAssessment(suspect, UNATTRIBUTED_TIMEOUT_FACTOR * stall.limit_seconds)
     if _is_working_outside_steps(world, running, stacks):
         return StallAssessment(suspect, max(usual.hang_seconds, MIN_SCRIPT_TIMEOUT_SECONDS))
-    if suspect is not None and may_be_computing(world.attempt_reports, suspect.rank):
-        return usual
-    if suspect is not None and _is_blocked_in_step(suspect, running, stacks) and not _is_repeat(world, suspect):
-        evidence = "that rank is asleep in the middle of training"
-        return StallAssessment(suspect, min(usual.hang_seconds, _get_short_timeout_seconds(world)), evidence)
     return usual
 
 
@@ -264,14 +291,6 @@ def _find_awaited_exit(world: World, stacks: Sequence[Stack]) -> Suspect | None:
     return Suspect(rank=exited.rank, explanation="they are waiting for it in a collective", location="exited")
 
 
-def _is_blocked_in_step(suspect: Suspect, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:
-    """Return whether all ranks are in the training loop, and the suspect and its child processes are asleep."""
-    stack = next((stack for stack in stacks if stack.rank == suspect.rank), None)
-    if stack is None or not all(rank.instrumented and rank.phase is Phase.STEP for rank in running):
-        return False
-    return _is_asleep(stack)
-
-
 def _is_working_outside_steps(world: World, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:
     """Return whether only a step timeout is set, and a rank is busy with something else, such as tokenizing its data."""
     if set(filter(world.job.watchdog_config.timeouts.get_seconds, Phase)) != {Phase.STEP}:
@@ -282,8 +301,3 @@ def _is_working_outside_steps(world: World, running: Sequence[RankState], stacks
 
 def _is_asleep(stack: Stack) -> bool:
     return stack.process_state == "S" and stack.cpu_share < MAX_IDLE_CPU_SHARE and not stack.busy_children
-
-
-def _is_repeat(world: World, suspect: Suspect) -> bool:
-    """Return whether the job was already restarted for a hang in the same function, which may be a legitimate wait."""
-    return any(entry.fingerprint == suspect.fingerprint for entry in world.job.status.failure_history)

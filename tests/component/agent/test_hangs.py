@@ -43,6 +43,28 @@ def fake_gpus(tmp_path: Path) -> dict[str, str]:
     return {"LD_PRELOAD": str(library), "NCCL_DIR": str(tmp_path)}
 
 
+PATIENT_SCRIPT = """
+import datetime, signal, torch.distributed as dist
+print("NCCL WARN Failed to bind NVLink SHARP (NVLS) Multicast memory")
+dist.init_process_group("gloo", timeout=datetime.timedelta(hours=3))
+signal.pause()
+"""
+
+
+async def test_raised_timeout_and_logged_hardware_error_are_reported(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
+    agent = new_agent(command=(sys.executable, "-c", PATIENT_SCRIPT))
+    ready = await quiesce(agent_server, agent, 1)
+    await agent_server.send_directive(0, start_directive(1, ready.rendezvous))
+    await agent_server.wait_for_report(
+        0, "the timeout", lambda r: [rank.group_timeout_seconds for rank in r.ranks] == [3 * 3600]
+    )
+    await agent_server.send_directive(0, start_directive(1, ready.rendezvous, diagnostics_request_id=1))
+    report = await agent_server.wait_for_report(0, "the diagnostics", lambda r: r.diagnostics)
+    assert report.diagnostics is not None and report.diagnostics.output[0].signature == "NvlsUnavailable"
+
+
 MORE = pytest.mark.suite("components")
 
 

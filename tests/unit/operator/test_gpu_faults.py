@@ -8,9 +8,10 @@ from msgspec.structs import replace as replace_struct
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.log_rules import BUILTIN_RULES
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import ExcludedNode, ExclusionReason, PhaseDuration
-from ciuic_api.wire.messages import Diagnostics, GpuFault, RankState, Report
+from ciuic_api.wire.messages import Diagnostics, GpuFault, LogObservation, RankOutput, RankState, Report
 from ciuic_operator import planner
 from ciuic_operator.diagnosis import gpu_faults
 from ciuic_operator.model.phase_timeouts import hash_timing_fields
@@ -63,7 +64,12 @@ def plan_after_diagnostics(*reports: Report, target: Job | None = None, free: tu
     assert (first.reason, first.status.attempt) == (Reason.NO_PROGRESS, 1)
     assert {directive.diagnostics_request_id for directive in first.directives.values()} == {1}
     uploaded = [
-        replace_struct(item, diagnostics=Diagnostics(attempt=1, request_id=1, uri="s3://b/stacks.json"))
+        replace_struct(
+            item,
+            diagnostics=replace_struct(
+                item.diagnostics or Diagnostics(attempt=1), request_id=1, uri="s3://b/stacks.json"
+            ),
+        )
         for item in reports
     ]
     second = plan_for(*uploaded, target=replace(target or job(), status=first.status), free=free)
@@ -145,8 +151,48 @@ def test_custom_script_is_stalled_only_if_no_rank_logs() -> None:
         return training_report(0, ranks=broken, gpu_faults=(UNCONTAINED,)), training_report(1, ranks=other)
 
     script = job(status(), command=("python", "train.py"))
-    assert plan_after_diagnostics(*silent_for(900.0, 310.0), target=script).reason is Reason.GPU_FAULT
-    assert plan_for(*silent_for(900.0, 290.0), target=script).reason is Reason.TRAINING
+    assert plan_after_diagnostics(*silent_for(900.0, 90.0), target=script).reason is Reason.GPU_FAULT
+    assert plan_for(*silent_for(900.0, 89.0), target=script).reason is Reason.TRAINING
+
+
+def stalled_report(slot: int, seconds: float, **fields: Any) -> Report:
+    return training_report(
+        slot, ranks=(RankState(rank=slot, phase=Phase.STEP, step=17, stalled_seconds=seconds),), **fields
+    )
+
+
+def printed(rank: int, signature: str) -> Diagnostics:
+    return Diagnostics(attempt=1, output=(RankOutput(rank=rank, signature=signature),))
+
+
+def logged(rank: int, signature: str, seconds_ago: float) -> tuple[LogObservation]:
+    rule = next(rule for rule in BUILTIN_RULES if rule.name == "cuda-fatal")
+    entry = LogObservation(name=rule.name, pattern=rule.pattern, watched_seconds=999, rank=rank, signature=signature)
+    return (replace_struct(entry, seen_seconds_ago=seconds_ago, first_seconds_ago=seconds_ago),)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "victim", "broken", "signature"),
+    [
+        (90, {}, {"diagnostics": printed(1, "NvlsUnavailable")}, "NvlsUnavailable"),
+        (90, {}, {"gpu_faults": (GpuFault(gpu=0, unresponsive=True),)}, "GpuTimedOut"),
+        (21, {"log": logged(0, "KernelCrashed", 22)}, {"log": logged(1, "NvLinkError", 21)}, "NvLinkError"),
+        (21, {"log": logged(0, "KernelCrashed", 22)}, {"gpu_faults": (UNCONTAINED,)}, "GpuMemoryError"),
+    ],
+)
+def test_stall_with_hardware_evidence_moves_that_pod(
+    seconds: int, victim: dict[str, Any], broken: dict[str, Any], signature: str
+) -> None:
+    reports = stalled_report(0, seconds, **victim), stalled_report(1, seconds, **broken)
+    result = plan_after_diagnostics(*reports, free=("node2",)).status
+    assert [(entry.signature, entry.node) for entry in result.failure_history] == [(signature, "node1")]
+    assert [entry.node for entry in result.excluded_nodes] == ["node1"]
+
+
+def test_error_that_all_stalled_pods_have_printed_blames_no_node() -> None:
+    reports = (stalled_report(slot, 90, diagnostics=printed(slot, "NvlsUnavailable")) for slot in (0, 1))
+    plan = plan_after_diagnostics(*reports, free=("node2",))
+    assert (plan.reason, plan.status.excluded_nodes) == (Reason.HANG, ())
 
 
 def test_finished_rank_is_not_stalled() -> None:

@@ -11,7 +11,7 @@ from ciuic_api.wire.messages import Diagnostics, GpuUsage, RankState, Stack, Thr
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, training_report, world
-from tests.unit.operator.planner.test_custom_scripts_watchdog import ASLEEP, FAST_STEPS, WAITING
+from tests.unit.operator.planner.test_custom_scripts_watchdog import FAST_STEPS
 from tests.unit.operator.planner.test_hang import diagnostics_requested
 from tests.unit.operator.test_stragglers import Scenario, make_report
 
@@ -61,13 +61,6 @@ AMBIGUOUS = {
 def test_ambiguous_utilization_does_not_confirm_a_hang(case: str) -> None:
     assert stall(1, *AMBIGUOUS[case]).reason is Reason.TRAINING
     assert stall(TIMEOUT_SECONDS, *AMBIGUOUS[case]).reason is Reason.NO_PROGRESS
-
-
-def test_sleeping_script_with_a_busy_gpu_gets_the_full_timeout() -> None:
-    stacks = tuple(Stack(rank=rank, **(WAITING if rank else ASLEEP)) for rank in range(4))
-    assert stall(100, IDLE, BUSY, BUSY, BUSY, script=True, stacks=stacks).reason is Reason.HANG
-    assert stall(100, BUSY, BUSY, BUSY, BUSY, script=True, stacks=stacks).reason is Reason.NO_PROGRESS
-    assert stall(TIMEOUT_SECONDS, BUSY, BUSY, BUSY, BUSY, script=True, stacks=stacks).reason is Reason.HANG
 
 
 def test_straggler_warning_compares_its_gpu_with_the_others() -> None:

@@ -26,7 +26,7 @@ from ciuic_operator.model.world import World
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .failure_policy import enforce_restart_limits, fail_without_retry, restart_or_fail
-from .hang import attach_diagnostics, collect_diagnostics, wait_for_diagnostics
+from .hang import attach_diagnostics, blame_hardware, collect_diagnostics, wait_for_diagnostics
 
 TOPOLOGY_OPTIONS = {
     "torchrun": "--standalone, --nnodes and --nproc-per-node",
@@ -201,13 +201,15 @@ def _apply_action(world: World, finding: LogMatch) -> Plan:
     )
     if finding.slot is not None:
         fault = replace(fault, node=world.current_pods[finding.slot].node)
+    if finding.observation is not None:
+        fault = blame_peer(world, fault.with_evidence(finding.observation), _list_logged_errors(world, fault))
     if finding.rule.expects_line or finding.rule in BUILTIN_RULES:
         status, diagnostics = collect_diagnostics(world)
         if diagnostics is None:
             return wait_for_diagnostics(world, status, finding.message)
+        if finding.rule.action is LogAction.RESTART:
+            fault = blame_hardware(world, fault, diagnostics)
         fault = attach_diagnostics(world, status, fault, diagnostics)
-    if finding.observation is not None:
-        fault = blame_peer(world, fault.with_evidence(finding.observation), _list_logged_errors(world, fault))
     if finding.rule.action is LogAction.FAIL:
         note = "The job is not restarted because the rule's action is Fail."
         return fail_without_retry(world.with_status(status), fault, note)

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
+from ciuic_api.signatures import GPU_TIMED_OUT, Scope, Signature, find_signature
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.waits import WaitKind
@@ -23,6 +24,7 @@ from ciuic_operator.diagnosis.hang_detection import (
     describe_ended_rank,
     find_stall,
     find_stalled_command,
+    has_passed_short_limit,
 )
 from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
 from ciuic_operator.model.plan import Notice, Plan, make_wait_plan, set_warning
@@ -34,12 +36,13 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.checkpoints.saved_progress import has_stepped
 
 from .failure_policy import restart_or_fail
 
 DIAGNOSTICS_TIMEOUT_SECONDS = 10.0
 """The operator waits this long for stack traces before it decides without the missing ones."""
+EXTENDED_FINDING = "ProcessGroupTimeout"
+"""This finding of the NoProgress warning sends a second alert when only the script's own timeout delays the restart."""
 
 
 def handle_hang(world: World) -> Plan | None:
@@ -71,12 +74,15 @@ def _judge_stall(world: World, stall: Stall, summary: str, diagnostics: Mapping[
         message = f"No rank has made progress since step {world.current_step} because ranks are waiting for data files."
         return _report_stall(world, status, message, remedy="Check the storage. Training continues when it responds.")
     if fault is None and stall.seconds < verdict.hang_seconds:
-        return _report_stall(world, status, join_sentences(summary, _describe_verdict(verdict)))
+        notice = Notice(join_sentences(summary, _describe_verdict(verdict)))
+        if verdict.is_extended:
+            remedy = "If the job hangs, run `kubectl deepseek restart`. To restart sooner, set watchdog.timeouts."
+            notice = notice._replace(remedy=remedy, findings=(EXTENDED_FINDING,))
+        return _warn(world, status, notice)
     if stall.seconds < stall.limit_seconds and verdict.early_evidence:
         summary = f"{summary} This counts as a hang before the timeout, because {verdict.early_evidence}."
     if fault is None:
-        is_deadlock = _is_deadlock(world, stacks, suspect)
-        fault = replace(_make_hang_fault(world, summary, suspect), is_environmental=not is_deadlock)
+        fault = blame_hardware(world, _make_hang_fault(world, summary, suspect), diagnostics)
     if not job.watchdog:
         return _report_stall(world, status, "The job is not restarted because the watchdog is disabled.", fault)
     if not job.restarts_on(Detector.HANG):
@@ -110,9 +116,48 @@ def _find_stalled_gpu_fault(world: World) -> Fault | None:
         stall_seconds = [
             rank.stalled_seconds for rank in running if rank.stalled_seconds >= world.phase_timeout_seconds(rank.phase)
         ]
-        if stall_seconds or world.inactive_seconds >= gpu_faults.NO_OUTPUT_TIMEOUT_SECONDS:
+        if stall_seconds or has_passed_short_limit(world):
             return replace(fault, seconds_ago=max(stall_seconds, default=world.inactive_seconds))
     return None
+
+
+def blame_hardware(world: World, fault: Fault, diagnostics: Mapping[int, Diagnostics]) -> Fault:
+    """Locate a stall at a node whose driver or log shows a hardware error. The stacks and errors of other ranks follow from it."""
+    if not world.job.restarts_on(Detector.GPU_FAULT):
+        return fault
+    if (confirmed := next(find_gpu_faults(world), None)) is not None:
+        return replace(confirmed, seconds_ago=fault.seconds_ago)
+    errors = _find_logged_hardware_errors(world, diagnostics)
+    is_in_all_pods = len(errors) == world.job.nodes > 1
+    if not errors or is_in_all_pods or fault.scope is Scope.NODE:
+        return fault
+    slot = fault.slot if fault.slot is not None and fault.slot in errors else min(errors)
+    rank, signature = errors[slot]
+    return Fault(
+        reason=fault.reason,
+        slot=slot,
+        rank=rank,
+        node=world.current_pods[slot].node,
+        cause=join_sentences(f"Rank {rank} has logged this error.", fault.cause),
+        fingerprint=f"{fault.reason}/{signature.name}",
+        seconds_ago=fault.seconds_ago,
+    ).with_signature(signature)
+
+
+def _find_logged_hardware_errors(
+    world: World, diagnostics: Mapping[int, Diagnostics]
+) -> dict[int, tuple[int, Signature]]:
+    """Return a rank that has logged an error of its node, and that error, by slot."""
+    errors: dict[int, tuple[int, Signature]] = {}
+    for slot, report in world.reports.items():
+        logged = [(entry.rank, entry.signature) for entry in report.log if report.attempt == world.job.status.attempt]
+        if slot in diagnostics:
+            logged += [(entry.rank, entry.signature) for entry in diagnostics[slot].output]
+        for rank, name in logged:
+            signature = find_signature(name)
+            if signature is not None and signature.scope is Scope.NODE:
+                errors.setdefault(slot, (rank, signature))
+    return errors
 
 
 def collect_diagnostics(world: World) -> tuple[JobStatus, dict[int, Diagnostics] | None]:
@@ -174,9 +219,13 @@ def _report_stall(
     notice = Notice(message, remedy=remedy)
     if fault is not None:
         notice = fault.to_notice(message)._replace(findings=(str(fault.reason),))
-    # The message contains counters, so the warning changes only once more, when the cause becomes known.
+    return _warn(world, status, notice)
+
+
+def _warn(world: World, status: JobStatus, notice: Notice) -> Plan:
+    # The message contains counters, so the warning changes only when there is a new finding.
     previous = find_warning(status, Reason.NO_PROGRESS)
-    if previous is None or (notice.findings and not previous.findings):
+    if previous is None or not set(notice.findings) <= set(previous.findings):
         status = set_warning(world, status, Reason.NO_PROGRESS, notice)
     return make_wait_plan(world, WaitKind.PROGRESS, Reason.NO_PROGRESS, notice, status=status)
 
@@ -203,22 +252,16 @@ def _describe_verdict(verdict: StallAssessment) -> str:
     suspect, evidence = verdict.suspect, "Stack traces show no suspect rank."
     if suspect is not None and suspect.rank is not None:
         evidence = f"{suspect.label} may be blocking the other ranks: {suspect.explanation}"
+    if verdict.is_extended:
+        evidence = join_sentences(
+            evidence, "The job keeps waiting because the script has raised its process group's timeout."
+        )
     if math.isfinite(verdict.hang_seconds):
         return join_sentences(evidence, f"The stall will be treated as a hang after {int(verdict.hang_seconds)} s.")
     return join_sentences(
         evidence,
         "The job is not restarted because the script may still be working. To allow a restart, set watchdog.timeouts.",
     )
-
-
-def _is_deadlock(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:
-    """Return whether a hang is no symptom of an outage, because no rank waits for I/O and the ranks could reach each other."""
-    if not stacks or any(map(hang_attribution.may_wait_for_io, stacks)):
-        return False
-    if any(rank.phase in (Phase.DATA, Phase.CHECKPOINT, Phase.RESTORE) for rank in world.ranks):
-        return False
-    # Before its first step, a script may be sleeping between tries to reach a service.
-    return has_stepped(world) or (suspect is not None and world.job.capabilities.has_managed_loop)
 
 
 def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribution.Suspect | None) -> bool:
@@ -254,6 +297,7 @@ def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Sus
                 cause=message,
                 remedy=driver.remedy,
                 fingerprint="gpu",
+                signature=GPU_TIMED_OUT,
             )
     return None
 

@@ -15,6 +15,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Diagnostics, PhaseTime, RankState, Stack
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import find_warning, update_status
+from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner import plan
 from tests.support.builders import NOW, PODS, get_warning_text, job, status, training_report, world
 
@@ -24,6 +25,7 @@ STARTING: Fields = SILENT | {"instrumented": True}
 STEPPING: Fields = {"phase": Phase.STEP, "step": 17, "instrumented": True}
 SAVING: Fields = STEPPING | {"phase": Phase.CHECKPOINT}
 PRINTING: Fields = STEPPING | {"printing": True}
+PATIENT: Fields = STEPPING | {"group_timeout_seconds": 3600}
 EXITED: Fields = {"exit_code": 0}
 WAITING: Fields = {
     "frames": ("torch/distributed/distributed_c10d.py:9 barrier",),
@@ -72,12 +74,16 @@ def restart(result: Plan) -> JobStatus:
 
 
 STALLS: dict[str, tuple[tuple[Fields, ...], tuple[Fields, ...], Fields, int, int | None]] = {
-    "sleeping suspect": ((STEPPING, STEPPING), (WAITING, ASLEEP), {}, 90, 90),
+    "sleeping suspect": ((STEPPING, STEPPING), (WAITING, ASLEEP), {}, 90, 600),
     "computing suspect": ((STEPPING, STEPPING), (WAITING, ASLEEP | {"cpu_share": 1.0}), {}, 90, 600),
-    "suspect in fsync": ((STEPPING, STEPPING), (WAITING, ASLEEP | {"process_state": "D"}), {}, 90, 600),
-    "busy subprocess": ((STEPPING, STEPPING), (WAITING, ASLEEP | {"busy_children": True}), {}, 90, 600),
+    "raised timeout": ((PATIENT, STEPPING), (WAITING, ASLEEP), {}, 90, 3600),
+    "raised to years": ((STEPPING | {"group_timeout_seconds": 1.8e8},) * 2, (WAITING, BUSY), {}, 90, 7200),
+    "raised a little": ((STEPPING | {"group_timeout_seconds": 900},) * 2, (WAITING, WAITING), {}, 90, 1800),
+    "raised, but set in the spec": ((PATIENT, PATIENT), (WAITING, ASLEEP), {"stepSeconds": 30}, 30, 30),
+    "raised, but stopped": ((PATIENT, PATIENT | {"stopped": True}), (WAITING, STOPPED), {}, 90, 90),
+    "raised, but exited": ((PATIENT, EXITED), (WAITING,), {}, 90, 90),
     "printing suspect": ((STEPPING, PRINTING), (WAITING, ASLEEP), {}, 90, None),
-    "printing bystander": ((PRINTING, STEPPING), (WAITING, ASLEEP), {}, 90, 90),
+    "printing bystander": ((PRINTING, STEPPING), (WAITING, ASLEEP), {}, 90, 600),
     "printing with a timeout": ((STEPPING, PRINTING), (WAITING, ASLEEP), {"stepSeconds": 30}, 30, 30),
     "long timeout": ((STEPPING, STEPPING), (WAITING, ASLEEP), {"stepSeconds": 900}, 900, 900),
     "all ranks spin": ((STEPPING, STEPPING), (WAITING, WAITING), {}, 90, 1800),
@@ -115,8 +121,8 @@ def test_time_until_stall_and_restart(name: str) -> None:
 def test_early_restart_gives_its_reason_instead_of_the_timeout() -> None:
     idle = STEPPING | {"stalled_seconds": 90}
     assert reconcile(status(), idle, idle).message.startswith("No rank has made progress for 90 s at step 17. ")
-    early, late = (stall(seconds, STEPPING, STEPPING, stacks=(WAITING, ASLEEP)).message for seconds in (90, 600))
-    assert "before the timeout, because that rank is asleep" in early and "600" not in early
+    early, late = (stall(seconds, STEPPING, STEPPING, stacks=(WAITING, STOPPED)).message for seconds in (90, 600))
+    assert "before the timeout, because a stopped process" in early and "600" not in early
     assert "for 600 s (timeout 600 s) at step 17." in late and "before the timeout" not in late
 
 
@@ -131,16 +137,18 @@ def test_early_restart_gives_its_reason_instead_of_the_timeout() -> None:
         ),
     ],
 )
-def test_short_timeout_follows_the_known_step_times(times: tuple[PhaseTime, ...], seconds: int) -> None:
+def test_warning_follows_the_known_step_times(times: tuple[PhaseTime, ...], seconds: int) -> None:
     assert stall(seconds - 1, STEPPING, STEPPING, stacks=(WAITING, ASLEEP), times=times).reason is Reason.TRAINING
-    assert stall(seconds, STEPPING, STEPPING, stacks=(WAITING, ASLEEP), times=times).reason is Reason.HANG
+    assert stall(seconds, STEPPING, STEPPING, stacks=(WAITING, ASLEEP), times=times).reason is not Reason.TRAINING
 
 
-def test_second_wait_in_the_same_function_gets_the_full_timeout() -> None:
-    first = stall(90, STEPPING, STEPPING, stacks=(WAITING, ASLEEP))
-    assert first.status.failure_history[-1].rank == 1
-    second = stall(599, STEPPING, STEPPING, stacks=(WAITING, ASLEEP), before=restart(first))
-    assert second.reason is Reason.NO_PROGRESS and "Rank 1 may be blocking" in second.message
+def test_raised_timeout_alerts_again_at_the_usual_limit() -> None:
+    current, alerted_at = status(), []
+    for seconds in (90, 599, 600, 3599):
+        before, current = current, stall(seconds, PATIENT, PATIENT, stacks=(WAITING, ASLEEP), before=current).status
+        alerted_at += [seconds for _ in detect_alerts(job(current), before, NOW)]
+    assert alerted_at == [90, 600]
+    assert "timeout. The stall will be treated as a hang after 3600 s" in get_warning_text(current, "NoProgress")
 
 
 @pytest.mark.parametrize(
