@@ -25,8 +25,8 @@ def observed(tmp_path_factory: pytest.TempPathFactory) -> Json:
     [
         ("healthy", [], {}),
         ("no device", ["RdmaUnavailable", "RdmaDeviceMissing"], DISABLED),
-        ("no address", ["RdmaGidMissing"], {"NCCL_IB_HCA": "=rxe0:1"}),
-        ("link down", ["RdmaPortDown"], {"NCCL_IB_HCA": "=rxe0:1"}),
+        ("no address", [], {"NCCL_IB_HCA": "=rxe0:1"}),
+        ("link down", [], {"NCCL_IB_HCA": "=rxe0:1"}),
         ("broken library", ["RdmaUnavailable", "RdmaLibraryMissing"], DISABLED),
         ("low memlock", ["RdmaUnavailable", "RdmaMemlockLow"], DISABLED),
         ("raised memlock", [], {}),

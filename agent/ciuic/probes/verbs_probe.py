@@ -12,8 +12,8 @@ import mmap
 import sys
 from ctypes import CDLL, POINTER, addressof, byref, c_char, c_char_p, c_int, c_size_t, c_void_p, get_errno
 
-ACCESS_FLAGS = 0b111
-"""These flags allow local writes, remote writes and remote reads."""
+ACCESS_FLAGS = 0b1
+"""This allows only local writes. Some EFA adapters refuse remote access, and NCCL works on them without it."""
 SIGNATURES: dict[str, tuple[type, list[type]]] = {
     "ibv_get_device_list": (POINTER(c_void_p), [POINTER(c_int)]),
     "ibv_get_device_name": (c_char_p, [c_void_p]),

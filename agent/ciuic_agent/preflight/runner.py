@@ -96,6 +96,7 @@ def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
         facts={name: value for result in results for name, value in result.facts.items()},
         interfaces=tuple(interface for result in results for interface in result.interfaces),
         port_megabits_per_second=tuple(rate for result in results for rate in result.port_megabits_per_second),
+        unused_ports="".join(result.unused_ports for result in results),
     )
 
 

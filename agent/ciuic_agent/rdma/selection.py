@@ -16,10 +16,18 @@ from msgspec.structs import replace
 
 from ciuic import probes
 from ciuic_agent.interpreter import find_trainer_python, is_python
-from ciuic_agent.rdma.ports import Port, list_ports
+from ciuic_agent.rdma.ports import Gid, Port, list_ports
 from ciuic_agent.rdma.transport import has_detectable_transport
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.preflight import RDMA_UNAVAILABLE, Preflight, PreflightProblem, Severity, Variable, make_warning
+from ciuic_api.wire.preflight import (
+    RDMA_PORTS,
+    RDMA_UNAVAILABLE,
+    Preflight,
+    PreflightProblem,
+    Severity,
+    Variable,
+    make_warning,
+)
 
 PROBE_BYTES = 128 * 2**20
 """This much memory must be registrable. It exceeds the default memlock limits, which range from 64 KiB to 64 MiB."""
@@ -45,16 +53,19 @@ class Inventory:
 
 
 def select_ports(inventory: Inventory, require: bool) -> Preflight:
-    """Return a finding for each kind of problem, and the variables that keep NCCL away from unusable ports."""
+    """Return the problems that affect training, and the variables that keep NCCL away from unusable ports."""
     pattern = inventory.settings.get("NCCL_IB_HCA", "")
     candidates = [port for port in inventory.ports if matches_hca(port, pattern)]
     problems = {port.name: problem for port in candidates if (problem := _check_port(port, inventory))}
     if not pattern:
         problems |= _find_mismatches([port for port in candidates if port.name not in problems])
     usable = [port for port in candidates if port.name not in problems]
-    findings = _group_problems(problems) if candidates else [_explain_no_device(inventory, pattern)]
     variables = []
-    if not usable:
+    if usable:
+        findings = _group_problems(_select_harmful(problems, candidates, is_users_choice=bool(pattern)))
+        findings += _check_gid_routing(usable, inventory)
+    else:
+        findings = _group_problems(problems) if candidates else [_explain_no_device(inventory, pattern)]
         # Many nodes have an unconnected port, so any other problem is the likelier cause.
         cause = min(findings, key=lambda finding: finding.code == "RdmaPortDown")
         summary = PreflightProblem(
@@ -67,8 +78,8 @@ def select_ports(inventory: Inventory, require: bool) -> Preflight:
         findings.insert(0, summary)
         if not pattern:
             variables.append(Variable(name="NCCL_IB_DISABLE", value="1", reason="no RDMA port is usable"))
-    elif problems:
-        reason = f"excludes the unusable ports {', '.join(problems)}"
+    if usable and problems:
+        reason = f"excludes the unused ports {', '.join(problems)}"
         variables.append(
             Variable(name="NCCL_IB_HCA", value=f"={','.join(port.name for port in usable)}", reason=reason)
         )
@@ -83,9 +94,24 @@ def select_ports(inventory: Inventory, require: bool) -> Preflight:
     return Preflight(
         findings=tuple(findings),
         variables=tuple(variable for variable in variables if variable.name not in inventory.settings),
-        facts={"RDMA ports": str(len(usable))},
+        facts={RDMA_PORTS: str(len(usable))},
         port_megabits_per_second=tuple(round(port.gigabits_per_second * 1000) for port in usable),
+        unused_ports="; ".join(problem.message for problem in _group_problems(problems)),
     )
+
+
+def _select_harmful(
+    problems: Mapping[str, PreflightProblem], ports: Sequence[Port], *, is_users_choice: bool
+) -> dict[str, PreflightProblem]:
+    """Return the problems that matter even if all pods have them. Most nodes have unconnected ports or ports for storage."""
+    if is_users_choice:  # NCCL tries every active port that the user has selected.
+        return {port.name: problems[port.name] for port in ports if port.state == "ACTIVE" and port.name in problems}
+    connected = [port for port in ports if port.state != "DOWN"]
+    slower = _find_mismatches(connected)
+    fastest = [port.name for port in connected if port.name not in slower]
+    if all(name in problems for name in fastest):  # The job would silently train over a storage or management network.
+        return {name: problems[name] for name in fastest}
+    return {}
 
 
 def matches_hca(port: Port, pattern: str) -> bool:
@@ -124,11 +150,32 @@ def _check_gids(port: Port, inventory: Inventory) -> PreflightProblem | None:
     return make_warning("RdmaGidMissing", "there is no RoCE v2 GID for an IP address of the pod", remedy)
 
 
+def _check_gid_routing(ports: Sequence[Port], inventory: Inventory) -> list[PreflightProblem]:
+    """Warn if the user's GID is not routable although another one is. The port stays in use, since it works within a subnet."""
+    index = inventory.settings.get("NCCL_IB_GID_INDEX", "")
+    if not index.isdecimal():
+        return []
+    problems = {}
+    for port in ports:
+        if port.link_layer != "Ethernet" or _is_routable(port.gids[int(index)]):
+            continue
+        if (routable := _find_gid_index(port, inventory)) is not None:
+            message = (
+                f"NCCL_IB_GID_INDEX is {index}, but that GID is link-local or RoCE v1, so it cannot cross a router"
+            )
+            remedy = f"remove the variable, or set it to {routable}"
+            problems[port.name] = make_warning("RdmaGidIndexInvalid", message, remedy)
+    return _group_problems(problems)
+
+
+def _is_routable(gid: Gid) -> bool:
+    return gid.is_roce_v2 and (gid.address.ipv4_mapped is not None or not gid.address.is_link_local)
+
+
 def _find_gid_index(port: Port, inventory: Inventory) -> int | None:
     """Return the index of a RoCE v2 GID for one of the pod's addresses. IPv4 is preferred, as it is in NCCL."""
     for index, gid in sorted(port.gids.items(), key=lambda item: (item[1].address.ipv4_mapped is None, item[0])):
-        is_routable = gid.address.ipv4_mapped is not None or not gid.address.is_link_local
-        if gid.is_roce_v2 and is_routable and str(gid.address.ipv4_mapped or gid.address) in inventory.addresses:
+        if _is_routable(gid) and str(gid.address.ipv4_mapped or gid.address) in inventory.addresses:
             return index
     return None
 

@@ -10,6 +10,8 @@ from .lineage import Int64
 
 RDMA_UNAVAILABLE = "RdmaUnavailable"
 """The code of the finding that a pod has no usable RDMA port."""
+RDMA_PORTS = "RDMA ports"
+"""The name of the fact that counts a pod's usable RDMA ports."""
 MAX_INTERFACES = 16
 
 Rate = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
@@ -129,6 +131,8 @@ class Preflight(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The IP addresses of the interfaces other than the pod IP. They identify the pod in the errors of its peers."""
     port_megabits_per_second: Annotated[tuple[Rate, ...], limit(64)] = ()
     """The rate of each usable RDMA port."""
+    unused_ports: Text = ""
+    """Says why the other RDMA ports are not used. It is shown if other pods have more."""
     probe_port: Int64 = 0
     probes: Annotated[tuple[Probe, ...], limit(4 * MAX_INTERFACES, keeps_end=True)] = ()
     benchmark_port: Int64 = 0

@@ -1,12 +1,15 @@
 """Tests of RDMA port selection and transport detection. tests/vm covers real devices."""
 
 import errno
+import mmap
 from dataclasses import replace
 from ipaddress import IPv6Address
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from ciuic.probes import verbs_probe
 from ciuic_agent.rdma.ports import Gid, Port
 from ciuic_agent.rdma.selection import Inventory, matches_hca, read_nccl_settings, select_ports
 from ciuic_agent.rdma.transport import TransportDetector
@@ -16,6 +19,9 @@ from tests.support.inline_executor import InlineExecutor
 IB = Port(device="mlx5_1", number=1, state="ACTIVE", link_layer="InfiniBand", gigabits_per_second=400)
 OTHER = replace(IB, device="mlx5_10")
 DOWN = replace(OTHER, state="DOWN")
+TWO_GIDS = replace(
+    IB, link_layer="Ethernet", gids={1: Gid(IPv6Address("fe80::1"), True), 3: Gid(IPv6Address("fd00::1"), True)}
+)
 POD = Inventory(
     ports=[IB],
     addresses={"10.0.0.1", "fd00::1", "fe80::1"},
@@ -37,16 +43,21 @@ def roce(address: str, is_v2: bool = True) -> Port:
         ([IB, OTHER], {}, [], {}),
         ([replace(IB, link_layer="Unknown")], {}, [], {}),
         ([roce("fd00::1")], {}, [], {}),
-        ([IB, DOWN], {}, ["RdmaPortDown"], ONLY_FIRST),
+        ([IB, DOWN], {}, [], ONLY_FIRST),
         ([IB, DOWN], ONLY_FIRST, [], {}),
-        ([IB, DOWN], {"NCCL_IB_HCA": "mlx5_1"}, ["RdmaPortDown"], {}),
+        ([IB, DOWN], {"NCCL_IB_HCA": "mlx5_1"}, [], {}),
         ([IB], {"NCCL_IB_HCA": "mlx4"}, ["RdmaUnavailable", "RdmaDeviceMissing"], {}),
         ([DOWN], {"NCCL_IB_DISABLE": "0"}, ["RdmaUnavailable", "RdmaPortDown"], {}),
-        ([IB, replace(OTHER, gigabits_per_second=100)], {}, ["RdmaPortMismatch"], ONLY_FIRST),
-        ([IB, replace(OTHER, gigabits_per_second=200)], {}, ["RdmaPortMismatch"], ONLY_FIRST),
-        ([roce("::ffff:10.0.0.1"), IB], {}, ["RdmaPortMismatch"], ONLY_FIRST),
+        ([IB, replace(OTHER, gigabits_per_second=100)], {}, [], ONLY_FIRST),
+        ([IB, replace(OTHER, gigabits_per_second=200)], {}, [], ONLY_FIRST),
+        ([roce("::ffff:10.0.0.1"), IB], {}, [], ONLY_FIRST),
         ([roce("::ffff:10.0.0.2")], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
         ([roce("::ffff:10.0.0.1", is_v2=False)], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
+        ([IB, roce("fe80::1")], {}, [], ONLY_FIRST),
+        ([IB, roce("fe80::1")], {"NCCL_IB_HCA": "mlx5"}, ["RdmaGidMissing"], {}),
+        ([replace(IB, gigabits_per_second=25), roce("fe80::1")], {}, ["RdmaGidMissing"], ONLY_FIRST),
+        ([TWO_GIDS], {"NCCL_IB_GID_INDEX": "1"}, ["RdmaGidIndexInvalid"], {}),
+        ([TWO_GIDS], {"NCCL_IB_GID_INDEX": "3"}, [], {}),
         ([roce("fe80::1")], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
         ([roce("fe80::1")], {"NCCL_IB_GID_INDEX": "5"}, [], {}),
         ([roce("fd00::1")], {"NCCL_IB_GID_INDEX": "3"}, ["RdmaUnavailable", "RdmaGidIndexInvalid"], DISABLED),
@@ -92,6 +103,16 @@ def test_old_nccl_is_given_the_index_in_a_sparse_gid_table(
     result = select_ports(replace(POD, ports=ports, nccl_version=version), require=True)
     assert [finding.code for finding in result.findings] == codes and not result.errors
     assert {entry.name: entry.value for entry in result.variables}.get("NCCL_IB_GID_INDEX") == index
+
+
+def test_unused_port_is_explained_to_the_operator() -> None:
+    assert select_ports(replace(POD, ports=[IB, DOWN]), True).unused_ports == "the port state is DOWN (mlx5_10:1)"
+
+
+def test_probe_accepts_an_adapter_without_remote_access() -> None:
+    remote_access = 0b110
+    efa = Mock(ibv_reg_mr=lambda _domain, _address, _size, flags: not flags & remote_access)
+    assert verbs_probe._register_memory(efa, 1, mmap.mmap(-1, 4096)) == 0
 
 
 def test_default_memlock_limit_is_named() -> None:

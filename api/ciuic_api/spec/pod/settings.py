@@ -167,4 +167,5 @@ class PreflightPolicy(Schema):
     """Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce between pairs of pods. The
     image must include PyTorch."""
     max_replacements: Annotated[int, bounded("preflight.maxReplacements", 0, 8, "0 only reports slow nodes")] = 2
-    """How many slow nodes the benchmark may replace during the job's lifetime, in mode Require."""
+    """How many slow nodes may be replaced during the job's lifetime, in mode Require. A node is slow if the benchmark says
+    so, or if it has fewer or slower RDMA ports than the others."""

@@ -1,11 +1,12 @@
 """Compares versions and settings across the pods of a job."""
 
+import statistics
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ciuic_api.plurals import format_count
 from ciuic_api.status.preflight import ComparedFact
-from ciuic_api.wire.preflight import GpuFact, PreflightProblem, Severity
+from ciuic_api.wire.preflight import RDMA_PORTS, GpuFact, Preflight, PreflightProblem, Severity, make_warning
 from ciuic_operator.model.status import has_started_before
 from ciuic_operator.model.world import Pod, World
 
@@ -56,7 +57,7 @@ def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Compa
         rows += [
             ComparedFact(name=name, value=value, pods=len(pods), outliers=describe_pods(pods)) for value, pods in others
         ]
-        if not others or name in tuple(GpuFact):
+        if not others or name in (*GpuFact, RDMA_PORTS):
             continue
         code, severity, remedy = _RULES.get(name, _OTHER)
         if name == "MTU" and world.job.spec.network.interface is None:
@@ -71,3 +72,36 @@ def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Compa
         if name == "MTU" and severity is Severity.ERROR:
             node_errors = {pod.slot: findings[-1] for _, pods in others for pod in pods}
     return Comparison(tuple(rows), tuple(findings), node_errors)
+
+
+class PortComparison(NamedTuple):
+    findings: tuple[PreflightProblem, ...]
+    slow: Mapping[int, PreflightProblem]
+    """The pods with less bandwidth than the typical one, for which another node is probably better, by slot."""
+
+
+def compare_ports(world: World, results: Sequence[Preflight]) -> PortComparison:
+    """Compare the total rate of the pods' RDMA ports. A pod without any fails another check."""
+    totals = {
+        slot: sum(result.port_megabits_per_second)
+        for slot, result in enumerate(results)
+        if result.port_megabits_per_second
+    }
+    if len(set(totals.values())) <= 1:
+        return PortComparison((), {})
+    slots = sorted(totals, key=totals.__getitem__)
+
+    def describe_ports(slot: int) -> str:
+        ports = format_count(len(results[slot].port_megabits_per_second), "usable RDMA port")
+        return f"{describe_pods([world.current_pods[slot]])} has {ports} with {totals[slot] / 1000:g} Gb/s in total"
+
+    def describe_difference(slot: int) -> PreflightProblem:
+        message = f"pod {describe_ports(slot)}, but {describe_ports(slots[-1])}"
+        if results[slot].unused_ports:
+            message += f". Unused in the slower pod: {results[slot].unused_ports}"
+        remedy = "check the cables of the slower node, or exclude it with `kubectl deepseek avoid-node`"
+        return make_warning("RdmaPortMismatch", message, remedy)
+
+    typical = statistics.median_high(totals.values())
+    slow = {slot: describe_difference(slot) for slot in slots if totals[slot] < typical}
+    return PortComparison(tuple(map(describe_difference, list(slow)[:MAX_NAMED_PODS] or slots[:1])), slow)

@@ -45,13 +45,14 @@ from ciuic_operator.planner.placement.node_exclusion import (
     EXCLUSION_RETRY_SECONDS,
     decide_exclusion,
     list_recent_exclusions,
+    needs_free_nodes,
 )
 from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.recovery.escalation import escalate, is_on_every_node
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, wait_for_checkpoint
 
 from .benchmark import BenchmarkProgress, evaluate_benchmark
-from .facts import compare_facts, describe_pods
+from .facts import compare_facts, compare_ports, describe_pods
 from .interfaces import NetworkSelection, select_interface
 
 MAX_NODE_CHANGES = 2
@@ -69,6 +70,8 @@ class Assessment:
     benchmark: BenchmarkProgress
     errors: Sequence[PreflightProblem]
     node_errors: Mapping[int, PreflightProblem]
+    slow: Mapping[int, PreflightProblem]
+    """The pods that work, but would slow down the others, by slot."""
 
 
 def run_preflight(world: World) -> Plan | World:
@@ -153,7 +156,13 @@ def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
     policy, replacements = world.job.spec.preflight, assessment.status.replacements + 1
     if policy.mode is not PreflightMode.REQUIRE or replacements > policy.max_replacements:
         return None
-    for slot, finding in assessment.benchmark.slow.items():
+    knows_free_nodes = policy.benchmark or world.free_nodes or needs_free_nodes(world)
+    if assessment.slow and not knows_free_nodes:  # They are looked up while a job waits with this reason.
+        message = "Looking for a free node to replace a slow one."
+        return make_wait_plan(
+            world, WaitKind.PREFLIGHT, Reason.RUNNING_PREFLIGHT, message, urgent=True, recheck_after=1.0
+        )
+    for slot, finding in assessment.slow.items():
         node = world.current_pods[slot].node
         fault = Fault(
             reason=Reason.PREFLIGHT_FAILED, slot=slot, node=node, cause=finding.message, fingerprint=finding.code
@@ -270,8 +279,8 @@ def assess_pods(world: World) -> Assessment:
 
     facts = {slot: result.facts for slot, result in enumerate(results)}
     facts |= {slot: facts[slot] | {"MTU": str(member.mtu)} for slot, member in enumerate(selection.members)}
-    comparison = compare_facts(world, facts)
-    findings = list(apply_mode((*findings, *comparison.findings), spec.preflight.mode))
+    comparison, ports = compare_facts(world, facts), compare_ports(world, results)
+    findings = list(apply_mode((*findings, *comparison.findings, *ports.findings), spec.preflight.mode))
     errors = [finding for finding in findings if finding.severity is Severity.ERROR]
 
     interface = selection.members[0].name if selection.members else None
@@ -302,6 +311,7 @@ def assess_pods(world: World) -> Assessment:
         benchmark=benchmark,
         errors=errors,
         node_errors={**comparison.node_errors, **rdma_errors},
+        slow={**ports.slow, **benchmark.slow},
     )
 
 

@@ -60,6 +60,36 @@ def test_difference_blocks_or_warns(fact: str, spec: dict[str, Any], starts: boo
     assert (f"{fact} is 1 in tiny-0-0 (node node0), but 2 in 2 other pods" in message) == bool(codes)
 
 
+@pytest.mark.parametrize(
+    ("counts", "has_free_node", "excluded", "codes"),
+    [
+        ((8, 8, 8), True, [], []),
+        ((8, 6, 8), True, ["node1"], ["RdmaPortMismatch"]),
+        ((8, 6), True, ["node1"], ["RdmaPortMismatch"]),
+        ((8, 6, 8), False, [], ["RdmaPortMismatch"]),
+        ((8, 9, 8), True, [], ["RdmaPortMismatch"]),
+    ],
+)
+def test_pod_with_fewer_rdma_ports_moves_if_a_node_is_free(
+    counts: tuple[int, ...], has_free_node: bool, excluded: list[str], codes: list[str]
+) -> None:
+    ports = [
+        Preflight(
+            port_megabits_per_second=(400_000,) * count, facts={"RDMA ports": str(count)}, unused_ports="it is DOWN"
+        )
+        for count in counts
+    ]
+    current = build_world(ports)
+    result = plan(replace(current, free_nodes={})).status
+    if needs_free_nodes(current.with_status(result)):
+        result = plan(
+            replace(current.with_status(result), free_nodes=current.free_nodes if has_free_node else {})
+        ).status
+    assert [entry.node for entry in result.excluded_nodes] == excluded
+    assert (result.ranks_started, list_codes(result)) == (not excluded, codes)
+    assert ("it is DOWN" in result.message + get_warning_text(result, Reason.PREFLIGHT_WARNING)) == bool(codes)
+
+
 def test_gpu_facts_are_shown_but_may_differ() -> None:
     values = ("at least 79 GiB", "at least 3 GiB", "unknown")
     result = plan(build_world([Preflight(facts={"GPU free memory": value}) for value in values])).status
