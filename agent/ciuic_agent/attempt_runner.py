@@ -332,7 +332,7 @@ class AttemptRunner:
 
     def _clean_and_verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
         self._pod.launcher.free_dropped_tiers()
-        cleanup.remove_unused_segments()
+        self.ranks.clean_shared_memory()
         return self._checkpoints.verify_local(directive)
 
     def _begin_warm_up(self) -> None:

@@ -7,6 +7,7 @@ a subclass of `RankProcesses`. `parents.py` decides what stays alive between att
 
 import asyncio
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Coroutine, Sequence
@@ -23,6 +24,7 @@ from ciuic.ipc.progress import Activity, Progress, ProgressReader
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.ranks import ray_cluster
 from ciuic_agent.ranks.activity import ActivityTracker
+from ciuic_agent.ranks.cleanup import SharedMemoryCleaner
 from ciuic_agent.ranks.exit_cause import recognize_megatron_exit
 from ciuic_agent.ranks.hidden_failures import PerRankProcesses, ProgramExits
 from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
@@ -66,6 +68,8 @@ logger = logging.getLogger(__name__)
 
 COMMAND_LOCATION = "the job's command"
 """Names the files that are read to start the ranks, if their volume blocks."""
+FILE_TIME_LAG_SECONDS = 0.01
+"""The kernel takes file times from a clock that advances only once per tick."""
 Start = Callable[[], None]
 """A function that starts processes, and may block."""
 
@@ -87,6 +91,7 @@ class RankGroup:
         self._attempt = 0
         self._survivors = survivors
         self._standby = standby
+        self._shared_memory = SharedMemoryCleaner(config, launcher.memory_dir)
         self.parents: CommandParents | None = None
         if config.command and config.prefork and config.startup_hook:
             self.parents = CommandParents(launcher, config, survivors, wake)
@@ -141,6 +146,14 @@ class RankGroup:
         self.transport = TransportDetector(_uses_rdma_device)
         self._losses = LossTracker(time.monotonic, self._read_step)
         self.log.begin_attempt()
+
+    def clean_shared_memory(self) -> None:
+        """Remove what the last attempt has left in /dev/shm. A warm start does not repeat what preceded the workers."""
+        keep_before = 0.0
+        if self._survivors.parents or self._survivors.is_warming_up:
+            starts = (record.program.started_at for record in read_workers(self._attempt_dir).values())
+            keep_before = min(starts, default=math.inf) + time.time() - time.monotonic() - FILE_TIME_LAG_SECONDS
+        self._shared_memory.clean_after_attempt(keep_before)
 
     def keep_parents(self) -> None:
         """Spare the parents of a custom command when its ranks are killed, if they allow a warm restart."""
@@ -241,7 +254,12 @@ class RankGroup:
             self.parents.prepare_cold_start(directive, specs)
         self.processes, start = self._create_processes(directive, specs, self._attempt_dir)
         self.processes.members = {rank.number: RankProcess(rank=rank.number, pid=None) for rank in specs}
-        return start
+
+        def clean_and_start() -> None:
+            self._shared_memory.clean_before_cold_start()
+            start()
+
+        return clean_and_start
 
     def _prepare_warm_start(self, parents: CommandParents, directive: Directive, specs: Sequence[RankSpec]) -> Start:
         """Take over the command that was kept or has warmed up."""

@@ -135,6 +135,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The trainer's ephemeral-storage limit, or 0 if there is none."""
     volume_limits: dict[str, int] = {}
     """The size in bytes above which the kubelet evicts the pod, for each mount point on the node's disk except DISK_PATH."""
+    private_shm_directory: str | None = None
+    """The path of /dev/shm if it is the operator's volume and no sidecar mounts it. Only then does a restart clean it."""
     cache_bytes: int = 0
     """The size limit of the cache volume. With 0, only the disk size limits it."""
     interface: str | None = None

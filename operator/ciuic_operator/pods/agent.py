@@ -41,6 +41,7 @@ from . import sizing
 AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_agent")
 COPY_TARGET = "/target"
 INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
+SHM_VOLUME, SHM_PATH = "shm", "/dev/shm"
 DISK_VOLUME = "ciuic-disk"
 """This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once the script
 runs. The agent uses only the space that the job leaves free."""
@@ -120,6 +121,7 @@ def build_agent_config(
         memory_limit_bytes=sizing.read_limit_bytes(pod_spec, "memory"),
         disk_limit_bytes=sizing.read_limit_bytes(trainer, "ephemeral-storage"),
         volume_limits=_find_volume_limits(pod_spec, trainer),
+        private_shm_directory=SHM_PATH if _has_private_shm(pod_spec, trainer) else None,
         interface=spec.network.interface,
         prefork=spec.prefork is Prefork.AUTO and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
         startup_hook=spec.startup_hook is StartupHook.ENABLED,
@@ -232,6 +234,17 @@ def _list_disk_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iter
             case {"name": name, "emptyDir": dict(source)}, {"name": mounted, "mountPath": str(path)}:
                 if name == mounted != DISK_VOLUME and not source.get("medium"):
                     yield path, sizing.parse_bytes(source.get("sizeLimit", 0))
+
+
+def _has_private_shm(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> bool:
+    """Return whether /dev/shm is still the operator's volume, and the agent can see all processes that use it."""
+    sidecars = [container for container in pod_spec["containers"] if container["name"] != names.CONTAINER]
+    sidecars += [container for container in pod_spec["initContainers"] if container.get("restartPolicy") == "Always"]
+    for sidecar in sidecars:
+        if any(mount.get("name") == SHM_VOLUME for mount in sidecar.get("volumeMounts") or ()):
+            return False
+    is_empty_dir = any(volume["name"] == SHM_VOLUME and "emptyDir" in volume for volume in pod_spec["volumes"])
+    return is_empty_dir and {"name": SHM_VOLUME, "mountPath": SHM_PATH} in trainer["volumeMounts"]
 
 
 def _can_write_shared_volume(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> bool:

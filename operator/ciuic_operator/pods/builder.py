@@ -32,7 +32,7 @@ from ciuic_operator.model.plan import PodBody
 from ciuic_operator.model.world import Job
 
 from . import sizing
-from .agent import DISK_VOLUME, Platform, build_agent_config, build_store_config, inject_agent
+from .agent import DISK_VOLUME, SHM_PATH, SHM_VOLUME, Platform, build_agent_config, build_store_config, inject_agent
 from .default_requests import add_default_requests
 from .security import add_output_volume, add_scratch_volume
 
@@ -125,7 +125,7 @@ def _build_base_pod(job: Job) -> PodBody:
         "env": _build_environment(job),
         "resources": _build_resources(job),
         "volumeMounts": [
-            {"name": "shm", "mountPath": "/dev/shm"},
+            {"name": SHM_VOLUME, "mountPath": SHM_PATH},
             {"name": "agent-server-token", "mountPath": agent_config.TOKEN_PATH.rsplit("/", 1)[0], "readOnly": True},
         ],
     }
@@ -147,7 +147,7 @@ def _build_base_pod(job: Job) -> PodBody:
             "terminationGracePeriodSeconds": sizing.termination_grace_seconds(job),
             "containers": [container],
             "volumes": [
-                {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": job.spec.memory.shm}},
+                {"name": SHM_VOLUME, "emptyDir": {"medium": "Memory", "sizeLimit": job.spec.memory.shm}},
                 {
                     "name": "agent-server-token",
                     "projected": {

@@ -2,11 +2,9 @@
 
 import json
 import os
-import re
 import signal
 import socket
 import time
-from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 from typing import Any
 
@@ -54,10 +52,6 @@ async def request_start(agent_server: FakeAgentServer, agent: AgentProcess, atte
 async def start_ranks(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int = 1) -> Report:
     await request_start(agent_server, agent, attempt)
     return await agent_server.wait_for_report(agent.incarnation, "ranks run", lambda r: r.state is AgentState.RUNNING)
-
-
-def list_shared_memory() -> set[str]:
-    return {path.name for path in Path("/dev/shm").iterdir()}
 
 
 def has_exited(report: Report) -> bool:
@@ -192,20 +186,52 @@ async def test_sigterm_reaches_the_program_but_not_its_workers_or_shell(
     assert report.ranks[0].exit_code == STOPPED_EXIT_CODE, agent.log
 
 
+@pytest.mark.parametrize("restarts_agent", [False, True])
 async def test_unused_shared_memory_is_removed_between_attempts(
+    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path, restarts_agent: bool
+) -> None:
+    shm = tmp_path / "shm"
+    shm.mkdir()
+    (shm / "from-init").touch()
+    script = f"cd {shm}; mkdir cache; touch from-init cache/data open 000000_locals; sleep 3600"
+    agent = new_agent(command=("bash", "-c", script), private_shm_directory=str(shm))
+    await start_ranks(agent_server, agent)
+    await eventually("the rank creates a segment", (shm / "000000_locals").exists)
+    with (shm / "open").open():
+        if restarts_agent:
+            agent.kill()
+            agent.start()
+            await agent_server.wait_for_report(0, "the agent is back", lambda r: r.failure)
+        await quiesce(agent_server, agent, 2)
+    assert {path.name for path in shm.rglob("*")} == {"from-init", "cache", "data", "open"}
+
+
+SHM_SCRIPT = """
+import setup, signal
+from ciuic import progress
+
+open("shm/segment", "x").close()
+progress.step(1)
+signal.pause()
+"""
+
+
+@pytest.mark.parametrize("prefork", [True])
+async def test_shared_memory_from_before_the_fork_point_stays_until_a_cold_start(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    block = "import multiprocessing.shared_memory as s, time; b = s.SharedMemory(create=True, size=99); print(b.name, flush=True)"
-    agent = new_agent(command=("python", "-c", f"{block}; time.sleep(99)"))
-    await start_ranks(agent_server, agent)
-    (name,) = await eventually("the rank creates a segment", lambda: re.findall(r"psm_\w+", agent.log))
-    other = SharedMemory(create=True, size=99)
-    assert {name, other.name} <= list_shared_memory()
-    await quiesce(agent_server, agent, 2)
-    left = list_shared_memory()
-    other.close()
-    other.unlink()
-    assert name not in left and other.name in left, "only unused segments are removed"
+    shm = tmp_path / "pod-0" / "shm"
+    shm.mkdir(parents=True)
+    agent = new_agent(command=("python", "train.py"), private_shm_directory=str(shm))
+    (agent.directory / "setup.py").write_text("import time; open('shm/table', 'x').close(); time.sleep(0.1)")
+    (agent.directory / "train.py").write_text(SHM_SCRIPT)
+    for attempt, is_warm in ((1, False), (2, True), (3, False)):
+        ready = await quiesce(agent_server, agent, attempt)
+        await agent_server.send_directive(0, start_directive(attempt, ready.rendezvous, is_warm=is_warm))
+        report = await agent_server.wait_for_report(
+            0, "a step", lambda r: r.failure or any(rank.step for rank in r.ranks)
+        )
+        assert report.failure is None and (shm / "table").exists()
 
 
 async def test_crash_is_reported_with_its_error(

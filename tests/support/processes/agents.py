@@ -10,8 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from ciuic.ipc import fork_points
 from ciuic.system.procfs import list_ancestors, list_descendants
+from ciuic_agent.ranks.cleanup import remove_unused_files
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
@@ -25,6 +28,9 @@ from tests.support.waiting import eventually
 
 RANK_SCRIPT = WORKLOADS / "rank.py"
 JOB_UID = "11111111-2222-3333-4444-555555555555"
+HOST_SHM = Path("/dev/shm")
+LIBRARY_SEGMENTS = ("psm_*", "torch_*", "nccl-*", "deepspeed_allreduce_buffer*")
+"""Killed ranks leave these files on the host."""
 NO_HEARTBEAT_PROGRAM = (
     "import os\nfrom ciuic_agent import bootstrap, operator_client, runtime\n"
     "operator_client.REPORT_INTERVAL_SECONDS = operator_client.MAX_REPORT_INTERVAL_SECONDS = 3600.0\n"
@@ -82,6 +88,8 @@ class AgentProcess:
 
     def start(self) -> None:
         self.directory.mkdir(parents=True, exist_ok=True)
+        if self.config.private_shm_directory == str(HOST_SHM):  # Without a pod, it is not private.
+            self.config = structs.replace(self.config, private_shm_directory=None)
         # Use a short path, because Unix socket paths are limited to 107 characters.
         self._scratch = tempfile.TemporaryDirectory(prefix="agent-")
         token = self.directory / "token"
@@ -141,6 +149,7 @@ class AgentProcess:
         self.process.kill()
         self.process.wait()
         self.process = None
+        remove_unused_files([path for pattern in LIBRARY_SEGMENTS for path in HOST_SHM.glob(pattern)])
         if self._scratch is not None:
             self._scratch.cleanup()
 

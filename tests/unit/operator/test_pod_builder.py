@@ -468,3 +468,29 @@ def test_checkpoint_directory_is_writable_on_a_read_only_root(
     pod = build_rank_pod(replace(script, is_trainer_repository=is_read_only), 0, 0, PLATFORM)["spec"]
     assert ({"name": "ciuic-output", "mountPath": directory} in pod["containers"][0]["volumeMounts"]) is is_mounted
     assert ({"name": "ciuic-output", "emptyDir": {}} in pod["volumes"]) is is_mounted
+
+
+SHM_USER = {"name": "loader", "image": "loader", "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}]}
+
+
+@pytest.mark.parametrize(
+    ("template", "is_private"),
+    [
+        ({}, True),
+        ({"initContainers": [SHM_USER]}, True),
+        ({"initContainers": [SHM_USER | {"restartPolicy": "Always"}]}, False),
+        ({"containers": [{"name": "trainer"}, SHM_USER]}, False),
+        ({"volumes": [{"name": "shm", "hostPath": {"path": "/dev/shm"}}]}, False),
+        (
+            {
+                "volumes": [{"name": "host", "hostPath": {"path": "/dev/shm"}}],
+                "containers": [{"name": "trainer", "volumeMounts": [{"name": "host", "mountPath": "/dev/shm"}]}],
+            },
+            False,
+        ),
+    ],
+)
+def test_only_private_shared_memory_is_cleaned(template: dict[str, Any], is_private: bool) -> None:
+    spec = build_rank_pod(job(podTemplate={"spec": template}), 0, 0, PLATFORM)["spec"]
+    config = agent_config.decode(spec["containers"][0]["env"][-1]["value"])
+    assert config.private_shm_directory == ("/dev/shm" if is_private else None)
