@@ -9,12 +9,12 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 from ciuic.ipc import fork_points, launchers, processes, rank_env
-from ciuic.ipc.attempt_directory import Fact
+from ciuic.ipc.attempt_directory import Fact, RankVariables, read_instruction
 from ciuic.ipc.exits import record_child_exit
 from ciuic.ipc.launchers import Topology
 
@@ -27,12 +27,24 @@ ACCELERATE_MODES = ("multi_gpu", "use_deepspeed", "use_fsdp", "use_megatron_lm",
 """Without one of these options, `accelerate launch` starts a single process, whatever --num_processes says."""
 HOLD_SECONDS = 3600.0
 """A worker that was started incorrectly waits this long for the operator to restart or fail the job."""
+RANK_FILES_TIMEOUT_SECONDS = 30.0
 
 
 def read_topology() -> Topology | None:
     if launchers.TOPOLOGY not in os.environ:
         return None
     return Topology(*json.loads(os.environ[launchers.TOPOLOGY]))
+
+
+def read_rank_environs(directory: Path) -> tuple[dict[str, str], ...]:
+    return (read_instruction(directory, RankVariables) or RankVariables()).environs
+
+
+def count_job_ranks(directory: Path, topology: Topology) -> int:
+    """Return the job's world size. In a single pod, it follows the number of workers that the command has started."""
+    if topology.nodes == 1:
+        return len(read_rank_environs(directory)) or topology.world_size
+    return topology.world_size
 
 
 def is_per_node() -> bool:
@@ -86,12 +98,35 @@ def _may_be_smoke_test(directory: Path) -> bool:
 
 
 def check_world_size(directory: Path, topology: Topology, world_size: int) -> None:
-    """Record the world size of a worker. This does not return if the first workers of the attempt have the wrong one."""
+    """Record the world size of a worker. This does not return if the operator must restart or fail the job because of it."""
     _record_world_size(directory, topology, world_size)
     if world_size == topology.world_size:
         return
-    if Fact.WORLD_SIZE.read_number(directory) not in (0, topology.world_size):
+    first_size = Fact.WORLD_SIZE.read_number(directory)
+    if first_size in (0, topology.world_size):
+        return
+    if topology.nodes > 1 or _needs_other_mode(directory, first_size):
         hold_worker(f"its world size is {world_size}, but nodes x ranksPerNode is {topology.world_size}")
+    if is_per_node():
+        _wait_for_rank_files(directory, first_size)
+
+
+def _needs_other_mode(directory: Path, world_size: int) -> bool:
+    """Return whether the operator will start the command of a single pod again, in the other launch mode."""
+    if Fact.KEEPS_MODE.read(directory):
+        return False
+    has_launcher = bool(Fact.LAUNCHER.read(directory))
+    if is_per_node():
+        return world_size == 1 and not has_launcher
+    return has_launcher
+
+
+@cache
+def _wait_for_rank_files(directory: Path, count: int) -> None:
+    """Wait once for the agent to give the pod this many ranks. After the timeout, the worker runs without its own rank."""
+    deadline = time.monotonic() + RANK_FILES_TIMEOUT_SECONDS
+    while len(read_rank_environs(directory)) != count and time.monotonic() < deadline:
+        time.sleep(processes.REPLY_POLL_SECONDS)
 
 
 def hold_worker(cause: str) -> None:
@@ -122,7 +157,10 @@ def install(directory: Path) -> None:
         wrap(sys, "excepthook", print_torchrun_exception)
         configure_torchrun(topology, config)
         # With the wrong number of nodes, the rendezvous may never complete, so no worker could report this.
-        _record_world_size(directory, topology, config.max_nodes * config.nproc_per_node)
+        if config.min_nodes > topology.nodes:
+            Fact.NEEDS_PODS.record(directory)
+        nodes = config.min_nodes if topology.nodes == 1 else config.max_nodes
+        _record_world_size(directory, topology, nodes * config.nproc_per_node)
         if is_warming_up():
             _make_standalone(config)
 

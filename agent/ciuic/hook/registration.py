@@ -21,14 +21,22 @@ from pathlib import Path
 
 from ciuic import progress
 from ciuic.ipc import fault_injection, flight_recorder, launchers, processes
-from ciuic.ipc.attempt_directory import Fact, RankVariables, read_instruction
+from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import ProcessRecord, Program, Role, Stage, Worker
 from ciuic.ipc.rank_env import PROGRESS_FILE
 from ciuic.system import procfs, ptrace
 
 from . import exits, shell_scripts
 from .activity import ActivitySampler
-from .launcher_support import check_world_size, hold_worker, is_per_node, read_topology, redirect_output
+from .launcher_support import (
+    check_world_size,
+    count_job_ranks,
+    hold_worker,
+    is_per_node,
+    read_rank_environs,
+    read_topology,
+    redirect_output,
+)
 from .patching import after_fork, guarded, log
 
 SAMPLE_SECONDS = 1.0
@@ -129,9 +137,9 @@ class Registration:
             return
         if parent is not None and is_per_node():
             self._name_launcher("a Python program")
-        self.advance(Stage.STARTED)
         if is_per_node() and Fact.LAUNCHER.read(self._directory):
             self._check_world_size(self._position[1])
+        self.advance(Stage.STARTED)
 
     def register_launcher(self, name: str) -> None:
         """Record that this process is a launcher, so neither it nor the front ends above it are workers."""
@@ -185,11 +193,11 @@ class Registration:
         """Take the local rank, or renew the claim, whenever there is new evidence that this process is a worker."""
         if self.has_training_ancestor():
             return
-        environs = self._read_rank_environs()
         rank, world_size = self._group or _read_position() or (0, 1)
         is_proven = self._stage == Stage.TRAINING or (self._stage == Stage.JOINED and self._is_job_size(world_size))
         if is_proven and (is_per_node() or self._stage == Stage.TRAINING):
             self._check_worker_size(world_size)
+        environs = read_rank_environs(self._directory)
         local_rank = _read_number("LOCAL_RANK", rank % max(1, len(environs)))
         if self._worker is not None:
             local_rank = self._worker.local_rank  # Some scripts reset LOCAL_RANK after selecting a device.
@@ -202,7 +210,7 @@ class Registration:
                 self._worker = None
                 return
             processes.publish(self._directory, worker=worker, is_tolerated=bool(shell_scripts.is_failure_tolerated()))
-            is_new = self._worker is None
+            is_new = self._worker is None or self._sampler is None
             self._worker = worker
 
         if is_new and local_rank < len(environs):
@@ -227,18 +235,15 @@ class Registration:
             # A pool may terminate its processes, so only their parent knows whether the work has failed.
             processes.publish(self._directory, trains_for=parent.pid)
 
-    def _read_rank_environs(self) -> tuple[dict[str, str], ...]:
-        return (read_instruction(self._directory, RankVariables) or RankVariables()).environs
-
     def _find_local_rank(self) -> int:
         """Return the local rank whose files this process uses. Unlike these, LOCAL_RANK is often changed by scripts."""
-        files = [environ[PROGRESS_FILE] for environ in self._read_rank_environs()]
+        files = [environ[PROGRESS_FILE] for environ in read_rank_environs(self._directory)]
         if os.environ.get(PROGRESS_FILE) in files:
             return files.index(os.environ[PROGRESS_FILE])
         return _read_number("LOCAL_RANK", 0)
 
     def _is_job_size(self, world_size: int) -> bool:
-        return self._topology is None or world_size == self._topology.world_size
+        return self._topology is None or world_size == count_job_ranks(self._directory, self._topology)
 
     def _check_world_size(self, world_size: int) -> None:
         if self._topology is not None and world_size:

@@ -59,10 +59,14 @@ class ProcessObserver:
             self._cluster.refresh()
             self.progress = [self._cluster.read()]
             return
-        for path in sorted(self._directory.glob("progress-[0-9]*")):
+        paths = sorted(self._directory.glob("progress-[0-9]*"))
+        self._ranks_per_node = (
+            len(paths) or self._ranks_per_node
+        )  # A single pod has as many ranks as it starts workers.
+        for path in paths:
             if path not in self._readers:
                 self._readers[path] = ProgressReader(path)
-        self.progress = [reader.read() for reader in self._readers.values()]
+        self.progress = [self._readers[path].read() for path in paths]
 
     # --- Processes that wait for the agent ---
 

@@ -30,7 +30,7 @@ from ciuic_agent.ranks.hidden_failures import PerRankProcesses, ProgramExits
 from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.loss_lines import LossTracker
-from ciuic_agent.ranks.parents import CommandParents, ForkedRanks, Standby
+from ciuic_agent.ranks.parents import OTHER_SIZE_OBSTACLE, CommandParents, ForkedRanks, Standby
 from ciuic_agent.ranks.per_node import LauncherProcesses, WorkerDiscovery
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, start_rank
 from ciuic_agent.ranks.ray_cluster import RayCluster
@@ -49,6 +49,7 @@ from ciuic_agent.ranks.reporting import (
 )
 from ciuic_agent.rdma.transport import TransportDetector, has_open_device
 from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.limits import MAX_RANKS
 from ciuic_api.wire.messages import (
     AgentFailure,
     Directive,
@@ -98,6 +99,8 @@ class RankGroup:
         self._kept: RankProcesses | None = None
         """The command of an earlier attempt, if its parents have been kept, or that of a warm-up."""
         self._discovery: WorkerDiscovery | None = None
+        self._resizable: tuple[Directive, Sequence[RankSpec]] | None = None
+        """The start of a single pod, until the number of its workers is known."""
         self.launch: Launch | None = None
         self.ray: RayCluster | None = None
         """This is also `processes` while Ray does the pod's work."""
@@ -234,6 +237,7 @@ class RankGroup:
 
     def _begin_observing(self, directive: Directive, specs: Sequence[RankSpec]) -> None:
         self._attempt = directive.attempt
+        self._resizable = (directive, specs) if self._launcher.nodes == 1 else None
         if not self._has_managed_loop:
             self._activity = {rank.number: ActivityTracker() for rank in specs}
         self._memory_at_start = cgroup_memory.read_memory_stats()
@@ -377,7 +381,27 @@ class RankGroup:
         exited = self.processes.reap(now)
         if self._discovery is not None and self.ray is None:
             self.launch = self._discovery.describe_launch(now, has_succeeded=self._has_succeeded())
+            if self.launch is not None and self.launch.world_size and not self.launch.needs_pods:
+                self._follow_world_size(self.launch.world_size)
         return exited
+
+    def _follow_world_size(self, count: int) -> None:
+        """Give a single pod one rank for each worker that its command has started. The workers wait for that."""
+        if self._resizable is None or not isinstance(self.processes, LauncherProcesses):
+            return
+        (directive, specs), self._resizable = self._resizable, None
+        if count == len(specs) or not 0 < count <= MAX_RANKS or not self.processes.count_alive():
+            return
+        if self.parents is not None:
+            self.parents.release(OTHER_SIZE_OBSTACLE)
+        try:
+            specs = self._launcher.resize_ranks(directive, specs, count)
+            self.processes.resize(count, self._match_line)
+            self._activity = {rank.number: ActivityTracker() for rank in specs}
+            self._readers = self._own_readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
+            self._launcher.publish_ranks(self._attempt, specs)
+        except (OSError, RuntimeError) as error:
+            logger.warning("not all of the command's %s workers can be observed: %s", count, error)
 
     def _detect_ray(self) -> None:
         """Let Ray take the ranks over once it has a node in this pod, and take them back if real ranks start."""

@@ -43,7 +43,7 @@ class ProgramExits:
 
     def __init__(self, attempt_dir: Path, ranks_per_node: int) -> None:
         self._directory = attempt_dir
-        self._ranks_per_node = ranks_per_node
+        self.ranks_per_node = ranks_per_node
         self._has_worker = False
         self._failures: dict[int, ProgramExit] = {}
         """The first failed worker or launcher of each local rank."""
@@ -114,7 +114,7 @@ class ProgramExits:
         if is_stopped_service or is_tolerated:
             exit_code = 0
         ended = ProgramExit(record.pid, program, record.traceback, exit_code, now)
-        local_rank = program.local_rank % self._ranks_per_node
+        local_rank = program.local_rank % self.ranks_per_node
         self._has_worker = self._has_worker or program.role is Role.WORKER
         if program.started_at >= self._latest.get(local_rank, ended).program.started_at:
             self._latest[local_rank] = ended

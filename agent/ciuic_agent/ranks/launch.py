@@ -269,8 +269,20 @@ class Launcher:
         directory = self.get_attempt_dir(directive.attempt)
         directory.mkdir(parents=True, exist_ok=True)
         shared = self._build_attempt_environ(directive, variables or {})
+        specs = self._create_ranks(directive, shared, self._list_ranks(directive.slot))
+        self.publish_ranks(directive.attempt, specs)
+        return specs
+
+    def resize_ranks(self, directive: Directive, specs: Sequence[RankSpec], count: int) -> list[RankSpec]:
+        """Return `count` ranks for the running command of a single pod, and create or remove their files."""
+        for spec in specs[count:]:
+            spec.progress_file.unlink(missing_ok=True)
+        return [*specs[:count], *self._create_ranks(directive, dict(specs[0].environ), range(len(specs), count))]
+
+    def _create_ranks(self, directive: Directive, shared: dict[str, str], numbers: range) -> list[RankSpec]:
+        directory = self.get_attempt_dir(directive.attempt)
         specs = []
-        for rank in self._describe_ranks(directive):
+        for rank in self._describe_ranks(directive, numbers):
             progress.create(rank.progress_file)
             if self._config.training is not None:
                 progress.ProgressWriter(rank.progress_file, directive.attempt)  # A hang during imports is then a stall.
@@ -279,10 +291,14 @@ class Launcher:
             if self._config.chaos:
                 environ[fault_injection.ENV] = str(fault_injection.get_pid_file(directory, rank.rank))
             specs.append(RankSpec(rank.rank, self._build_command(environ), environ, rank.progress_file))
+        return specs
+
+    def publish_ranks(self, attempt: int, specs: Sequence[RankSpec]) -> None:
+        """Write the ranks' variables for the startup hook and for interactive shells."""
+        directory = self.get_attempt_dir(attempt)
         if self._uses_startup_hook:
             write_instruction(directory, RankVariables(tuple(_select_own_variables(spec.environ) for spec in specs)))
         shell.record_environs(directory, self._environ, {spec.number: spec.environ for spec in specs})
-        return specs
 
     def _build_attempt_environ(self, directive: Directive, variables: Mapping[str, str]) -> dict[str, str]:
         """Return the environment that all ranks of an attempt share."""
@@ -304,7 +320,7 @@ class Launcher:
             environ = prepare_launcher_variables(topology, self.address, directory) | environ
         return environ
 
-    def _describe_ranks(self, directive: Directive) -> list[RankEnv]:
+    def _describe_ranks(self, directive: Directive, numbers: range) -> list[RankEnv]:
         """Return the settings of each local rank, and write the configuration of the built-in trainer."""
         config, directory = self._config, self.get_attempt_dir(directive.attempt)
         address, _, port = directive.rendezvous.rpartition(":")
@@ -319,7 +335,7 @@ class Launcher:
                 rank=number,
                 world_size=self.world_size,
                 elastic_world_sizes=self._get_elastic_world_sizes(),
-                local_rank=local_rank,
+                local_rank=number - directive.slot * config.ranks_per_node,
                 local_world_size=config.ranks_per_node,
                 node_rank=directive.slot,
                 master_addr=address,
@@ -348,7 +364,7 @@ class Launcher:
                 cache_bytes=config.cache_bytes,
                 log_dir=self.log_dir / f"attempt-{directive.attempt}",
             )
-            for local_rank, number in enumerate(self._list_ranks(directive.slot))
+            for number in numbers
         ]
 
     def _get_elastic_world_sizes(self) -> tuple[int, int] | None:

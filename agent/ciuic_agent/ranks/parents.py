@@ -63,6 +63,7 @@ logger = logging.getLogger(__name__)
 IMPORT_TIMEOUT_SECONDS = 300.0
 """Parents that start in advance are killed if their imports take longer. The watchdog detects a hang in a cold start."""
 RESPONSE_TIMEOUT_SECONDS = 10.0
+OTHER_SIZE_OBSTACLE = "The command starts another number of workers than ranksPerNode."
 RELEASE_TIMEOUT_SECONDS = 60.0
 SINGLE_THREAD_ENV = dict.fromkeys(
     ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1"
@@ -209,10 +210,10 @@ class CommandParents:
                 "The pod is new, and only a direct command, such as `torchrun train.py`, can start in advance."
             )
 
-    def _read_workers(self) -> list[ProcessRecord]:
+    def _read_workers(self, count: int) -> list[ProcessRecord]:
         """Return the record of each local rank's worker, which is empty if there is none."""
         workers = processes.read_workers(self._attempt_dir)
-        return [workers.get(local_rank, ProcessRecord()) for local_rank in range(self._config.ranks_per_node)]
+        return [workers.get(local_rank, ProcessRecord()) for local_rank in range(count)]
 
     def _prepare_command(self, directive: Directive, attempt: int, specs: Sequence[RankSpec]) -> None:
         """Tell the workers of a new command to look for their fork points. Raises OSError if that cannot be written."""
@@ -235,7 +236,7 @@ class CommandParents:
             return ForkPoint(obstacle=self.obstacle)
         if not has_stepped:
             return None
-        return ForkPoint(obstacle=self._find_obstacle(self._read_workers(), ranks, has_stepped))
+        return ForkPoint(obstacle=self._find_obstacle(self._read_workers(len(ranks)), ranks, has_stepped))
 
     # --- A warm-up ---
 
@@ -270,6 +271,8 @@ class CommandParents:
         obstacles = [fork_point.obstacle for fork_point in reached if fork_point.obstacle]
         if obstacles:
             self.release(f"The command could not start in advance, because {redact(obstacles[0])}.")
+        elif Fact.WORLD_SIZE.read_number(self._attempt_dir) not in (0, self._launcher.world_size):
+            self.release(OTHER_SIZE_OBSTACLE)
         elif not all(map(procfs.is_running, self._kept_pids)):
             self.release("The command has ended when it was started in advance.")
         elif now > self._warm_up_deadline:
@@ -292,7 +295,7 @@ class CommandParents:
     def detect_failures(self, ranks: Sequence[RankProcess], now: float) -> None:
         """Record the exits that parents hide from the command, which would otherwise end."""
         is_kept = bool(Fact.KEEPS_PARENTS.read(self._attempt_dir))
-        for rank, record in zip(ranks, self._read_workers(), strict=False):
+        for rank, record in zip(ranks, self._read_workers(len(ranks)), strict=False):
             if record.fork_point is None or record.worker.stage is not Stage.TRAINING:
                 continue
             if rank.has_parent or not procfs.is_running(record.fork_point.parent_pid):
@@ -309,7 +312,7 @@ class CommandParents:
 
     def terminate_workers(self, ranks: Sequence[RankProcess]) -> None:
         """Send SIGTERM once to each worker of the kept parents, and not to the command."""
-        for rank, record in zip(ranks, self._read_workers(), strict=False):
+        for rank, record in zip(ranks, self._read_workers(len(ranks)), strict=False):
             if rank.reaped_code is None and not rank.terminated and record.pid:
                 rank.terminated = True
                 send_signal(record.pid, signal.SIGTERM)
@@ -320,7 +323,7 @@ class CommandParents:
         """Let the parents survive the end of the attempt if a warm restart is possible. Call this before each signal."""
         if not self._is_decided:
             self._is_decided = True
-            workers = self._read_workers()
+            workers = self._read_workers(len(ranks))
             self.obstacle = self._find_obstacle(workers, ranks, has_stepped)
             if self.obstacle is None:
                 self._survivors.parents = tuple(record.fork_point.parent_pid for record in workers if record.fork_point)

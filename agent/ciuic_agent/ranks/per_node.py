@@ -103,6 +103,7 @@ class WorkerDiscovery:
             world_size=self._world_size,
             other_world_size=other_world_size,
             needs_rank=bool(Fact.NEEDS_RANK.read(self.attempt_dir)),
+            needs_pods=bool(Fact.NEEDS_PODS.read(self.attempt_dir)),
         )
         return launch if launch != Launch() else None
 
@@ -184,17 +185,28 @@ class LauncherProcesses(RankProcesses):
         """Start the command that is expected to start one worker for each of `ranks`. This can block."""
         members = {number: RankProcess(rank=number, pid=None) for number in ranks}
         for local_rank, rank in enumerate(members.values()):
-            path = launchers.get_output_pipe(self._discovery.attempt_dir, local_rank)
-            os.mkfifo(path)
-            reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-            self._pipe_writers.append(os.open(path, os.O_WRONLY))
-            start_forwarding(rank, reader, on_line, self._wake)
+            self._open_output(local_rank, rank, on_line)
         pipe = os.pipe()
         environ = {**spec.environ, launchers.OUTPUT_INODE: str(os.fstat(pipe[0]).st_ino)}
         self._launcher = start_rank(spec.number, spec.command, environ, on_line, self._wake, pipe=pipe)
         for rank in members.values():
             rank.launcher = self._launcher
         self.members = members
+
+    def _open_output(self, local_rank: int, rank: RankProcess, on_line: LineCallback) -> None:
+        path = launchers.get_output_pipe(self._discovery.attempt_dir, local_rank)
+        os.mkfifo(path)
+        reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        self._pipe_writers.append(os.open(path, os.O_WRONLY))
+        start_forwarding(rank, reader, on_line, self._wake)
+
+    def resize(self, count: int, on_line: LineCallback) -> None:
+        """Supervise `count` workers from now on. The pod must be the job's only one."""
+        members = {number: rank for number, rank in self.members.items() if number < count}
+        for number in range(len(members), count):
+            members[number] = RankProcess(rank=number, pid=None, launcher=self._launcher)
+            self._open_output(number, members[number], on_line)
+        self.members, self.exits.ranks_per_node = members, count
 
     def observe_attempt(self, discovery: WorkerDiscovery, exits: ProgramExits) -> None:
         """Supervise the same launcher in a new attempt."""

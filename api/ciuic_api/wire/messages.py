@@ -650,6 +650,8 @@ class Launch(Message, frozen=True, kw_only=True):
     """The world size with which another stage of the command trains, if that is not the size of the job."""
     needs_rank: bool = False
     """Whether a program has crashed for lack of the variables that only workers get."""
+    needs_pods: bool = False
+    """Whether the launcher waits for more nodes than the job has."""
 
 
 class ForkPoint(Message, frozen=True, kw_only=True):
@@ -877,7 +879,7 @@ class Directive(Message, frozen=True, kw_only=True):
     may_fork: bool = True
     """Whether the workers of a custom command may leave parents at their fork points."""
     keeps_mode: bool = False
-    """Whether the user has chosen the launch mode, so that a program without a launcher cannot change it."""
+    """Whether the launch mode is final, so that a program without a launcher cannot change it."""
     starts_ray: bool = False
     """Whether the pod starts a Ray node, and runs the command only if it has slot 0."""
     has_driver_succeeded: bool = False

@@ -145,7 +145,7 @@ def find_stalled_command(world: World) -> tuple[int, float] | None:
         for slot, report in world.reports.items()
         if report.command_idle_seconds is not None
     }
-    if not idle_seconds or sum(rank.exit_code == 0 for rank in world.ranks) < world.job.world_size:
+    if not idle_seconds or sum(rank.exit_code == 0 for rank in world.ranks) < world.rank_count:
         return None
     timeout = find_silence_timeout(world.ranks[0], world.job.watchdog_config.timeouts) or MIN_SCRIPT_TIMEOUT_SECONDS
     if min(idle_seconds.values()) < timeout:

@@ -124,6 +124,10 @@ class Job:
         """Return the current number of ranks."""
         return self.nodes * self.spec.ranks_per_node
 
+    def find_slot(self, rank: int) -> int:
+        """Return the slot of a rank's pod. A single pod may have more ranks than the spec says."""
+        return 0 if self.nodes == 1 else rank // self.spec.ranks_per_node
+
     @property
     def excluded_nodes(self) -> tuple[str, ...]:
         """Return the nodes that new pods must not use: those excluded by the user, then those excluded after failures."""
@@ -619,6 +623,17 @@ class World:
     def has_halted_rank(self) -> bool:
         """Return whether any rank is stopped by a signal, has exited successfully or has lost its main thread."""
         return any(rank.stopped or rank.exit_code == 0 or rank.main_thread_ended for rank in self.ranks)
+
+    @property
+    def ranks_per_pod(self) -> int:
+        """Return the number of ranks in each pod. The custom command of a single pod decides that itself."""
+        if self.job.nodes == 1 and not self.job.capabilities.has_managed_loop and self.ranks:
+            return len(self.ranks)
+        return self.job.spec.ranks_per_node
+
+    @property
+    def rank_count(self) -> int:
+        return self.job.nodes * self.ranks_per_pod
 
     @property
     def has_script_stepped(self) -> bool:

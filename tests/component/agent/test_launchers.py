@@ -43,16 +43,17 @@ class Pod:
     server: FakeAgentServer
     agent: AgentProcess
     attempt: int = 0
+    slot: int = 1
 
     async def start(self, script: str, per_node: bool = True, **fields: Any) -> None:
         self.attempt += 1
-        await quiesce(self.server, self.agent, self.attempt, slot=1)
+        await quiesce(self.server, self.agent, self.attempt, slot=self.slot)
         assert not self.agent.children(), "the workers of the last attempt are gone"
         (self.agent.directory / "run.sh").write_text(script)
         await self.direct(per_node=per_node, **fields)
 
     async def direct(self, **fields: Any) -> None:
-        await self.server.send_directive(0, start_directive(self.attempt, "127.0.0.1:1", slot=1, **fields))
+        await self.server.send_directive(0, start_directive(self.attempt, "127.0.0.1:1", slot=self.slot, **fields))
 
     async def wait_for(self, condition: Callable[[Report], object]) -> Report:
         return await self.server.wait_for_report(0, f"the expected report of attempt {self.attempt}", condition)
@@ -93,6 +94,25 @@ async def test_worker_failures_are_reported_while_the_launcher_still_waits(pod: 
     pod.run_in_worker(3, "raise ValueError('column text is missing')")
     failure = (await pod.wait_for(lambda r: r.failure)).failure
     assert failure is not None and (failure.rank, failure.cause) == (3, "ValueError: column text is missing")
+
+
+@pytest.mark.parametrize("prefork", [True])
+@pytest.mark.parametrize("count", [1, 3])
+async def test_single_pod_has_a_rank_for_each_worker(
+    agent_server: FakeAgentServer, new_agent: NewAgent, count: int
+) -> None:
+    pod = Pod(agent_server, new_agent(command=("bash", "run.sh"), nodes=1, ranks_per_node=2), slot=0)
+    (pod.agent.directory / "torchrun").write_text((WORKLOADS / "launcher.py").read_text())
+    (pod.agent.directory / "worker.py").write_text(WORKER)
+    await pod.start(f"PET_NPROC_PER_NODE={count} {TORCHRUN} worker.py")
+    report = await pod.wait_for(lambda r: [rank.step for rank in r.ranks] == [10, 11, 12][:count])
+    assert report.launch == Launch(launcher="torchrun", world_size=count)
+    os.kill(await pod.find_pid(count - 1), signal.SIGKILL)
+    failure = (await pod.wait_for(lambda r: r.failure)).failure
+    assert failure is not None and (failure.rank, failure.exit_code) == (count - 1, -signal.SIGKILL)
+
+    await pod.start(f"PET_NPROC_PER_NODE={count} {TORCHRUN} -c '{STEP}'")
+    assert list_exit_codes(await pod.wait_for(has_exited)) == [0] * count
 
 
 def run_python(code: str) -> str:

@@ -43,7 +43,7 @@ from ciuic.protocol.records import CheckpointId, Finding
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..launcher_support import read_topology
+from ..launcher_support import count_job_ranks, read_topology
 from ..patching import after_fork, find_distributed, guarded, log
 from ..training_stages import CauseAndRemedy
 from .meetings import Meetings, Tally
@@ -562,7 +562,7 @@ def _open_meetings(saver: Saver, prefix: str) -> Meetings | None:
         return Meetings(None, 1, prefix)
     topology, distributed = read_topology(), find_distributed()
     world_size = distributed.get_world_size() if distributed else 1
-    if topology is not None and world_size != topology.world_size:
+    if topology is not None and world_size != count_job_ranks(Path(os.environ[ATTEMPT_DIR]), topology):
         return None
     store = distributed.distributed_c10d._get_default_store() if world_size > 1 else None
     return Meetings(store, world_size, prefix)

@@ -19,7 +19,7 @@ def build_rank_table(world: World) -> RankTable:
         if agent is None:
             pods.append(PodRow(slot, pod.name, pod.node))
             continue
-        rows = _build_rank_rows(world.job.status, agent.report, world.job.spec.ranks_per_node)
+        rows = _build_rank_rows(world.job.status, agent.report, world.ranks_per_pod)
         pods.append(PodRow(slot, pod.name, pod.node, int(agent.heartbeat_age_seconds), rows))
     return RankTable(time=round(world.now.timestamp(), 2), attempt=world.job.status.attempt, pods=tuple(pods))
 

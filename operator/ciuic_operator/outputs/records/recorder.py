@@ -176,7 +176,7 @@ class Recorder:
             if seen[-1] in buffer.seen_incidents:
                 continue
             if bundles:
-                evidence = incidents.build_evidence(bundles, incident.rank, world.job.spec.ranks_per_node)
+                evidence = incidents.build_evidence(bundles, incident.rank, world.ranks_per_pod)
                 incident = msgspec.structs.replace(incident, evidence=evidence)
             pending = incidents.extend_failures(Failures(tuple(buffer.incidents.values())), [incident])
             buffer.incidents = {each.attempt: each for each in pending.incidents}

@@ -174,7 +174,7 @@ def _describe_success(world: World) -> str:
         return "The Ray driver exited successfully."
     has_workers = any(report.launch is not None for report in world.reports.values())
     if world.job.status.launch_mode is not LaunchMode.PER_NODE or has_workers or world.job.spec.ranks_per_node == 1:
-        return f"{format_all_ranks(world.job.world_size)} exited successfully."
+        return f"{format_all_ranks(world.rank_count)} exited successfully."
     return (
         "The command ran once per pod and exited successfully. No launcher or worker was observed."
         " To run it once per rank, set launchMode to PerRank."

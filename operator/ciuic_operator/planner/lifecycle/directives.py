@@ -254,11 +254,12 @@ def _add_launch_settings(world: World, directive: Directive) -> Directive:
         directive = replace(directive, rendezvous=leader.rendezvous)
     if spec.elastic is not None:
         directive = replace(directive, nodes=world.job.nodes)
+    has_switched = status.launch_mode not in (None, spec.initial_launch_mode)
     starts_ray = spec.launch_mode is LaunchMode.RAY
     return replace(
         directive,
         per_node=status.launch_mode is LaunchMode.PER_NODE or starts_ray,
-        keeps_mode=spec.launch_mode is not LaunchMode.AUTO,
+        keeps_mode=spec.launch_mode is not LaunchMode.AUTO or (has_switched and spec.nodes == 1),
         starts_ray=starts_ray,
         is_warm=is_warm(status),
         keeps_warm=should_keep_warm(world),

@@ -87,7 +87,7 @@ def _describe_training_ranks(world: World) -> str:
         return "The Ray driver has succeeded. Stopping Ray"
     if world.uses_ray:
         return f"Ray is running in {format_count(world.job.nodes, 'pod')}"
-    ranks, unreachable = world.job.world_size, len(find_disconnected_pods(world))
+    ranks, unreachable = world.rank_count, len(find_disconnected_pods(world))
     exited = []
     if not world.job.capabilities.has_managed_loop:
         exited = [rank.rank for rank in world.ranks if rank.exit_code == 0]
@@ -97,7 +97,7 @@ def _describe_training_ranks(world: World) -> str:
         return f"Rank {exited[0]} has exited with code 0. Waiting for {ranks - len(exited)} of {ranks} ranks to finish"
     if not unreachable:
         return "Rank 0 is training" if ranks == 1 else f"All {ranks} ranks are training"
-    return f"{ranks - unreachable * world.job.spec.ranks_per_node} of {ranks} ranks are known to be training"
+    return f"{ranks - unreachable * world.ranks_per_pod} of {ranks} ranks are known to be training"
 
 
 def _describe_restore_wait(world: World) -> str | None:

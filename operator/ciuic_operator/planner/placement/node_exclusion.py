@@ -270,7 +270,7 @@ def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
     is_persistent = straggler.sustained and seconds_since(straggler.since, world.now) >= policy.after_seconds
     if pending or not is_persistent or len(replaced) >= policy.max_per_day:
         return status
-    pod = world.current_pods.get(straggler.rank // world.job.spec.ranks_per_node)
+    pod = world.current_pods.get(world.job.find_slot(straggler.rank))
     if pod is None or pod.node is None or any(entry.node == pod.node for entry in status.excluded_nodes):
         return status
     message = f"rank {straggler.rank} took {straggler.percent / 100:.1f} times as long as the other ranks"
@@ -306,4 +306,4 @@ def _is_fully_measured(world: World) -> bool:
     """Return whether the job is training and every rank has reported a current compute time."""
     if world.stale_agents or world.job.status.diagnostics_request_time is not None:
         return False
-    return sum(rank.compute_seconds > 0 and rank.exit_code is None for rank in world.ranks) == world.job.world_size
+    return sum(rank.compute_seconds > 0 and rank.exit_code is None for rank in world.ranks) == world.rank_count

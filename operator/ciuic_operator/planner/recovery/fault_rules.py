@@ -4,7 +4,7 @@
   running behind a partition, its new checkpoints are not on the lineage, and the agent server rejects it.
 - The kubelet reports an eviction for exceeding a storage limit only after the job has restarted for a deleted pod. Deletions
   do not count toward the restart limit, so without a correction the job would be evicted and restarted forever.
-- A custom command must start one group of workers of the right size.
+- A custom command must start one group of workers of the right size. In a single pod, any size works.
 - A log rule restarts or fails the job when a line matches, or when an expected line does not appear in time.
 """
 
@@ -116,10 +116,12 @@ def _check_pod_launch(world: World, slot: int, launch: Launch) -> Plan | None:
                 f" run {spec.ranks_per_node} launchers."
             )
             return _fail(world, slot, message, "Set launchMode to PerNode, or run the script without a launcher.")
-    needs_ranks = has_wrong_size or (launch.needs_rank and not launch.world_size)
+    may_choose_size = spec.nodes == 1 and not launch.needs_pods
+    has_own_group = may_choose_size and launch.world_size > 1
+    needs_ranks = (has_wrong_size and not has_own_group) or (launch.needs_rank and not launch.world_size)
     if mode is LaunchMode.PER_NODE and can_switch and needs_ranks and not launch.launcher:
         return _switch_mode(world, LaunchMode.PER_RANK, "The command starts a worker without a launcher")
-    if has_wrong_size:
+    if has_wrong_size and not may_choose_size:
         message = (
             f"The workers have WORLD_SIZE {launch.world_size}, but nodes ({spec.nodes}) x ranksPerNode"
             f" ({spec.ranks_per_node}) is {spec.world_size}."
@@ -146,8 +148,6 @@ def _suggest_remedy(launcher: str, mode: LaunchMode) -> str:
             f"Remove {TOPOLOGY_OPTIONS[launcher]} from the options of {launcher} so that it uses the job's values,"
             " or change nodes and ranksPerNode."
         )
-    if launcher in MPI_LAUNCHERS:
-        return "Give the option -n and ranksPerNode the same value."
     if mode is LaunchMode.PER_RANK:
         return "Initialize the process group with the RANK and WORLD_SIZE that the job sets."
     return "Start $NPROC_PER_NODE workers on each of $NNODES nodes, or set launchMode to PerRank if the command has no launcher."

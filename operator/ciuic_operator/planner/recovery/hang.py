@@ -332,7 +332,7 @@ def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspe
     if suspect.rank is None:
         cause = join_sentences(summary, suspect.explanation)
         return Fault(reason=Reason.HANG, slot=None, cause=cause, fingerprint=suspect.fingerprint)
-    slot = suspect.rank // world.job.spec.ranks_per_node
+    slot = world.job.find_slot(suspect.rank)
     pod = world.current_pods[slot]
     return Fault(
         reason=Reason.HANG,

@@ -260,7 +260,15 @@ def _check_startup_warning(reason: WarningReason, world: World, status: JobStatu
 def _check_stage_size(world: World, status: JobStatus) -> Detection:
     """Report a stage of another size. It may be a smoke test or an evaluation, so it does not fail the job."""
     for report in world.attempt_reports:
-        if report.launch is not None and report.launch.other_world_size:
+        if report.launch is None or report.launch.needs_pods:
+            continue
+        if world.job.nodes == 1 and report.launch.world_size not in (0, world.job.world_size):
+            if status.state not in (State.RUNNING, State.COMPLETE):  # The launch mode may be about to change.
+                return KEEP
+            workers = format_count(report.launch.world_size, "worker")
+            remedy = "The job runs with these workers. For faster restarts, make the two numbers equal."
+            return Notice(f"The command starts {workers}, but ranksPerNode is {world.job.world_size}.", remedy=remedy)
+        if report.launch.other_world_size:
             workers = format_count(report.launch.other_world_size, "worker")
             return Notice(f"A stage trains with {workers}, but nodes x ranksPerNode is {world.job.world_size}.")
     return KEEP if status.state in TERMINAL else None
@@ -305,7 +313,7 @@ def _check_straggler(world: World, status: JobStatus) -> Detection:
     before = find_warning(status, Reason.SLOW_RANK)
     if before is not None and before.rank == straggler.rank:
         return KEEP
-    slot = straggler.rank // world.job.spec.ranks_per_node
+    slot = world.job.find_slot(straggler.rank)
     return Notice(f"Rank {straggler.rank} {description}.", slot, straggler.rank, describe_replacement(world, straggler))
 
 

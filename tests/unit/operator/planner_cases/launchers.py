@@ -35,6 +35,12 @@ def finished_world(mode: LaunchMode, launch: Launch | None, command: list[str] =
     return world(job(status(launch_mode=mode), watchdog=False, command=command, **fields), PODS, reports)
 
 
+def single_pod_world(launch: Launch, **fields: Any) -> World:
+    ranks = tuple(RankState(rank=rank) for rank in range(launch.world_size))
+    script = job(status(launch_mode=PER_NODE), command=SCRIPT, nodes=1, ranksPerNode=2, **fields)
+    return world(script, PODS[:1], {0: training_report(0, ranks=ranks, launch=launch)})
+
+
 def torchrun(world_size: int, **fields: Any) -> Launch:
     return Launch(launcher="torchrun", world_size=world_size, **fields)
 
@@ -92,11 +98,13 @@ CASES: tuple[Case, ...] = (
                 uses(mode),
                 attempt(2, False, State.RESTARTING),
                 lambda plan: not (plan.status.restarts.total or plan.status.failure_history or plan.status.parent),
+                lambda plan: not plan.status.warnings,
             ),
         )
         for name, finished, mode in (
             ("a launcher in a Python program", finished_world(PER_RANK, torchrun(1), PROGRAM), PER_NODE),
             ("a worker without a launcher", finished_world(PER_NODE, Launch(world_size=1)), PER_RANK),
+            ("a lone worker in a single pod", single_pod_world(Launch(world_size=1)), PER_RANK),
             ("a program that lacks LOCAL_RANK", finished_world(PER_NODE, Launch(needs_rank=True)), PER_RANK),
         )
     ),
@@ -116,7 +124,25 @@ CASES: tuple[Case, ...] = (
                 finished_world(PER_NODE, Launch(world_size=1), launchMode="PerNode"),
                 "PerRank",
             ),
+            ("waiting for a second pod", single_pod_world(torchrun(4, needs_pods=True)), "--nnodes"),
             ("MPI in several pods", finished_world(PER_NODE, Launch(launcher="mpirun", world_size=2)), "with torchrun"),
+        )
+    ),
+    *(
+        Case(
+            f"a single pod with {name} trains with a warning",
+            single,
+            Reason.TRAINING,
+            all_of(
+                message_contains(text),
+                lambda plan: [warning.reason for warning in plan.status.warnings] == [Reason.STAGE_SIZE_MISMATCH],
+            ),
+        )
+        for name, single, text in (
+            ("more workers", single_pod_world(torchrun(3)), "All 3 ranks"),
+            ("fewer workers", single_pod_world(torchrun(1)), "Rank 0 is"),
+            ("workers that a shell starts", single_pod_world(Launch(world_size=3)), "All 3 ranks"),
+            ("one process for all devices", single_pod_world(Launch(world_size=1), launchMode="PerNode"), "Rank 0 is"),
         )
     ),
     Case("a launcher with the right world size completes", finished_world(PER_NODE, torchrun(2)), Reason.COMPLETED),
