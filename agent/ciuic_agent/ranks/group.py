@@ -7,6 +7,7 @@ a subclass of `RankProcesses`. `parents.py` decides what stays alive between att
 
 import asyncio
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Coroutine, Sequence
@@ -23,12 +24,13 @@ from ciuic.ipc.progress import Activity, Progress, ProgressReader
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.ranks import ray_cluster
 from ciuic_agent.ranks.activity import ActivityTracker
+from ciuic_agent.ranks.cleanup import SharedMemoryCleaner
 from ciuic_agent.ranks.exit_cause import recognize_megatron_exit
 from ciuic_agent.ranks.hidden_failures import PerRankProcesses, ProgramExits
 from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.loss_lines import LossTracker
-from ciuic_agent.ranks.parents import CommandParents, ForkedRanks, Standby
+from ciuic_agent.ranks.parents import OTHER_SIZE_OBSTACLE, CommandParents, ForkedRanks, Standby
 from ciuic_agent.ranks.per_node import LauncherProcesses, WorkerDiscovery
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, start_rank
 from ciuic_agent.ranks.ray_cluster import RayCluster
@@ -36,6 +38,7 @@ from ciuic_agent.ranks.reporting import (
     MetricsTracker,
     RankInfo,
     StartupStage,
+    add_group_timeout,
     add_step_origin,
     describe_progress,
     find_first_failure,
@@ -46,6 +49,7 @@ from ciuic_agent.ranks.reporting import (
 )
 from ciuic_agent.rdma.transport import TransportDetector, has_open_device
 from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.limits import MAX_RANKS
 from ciuic_api.wire.messages import (
     AgentFailure,
     Directive,
@@ -65,6 +69,8 @@ logger = logging.getLogger(__name__)
 
 COMMAND_LOCATION = "the job's command"
 """Names the files that are read to start the ranks, if their volume blocks."""
+FILE_TIME_LAG_SECONDS = 0.01
+"""The kernel takes file times from a clock that advances only once per tick."""
 Start = Callable[[], None]
 """A function that starts processes, and may block."""
 
@@ -86,12 +92,15 @@ class RankGroup:
         self._attempt = 0
         self._survivors = survivors
         self._standby = standby
+        self._shared_memory = SharedMemoryCleaner(config, launcher.memory_dir)
         self.parents: CommandParents | None = None
         if config.command and config.prefork and config.startup_hook:
             self.parents = CommandParents(launcher, config, survivors, wake)
         self._kept: RankProcesses | None = None
         """The command of an earlier attempt, if its parents have been kept, or that of a warm-up."""
         self._discovery: WorkerDiscovery | None = None
+        self._resizable: tuple[Directive, Sequence[RankSpec]] | None = None
+        """The start of a single pod, until the number of its workers is known."""
         self.launch: Launch | None = None
         self.ray: RayCluster | None = None
         """This is also `processes` while Ray does the pod's work."""
@@ -140,6 +149,14 @@ class RankGroup:
         self.transport = TransportDetector(_uses_rdma_device)
         self._losses = LossTracker(time.monotonic, self._read_step)
         self.log.begin_attempt()
+
+    def clean_shared_memory(self) -> None:
+        """Remove what the last attempt has left in /dev/shm. A warm start does not repeat what preceded the workers."""
+        keep_before = 0.0
+        if self._survivors.parents or self._survivors.is_warming_up:
+            starts = (record.program.started_at for record in read_workers(self._attempt_dir).values())
+            keep_before = min(starts, default=math.inf) + time.time() - time.monotonic() - FILE_TIME_LAG_SECONDS
+        self._shared_memory.clean_after_attempt(keep_before)
 
     def keep_parents(self) -> None:
         """Spare the parents of a custom command when its ranks are killed, if they allow a warm restart."""
@@ -220,6 +237,7 @@ class RankGroup:
 
     def _begin_observing(self, directive: Directive, specs: Sequence[RankSpec]) -> None:
         self._attempt = directive.attempt
+        self._resizable = (directive, specs) if self._launcher.nodes == 1 else None
         if not self._has_managed_loop:
             self._activity = {rank.number: ActivityTracker() for rank in specs}
         self._memory_at_start = cgroup_memory.read_memory_stats()
@@ -240,7 +258,12 @@ class RankGroup:
             self.parents.prepare_cold_start(directive, specs)
         self.processes, start = self._create_processes(directive, specs, self._attempt_dir)
         self.processes.members = {rank.number: RankProcess(rank=rank.number, pid=None) for rank in specs}
-        return start
+
+        def clean_and_start() -> None:
+            self._shared_memory.clean_before_cold_start()
+            start()
+
+        return clean_and_start
 
     def _prepare_warm_start(self, parents: CommandParents, directive: Directive, specs: Sequence[RankSpec]) -> Start:
         """Take over the command that was kept or has warmed up."""
@@ -358,7 +381,27 @@ class RankGroup:
         exited = self.processes.reap(now)
         if self._discovery is not None and self.ray is None:
             self.launch = self._discovery.describe_launch(now, has_succeeded=self._has_succeeded())
+            if self.launch is not None and self.launch.world_size and not self.launch.needs_pods:
+                self._follow_world_size(self.launch.world_size)
         return exited
+
+    def _follow_world_size(self, count: int) -> None:
+        """Give a single pod one rank for each worker that its command has started. The workers wait for that."""
+        if self._resizable is None or not isinstance(self.processes, LauncherProcesses):
+            return
+        (directive, specs), self._resizable = self._resizable, None
+        if count == len(specs) or not 0 < count <= MAX_RANKS or not self.processes.count_alive():
+            return
+        if self.parents is not None:
+            self.parents.release(OTHER_SIZE_OBSTACLE)
+        try:
+            specs = self._launcher.resize_ranks(directive, specs, count)
+            self.processes.resize(count, self._match_line)
+            self._activity = {rank.number: ActivityTracker() for rank in specs}
+            self._readers = self._own_readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
+            self._launcher.publish_ranks(self._attempt, specs)
+        except (OSError, RuntimeError) as error:
+            logger.warning("not all of the command's %s workers can be observed: %s", count, error)
 
     def _detect_ray(self) -> None:
         """Let Ray take the ranks over once it has a node in this pod, and take them back if real ranks start."""
@@ -415,7 +458,8 @@ class RankGroup:
         pid = rank.running_pid or (rank.launcher or rank).running_pid
         if pid is None or rank.exit_code is not None:
             return state
-        state = replace(state, main_thread_ended=worker is not None and worker.has_ended)
+        if worker is not None:
+            state = add_group_timeout(replace(state, main_thread_ended=worker.has_ended), worker.group_timeout_seconds)
         return self._activity[state.rank].update(state, pid, reader.read_activity(), rank.last_output_at, now)
 
     def measure_command_idle_seconds(self, now: float) -> float | None:

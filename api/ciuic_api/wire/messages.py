@@ -133,6 +133,8 @@ class RankState(Message, frozen=True, kw_only=True):
     """Whether a custom script keeps writing output although it makes no progress."""
     main_thread_ended: bool = False
     """Whether the main thread of a custom script has ended while its process is still running."""
+    group_timeout_seconds: Seconds = 0.0
+    """The process group timeout of a custom script if it is above its framework's default, and otherwise 0."""
 
 
 class PhaseTime(Message, frozen=True, kw_only=True):
@@ -193,6 +195,8 @@ class RankOutput(Message, frozen=True, kw_only=True):
 
     rank: Int64
     lines: Annotated[tuple[OutputLine, ...], limit(MAX_OUTPUT_LINES, keeps_end=True, is_detail=True)] = ()
+    signature: Name = ""
+    """The name of a hardware error in the rank's recent output, if there is one."""
 
 
 class Diagnostics(Message, frozen=True, kw_only=True):
@@ -652,6 +656,8 @@ class Launch(Message, frozen=True, kw_only=True):
     """The world size with which another stage of the command trains, if that is not the size of the job."""
     needs_rank: bool = False
     """Whether a program has crashed for lack of the variables that only workers get."""
+    needs_pods: bool = False
+    """Whether the launcher waits for more nodes than the job has."""
 
 
 class ForkPoint(Message, frozen=True, kw_only=True):
@@ -879,7 +885,7 @@ class Directive(Message, frozen=True, kw_only=True):
     may_fork: bool = True
     """Whether the workers of a custom command may leave parents at their fork points."""
     keeps_mode: bool = False
-    """Whether the user has chosen the launch mode, so that a program without a launcher cannot change it."""
+    """Whether the launch mode is final, so that a program without a launcher cannot change it."""
     starts_ray: bool = False
     """Whether the pod starts a Ray node, and runs the command only if it has slot 0."""
     has_driver_succeeded: bool = False

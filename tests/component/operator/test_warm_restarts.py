@@ -110,7 +110,7 @@ async def test_failed_warm_restart_is_repeated_cold(launch: Launch, tmp_path: Pa
         status["resume"]["checkpoint"]["attempt"],
     ) == (
         "Cold",
-        1,
+        2,
         1,
     )
     assert {worker[2] for worker in list_workers(launch, 3)} == {status["resume"]["checkpoint"]["step"]}

@@ -4,7 +4,7 @@
   running behind a partition, its new checkpoints are not on the lineage, and the agent server rejects it.
 - The kubelet reports an eviction for exceeding a storage limit only after the job has restarted for a deleted pod. Deletions
   do not count toward the restart limit, so without a correction the job would be evicted and restarted forever.
-- A custom command must start one group of workers of the right size.
+- A custom command must start one group of workers of the right size. In a single pod, any size works.
 - A log rule restarts or fails the job when a line matches, or when an expected line does not appear in time.
 """
 
@@ -43,7 +43,7 @@ from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_ev
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
 from .failure_policy import enforce_restart_limit, fail_without_retry, restart_or_fail
-from .hang import attach_diagnostics, collect_diagnostics, wait_for_diagnostics
+from .hang import attach_diagnostics, blame_hardware, collect_diagnostics, wait_for_diagnostics
 from .warm_restart import is_warm
 
 TOPOLOGY_OPTIONS = {
@@ -220,10 +220,12 @@ def _check_pod_launch(world: World, slot: int, launch: Launch) -> Plan | None:
                 f" run {spec.ranks_per_node} launchers."
             )
             return _fail(world, slot, message, "Set launchMode to PerNode, or run the script without a launcher.")
-    needs_ranks = has_wrong_size or (launch.needs_rank and not launch.world_size)
+    may_choose_size = spec.nodes == 1 and not launch.needs_pods
+    has_own_group = may_choose_size and launch.world_size > 1
+    needs_ranks = (has_wrong_size and not has_own_group) or (launch.needs_rank and not launch.world_size)
     if mode is LaunchMode.PER_NODE and can_switch and needs_ranks and not launch.launcher:
         return _switch_mode(world, LaunchMode.PER_RANK, "The command starts a worker without a launcher")
-    if has_wrong_size:
+    if has_wrong_size and not may_choose_size:
         message = (
             f"The workers have WORLD_SIZE {launch.world_size}, but nodes ({spec.nodes}) x ranksPerNode"
             f" ({spec.ranks_per_node}) is {spec.world_size}."
@@ -250,8 +252,6 @@ def _suggest_remedy(launcher: str, mode: LaunchMode) -> str:
             f"Remove {TOPOLOGY_OPTIONS[launcher]} from the options of {launcher} so that it uses the job's values,"
             " or change nodes and ranksPerNode."
         )
-    if launcher in MPI_LAUNCHERS:
-        return "Give the option -n and ranksPerNode the same value."
     if mode is LaunchMode.PER_RANK:
         return "Initialize the process group with the RANK and WORLD_SIZE that the job sets."
     return "Start $NPROC_PER_NODE workers on each of $NNODES nodes, or set launchMode to PerRank if the command has no launcher."
@@ -305,13 +305,15 @@ def _apply_action(world: World, finding: LogMatch) -> Plan:
     )
     if finding.slot is not None:
         fault = replace(fault, node=world.current_pods[finding.slot].node)
+    if finding.observation is not None:
+        fault = blame_peer(world, fault.with_evidence(finding.observation), _list_logged_errors(world, fault))
     if finding.rule.expects_line or finding.rule in BUILTIN_RULES:
         status, diagnostics = collect_diagnostics(world)
         if diagnostics is None:
             return wait_for_diagnostics(world, status, finding.message)
+        if finding.rule.action is LogAction.RESTART:
+            fault = blame_hardware(world, fault, diagnostics)
         fault = attach_diagnostics(world, status, fault, diagnostics)
-    if finding.observation is not None:
-        fault = blame_peer(world, fault.with_evidence(finding.observation), _list_logged_errors(world, fault))
     if finding.rule.action is LogAction.FAIL:
         note = "The job is not restarted because the rule's action is Fail."
         return fail_without_retry(world.with_status(status), fault, note)
