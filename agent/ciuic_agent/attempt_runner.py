@@ -20,7 +20,6 @@ from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
-from ciuic_agent.fence import Fence
 from ciuic_agent.health.gpu import GpuMonitor
 from ciuic_agent.interpreter import activate_packages
 from ciuic_agent.log_upload import LogUploader
@@ -93,7 +92,6 @@ class AttemptRunner:
             threads=threads,
             on_change=wakeup.set,
         )
-        self.fence = Fence()
         self.gpus = GpuMonitor(wakeup.set_threadsafe)
         self.diagnostics = DiagnosticsRecorder(checkpoints.store, threads, wakeup.set, self.gpus.get_diagnostics)
         self._log_uploader: LogUploader | None = None
@@ -122,7 +120,7 @@ class AttemptRunner:
             restore_failed=checkpoints.restorer.checkpoint_failure is not None or self.setup_failure is not None,
             uploads_done=self.flush_artifacts() and has_uploaded,
             must_restart=pod.directive is not None and pod.directive.restart_boot == pod.boot_id,
-            is_fenced=self.fence.is_closed,
+            is_replaced=pod.is_replaced,
             checking=not self.preflight.has_checked,
             importing=self.ranks.is_importing(time.monotonic()),
         )

@@ -23,9 +23,11 @@ from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import race
 from ciuic_api.wire.agent_config import CA_BUNDLE_FILE, AgentConfig, create_tls_context
 from ciuic_api.wire.messages import (
+    HEADER_ATTEMPT,
     HEADER_JOB,
     HEADER_JOB_UID,
     HEADER_NAMESPACE,
+    HEADER_REPLACED,
     MAX_DIRECTIVE_BYTES,
     MAX_REPORT_INTERVAL_SECONDS,
     REPORT_INTERVAL_SECONDS,
@@ -64,6 +66,10 @@ def compute_report_interval(report: Report, routine_interval_seconds: float, res
 class ConnectionRejectedError(Exception):
     """The operator rejected the connection. The message contains its HTTP status and response text."""
 
+    def __init__(self, message: str, *, is_replaced: bool) -> None:
+        super().__init__(message)
+        self.is_replaced = is_replaced
+
 
 class OperatorClient:
     """Maintains the connection to the operator, and sends the reports that `pacing` selects."""
@@ -76,7 +82,11 @@ class OperatorClient:
         on_directive: Callable[[Directive], None],
         is_terminating: Callable[[], bool] = lambda: False,
         before_report: Callable[[], Awaitable[None]] | None = None,
+        on_replaced: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_replaced = on_replaced
+        self._attempt = 0
+        """The highest attempt of any directive."""
         self._before_report = before_report
         self._config = config
         self._token_path = token_path
@@ -127,6 +137,8 @@ class OperatorClient:
                 await self._run_connection()
             except ConnectionRejectedError as rejection:
                 self._log_refusal(f"the operator rejected the connection, retrying: {rejection}")
+                if rejection.is_replaced:
+                    self._on_replaced()
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 self._warnings.log(f"cannot reach the operator, retrying: {type(error).__name__} {error}")
             duration_seconds = asyncio.get_running_loop().time() - started_at
@@ -171,6 +183,7 @@ class OperatorClient:
             HEADER_NAMESPACE: self._config.namespace,
             HEADER_JOB: self._config.job,
             HEADER_JOB_UID: self._config.job_uid,
+            HEADER_ATTEMPT: str(self._attempt),
         }
 
     def _create_tls_context(self) -> ssl.SSLContext | bool:
@@ -227,6 +240,7 @@ class OperatorClient:
         try:
             directive = decode_directive(data)
             self._routine_interval_seconds = directive.routine_interval_seconds
+            self._attempt = max(self._attempt, directive.attempt)
             self._on_directive(directive)
             if self._filter.follow(directive):
                 self.request_report()
@@ -244,4 +258,6 @@ def _enable_tcp_keepalive(connection: aiohttp.ClientWebSocketResponse) -> None:
 async def _raise_for_rejection(response: aiohttp.ClientResponse) -> None:
     if response.status >= 400:
         text = (await response.text(errors="replace"))[:MAX_REJECTION_CHARACTERS]
-        raise ConnectionRejectedError(f"{response.status} {text.strip()}")
+        raise ConnectionRejectedError(
+            f"{response.status} {text.strip()}", is_replaced=HEADER_REPLACED in response.headers
+        )

@@ -25,6 +25,8 @@ class PodState:
     """The attempt that was running when the container restarted, or 0 if there is none or a new attempt has begun."""
     directive: Directive | None = None
     """The newest directive from the operator."""
+    is_replaced: bool = False
+    """Whether the operator has said that the job continues without this pod."""
     boot_id: str = field(default_factory=lambda: uuid.uuid4().hex[:12])
     """A random ID that distinguishes this agent process from earlier ones in the same pod."""
 
@@ -41,7 +43,7 @@ class PodState:
     @property
     def is_stopping(self) -> bool:
         """True while the ranks are being ended on purpose: for a new attempt, a planned stop or the end of the pod or job."""
-        if self.is_terminating:
+        if self.is_terminating or self.is_replaced:
             return True
         directive = self.directive
         if directive is None:

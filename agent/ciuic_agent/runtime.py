@@ -108,7 +108,6 @@ class Runtime:
                 exit_code = self._reconcile(now)
                 if exit_code is not None:
                     return exit_code
-                self._update_fence()
                 self.runner.collect_diagnostics()
                 if self._reporter.poll_urgent_change():
                     request_report()
@@ -171,9 +170,16 @@ class Runtime:
         log.label_lines(self.pod.local.attempt, directive.slot)
         self._log_news(directive, previous)
         self.pod.directive = directive
-        self.runner.fence.directive_at = time.monotonic()
+        self.pod.is_replaced = False  # Only the pods of the job get directives.
         self.runner.ranks.log.set_rules(directive.log_patterns)
         self._checkpoints.apply_directive(directive, changed=directive != previous)
+        self._wakeup.set()
+
+    def handle_replacement(self) -> None:
+        """Record the operator's statement that the job has begun a later attempt without this pod."""
+        if not self.pod.is_replaced and self.runner.ranks.processes.count_alive():
+            logger.warning("killing the ranks, because the operator has replaced this pod")
+        self.pod.is_replaced = True
         self._wakeup.set()
 
     def _log_news(self, directive: Directive, previous: Directive | None) -> None:
@@ -199,11 +205,6 @@ class Runtime:
             if message is not None:
                 self.runner.handle_rank_message(message)
 
-    def _update_fence(self) -> None:
-        fence, peers = self.runner.fence, self._checkpoints.peers
-        if self.pod.config.writes_shared_volume and (fence.is_closed or self.runner.ranks.processes.count_alive()):
-            fence.update(time.monotonic(), peers.get_silent_seconds(), peers.are_in_same_attempt())
-
     def _choose_poll_seconds(self) -> float:
         ranks = self.runner.ranks
         is_starting = ranks.processes.count_alive() > 0 and ranks.read_startup_stage() is not StartupStage.TRAINING
@@ -228,6 +229,7 @@ async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int
         runtime.handle_directive,
         is_terminating=lambda: runtime.pod.is_terminating,
         before_report=runtime.runner.investigate_failure,
+        on_replaced=runtime.handle_replacement,
     )
     connection = keep_running("operator connection", client.run)
     try:

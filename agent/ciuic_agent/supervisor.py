@@ -59,8 +59,8 @@ class Facts:
     """Whether the preflight checks, which provide variables for the ranks, are still running."""
     must_restart: bool = False
     """Whether the operator has ordered a restart of this container."""
-    is_fenced: bool = False
-    """Whether the ranks are paused because the pod may have been replaced. They must not write a final checkpoint."""
+    is_replaced: bool = False
+    """Whether the operator has said that the job continues without this pod."""
     importing: bool = False
     """Whether the parents of the next ranks are still importing modules."""
 
@@ -140,9 +140,11 @@ def boot(started_attempt: int, now: float) -> SupervisorState:
 
 def step(local: SupervisorState, directive: Directive | None, facts: Facts, now: float) -> Transition:
     """Return the supervisor's next state and the effects to execute. A directive for an earlier attempt is ignored."""
+    if facts.is_replaced and (facts.ranks_alive or facts.leftovers):
+        return local, (Kill(),)  # A save after SIGTERM could overwrite the files of the new ranks.
     if local.terminated_at is not None:
         return _drain_pod(local, directive, facts, now)
-    if directive is None or directive.attempt < local.attempt:
+    if facts.is_replaced or directive is None or directive.attempt < local.attempt:
         return _detect_exit(local, facts, now), ()
     if directive.attempt > local.attempt:
         return _change_attempt(local, directive, facts, now)
@@ -261,9 +263,9 @@ def _run_attempt(local: SupervisorState, directive: Directive, facts: Facts, now
 
 def _drain_pod(local: SupervisorState, directive: Directive | None, facts: Facts, now: float) -> Transition:
     """Drain a terminating pod: let the ranks write a final checkpoint, then upload it until the kubelet sends SIGKILL."""
-    if facts.ranks_alive and not facts.is_fenced:
+    if facts.ranks_alive:
         return _end_ranks(local, directive, facts, now)
-    if facts.ranks_alive or facts.leftovers:
+    if facts.leftovers:
         return local, (Kill(),)
     local = _detect_exit(local, facts, now)
     waited_seconds = now - max(local.since, local.terminated_at or 0.0)

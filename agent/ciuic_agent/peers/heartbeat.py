@@ -67,8 +67,6 @@ class _MonitoredPeer:
     peer: Peer
     ping_task: asyncio.Task[None]
     unresponsive_seconds: float = 0.0
-    is_in_same_attempt: bool = False
-    """Whether the peer accepted the attempt's token in the last heartbeat."""
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     """Setting this event sends the next heartbeat immediately."""
 
@@ -139,13 +137,6 @@ class PeerMonitor:
             for _, monitored in sorted(self._monitored.items())
         )
 
-    def get_silent_seconds(self) -> float:
-        """Return for how long the peer that has been unresponsive for longest has been so."""
-        return max((monitored.unresponsive_seconds for monitored in self._monitored.values()), default=0.0)
-
-    def are_in_same_attempt(self) -> bool:
-        return all(monitored.is_in_same_attempt for monitored in self._monitored.values())
-
     def get_listener(self, slot: int) -> Listener | None:
         """Return the endpoint of a monitored peer. This may be called from any thread."""
         monitored = self._monitored.get(slot)
@@ -183,12 +174,10 @@ class PeerMonitor:
     async def _ping_forever(self, slot: int, listener: Listener) -> None:
         while True:
             started_at = time.monotonic()
-            status = await self._ping(slot, listener)
-            responded = status is not None
+            responded = await self._ping(slot, listener)
             monitored = self._monitored.get(slot)
             if monitored is None or monitored.peer.listener != listener:
                 return  # The peer was removed, but a timeout at the same moment has swallowed the cancellation.
-            monitored.is_in_same_attempt = status == 200
             if responded:
                 if monitored.unresponsive_seconds >= PING_TIMEOUT_SECONDS:
                     logger.info(
@@ -205,14 +194,14 @@ class PeerMonitor:
                     time.monotonic() - started_at, PING_TIMEOUT_SECONDS + PING_INTERVAL_SECONDS
                 )
 
-    async def _ping(self, slot: int, listener: Listener) -> int | None:
-        """Send one heartbeat and return the HTTP status, or None. Any response with the expected certificate shows life."""
+    async def _ping(self, slot: int, listener: Listener) -> bool:
+        """Send one heartbeat and return whether it was answered. Any response with the expected certificate shows life."""
         with suppress(aiohttp.ClientError, OSError, TimeoutError):
             async with self._get(listener, PATH) as response:
                 if response.status == 200:
                     self._replicator.handle_offer(slot, listener, await response.read())
-                return response.status
-        return None
+                return True
+        return False
 
     def _get(
         self, listener: Listener, path: str, query: dict[str, str] | None = None

@@ -149,8 +149,6 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     startup_hook: bool = True
     """Whether the Python processes of a custom command load the startup hook."""
     disabled_adapters: tuple[str, ...] = ()
-    writes_shared_volume: bool = False
-    """Whether the command can write to a volume that the pod's replacement may mount too."""
     grace_seconds: int = 30
     chaos: bool = False
     """Whether fault injection is allowed in this pod."""

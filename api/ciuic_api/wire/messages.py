@@ -35,6 +35,10 @@ The server responds with 401 for an invalid token, 403 if the pod is not a curre
 invalid tokens, and 503 if it cannot verify the token yet. The agent logs the response and retries with backoff,
 rereading its token each time.
 """
+HEADER_ATTEMPT = "X-Ciuic-Attempt"
+HEADER_REPLACED = "X-Ciuic-Replaced"
+"""The agent sends the attempt of its latest directive. If the job has begun a later one without this pod, the rejection has the
+second header, and the agent kills its ranks. No other rejection affects them."""
 REPORT_INTERVAL_SECONDS = 1.0
 MAX_REPORT_INTERVAL_SECONDS = 3.0
 """Unless it may be quiet (see `pacing`), an agent reports at least this often, however busy the operator is."""

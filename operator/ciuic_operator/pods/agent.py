@@ -44,7 +44,6 @@ INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
 DISK_VOLUME = "ciuic-disk"
 """This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once the script
 runs. The agent uses only the space that the job leaves free."""
-POD_LOCAL_VOLUMES = frozenset(("emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +127,6 @@ def build_agent_config(
         numa_binding=spec.memory.numa_binding is NumaBinding.AUTO and spec.vendor.device == "cuda",
         rdma=spec.network.rdma.mode is not RdmaMode.NONE,
         require_rdma=spec.network.rdma.require,
-        writes_shared_volume=bool(spec.command) and _can_write_shared_volume(pod_spec, trainer),
         grace_seconds=sizing.grace_seconds(job),
         chaos=platform.chaos,
     )
@@ -232,9 +230,3 @@ def _list_disk_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iter
             case {"name": name, "emptyDir": dict(source)}, {"name": mounted, "mountPath": str(path)}:
                 if name == mounted != DISK_VOLUME and not source.get("medium"):
                     yield path, sizing.parse_bytes(source.get("sizeLimit", 0))
-
-
-def _can_write_shared_volume(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> bool:
-    """Return whether the trainer may write to a volume that outlives the pod. A host path may be a network file system."""
-    shared = {volume["name"] for volume in pod_spec["volumes"] if POD_LOCAL_VOLUMES.isdisjoint(volume)}
-    return any(mount["name"] in shared and not mount.get("readOnly") for mount in trainer["volumeMounts"])

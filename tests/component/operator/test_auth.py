@@ -18,6 +18,7 @@ from ciuic_operator.runtime.agent_server.auth import (
     Authenticator,
     Claim,
     Refused,
+    Replaced,
 )
 from ciuic_operator.runtime.errors import Unavailable
 from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
@@ -123,6 +124,28 @@ async def test_replaced_pod_is_rejected(cluster: Cluster) -> None:
     assert await refusal(cluster) == (403, "replaced-pod")
     cluster.watched[1] = record("tiny-1-5", slot=1, incarnation=5)
     assert (await make_authenticator(cluster).admit(CLAIM)).incarnation == 0, "another slot's pod replaces nothing here"
+
+
+@pytest.mark.parametrize(
+    ("incarnations", "presented", "is_replaced"),
+    [
+        pytest.param((5,), replace(CLAIM, attempt=1), True, id="deleted pod"),
+        pytest.param((0, 5), replace(CLAIM, attempt=1), True, id="terminating pod"),
+        pytest.param((), replace(CLAIM, attempt=2), False, id="running pod is not cached"),
+        pytest.param((), replace(CLAIM, attempt=0), False, id="new pod is not cached"),
+        pytest.param((), replace(CLAIM, attempt=3), False, id="cached job is outdated"),
+        pytest.param((), replace(CLAIM, attempt=1, job_uid="other"), False, id="job is not cached"),
+        pytest.param((0,), replace(CLAIM, attempt=1, token=FORGED), False, id="invalid token"),
+    ],
+)
+async def test_pod_is_told_to_stop_only_if_a_later_attempt_has_begun_without_it(
+    cluster: Cluster, incarnations: tuple[int, ...], presented: Claim, is_replaced: bool
+) -> None:
+    cluster.jobs["u"] = parse(job_body(status={"nextIncarnation": 8, "attempt": 2})).job
+    cluster.watched = [record(f"tiny-0-{number}", incarnation=number) for number in incarnations]
+    with pytest.raises(Refused) as refused:
+        await make_authenticator(cluster).admit(presented)
+    assert isinstance(refused.value, Replaced) == is_replaced
 
 
 async def test_connected_pod_is_rejected_once_it_is_replaced(cluster: Cluster) -> None:

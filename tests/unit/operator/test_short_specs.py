@@ -1,6 +1,5 @@
 """Tests for `env`, `resources`, `code` and `packageIndex`."""
 
-import json
 from typing import Any
 
 import pytest
@@ -98,14 +97,3 @@ def test_index_credentials_are_masked_and_go_only_to_the_main_index() -> None:
     assert (env["PIP_EXTRA_INDEX_URL"], env["PIP_TRUSTED_HOST"]) == ("http://b http://c", "b")
     assert list(env).index("CIUIC_INDEX_PASSWORD") < list(env).index("PIP_INDEX_URL"), "the kubelet expands in order"
     assert "CIUIC_REDACT_CIUIC_INDEX_PASSWORD" in env
-
-
-@pytest.mark.parametrize(
-    ("source", "is_read_only", "is_fenced"),
-    [({"nfs": {}}, False, True), ({"nfs": {}}, True, False), ({"emptyDir": {}}, False, False)],
-)
-def test_only_a_writable_shared_volume_needs_the_fence(source: Json, is_read_only: bool, is_fenced: bool) -> None:
-    pod = template(volumeMounts=[{"name": "data", "mountPath": "/data", "readOnly": is_read_only}])
-    pod["spec"]["volumes"] = [{"name": "data", **source}]
-    config = json.loads(build_pod(podTemplate=pod)["containers"][0]["env"][-1]["value"])
-    assert config.get("writes_shared_volume", False) == is_fenced

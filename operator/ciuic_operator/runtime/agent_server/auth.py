@@ -48,6 +48,8 @@ class Claim:
     token: str
     remote: str
     """The source address of the connection."""
+    attempt: int = 0
+    """The attempt that the agent follows, or 0 if it has had no directive."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,6 +76,10 @@ class Refused(OperatorError):
         self.code = code
         """This short code identifies the rejection reason in logs and metrics."""
         self.peer = peer
+
+
+class Replaced(Refused):
+    """The job has begun a later attempt without the pod, so its agent must kill its ranks."""
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -109,6 +115,23 @@ class Authenticator:
 
     async def admit(self, claim: Claim) -> Peer:
         """Return the verified identity of a new connection, or raise Refused."""
+        try:
+            return await self._verify(claim)
+        except Refused as refusal:
+            if refusal.code in ("gone-pod", "replaced-pod") and self._has_attempt_ended(claim):
+                message = f"this pod was replaced, and attempt {claim.attempt} has ended"
+                raise Replaced(403, "replaced-pod", message, refusal.peer) from refusal
+            raise
+
+    def _has_attempt_ended(self, claim: Claim) -> bool:
+        """Return whether the job's status has a later attempt. Attempts only increase, so an outdated cache cannot claim that.
+
+        The token of a deleted pod cannot be verified. That is harmless, because the answer affects only the one who asks.
+        """
+        job = self.find_job(claim.job_uid)
+        return job is not None and 0 < claim.attempt < job.status.attempt
+
+    async def _verify(self, claim: Claim) -> Peer:
         pod = await self.identify(claim)
         peer = Peer(
             pod_uid=pod.uid,

@@ -9,6 +9,7 @@ A connection is not read while its namespace sends more bytes than its limit all
 import asyncio
 import logging
 import math
+import re
 import ssl
 import time
 from collections import Counter
@@ -30,7 +31,7 @@ from ciuic_operator.model.contact import Contact
 from ciuic_operator.model.world import Agent
 from ciuic_operator.runtime.tenant_limits import PodLimit, RateLimit, TenantLimits
 
-from .auth import Claim, Peer, Refused
+from .auth import Claim, Peer, Refused, Replaced
 
 log = logging.getLogger(__name__)
 
@@ -104,12 +105,14 @@ def _estimate_memory_bytes(data: bytes) -> int:
 
 def _read_claim(request: web.BaseRequest) -> Claim:
     scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+    attempt = request.headers.get(messages.HEADER_ATTEMPT, "")
     return Claim(
         namespace=request.headers.get(messages.HEADER_NAMESPACE, ""),
         job=request.headers.get(messages.HEADER_JOB, ""),
         job_uid=request.headers.get(messages.HEADER_JOB_UID, ""),
         token=token.strip() if scheme.lower() == "bearer" else "",
         remote=request.remote or "unknown",
+        attempt=int(attempt) if re.fullmatch(r"[0-9]{1,18}", attempt) else 0,
     )
 
 
@@ -270,7 +273,8 @@ class AgentServer:
             peer = await self.admit(claim)
         except Refused as refusal:
             self._record_rejection(refusal)
-            return web.Response(status=refusal.status, text=str(refusal))
+            headers = {messages.HEADER_REPLACED: "true"} if isinstance(refusal, Replaced) else {}
+            return web.Response(status=refusal.status, text=str(refusal), headers=headers)
 
         socket = web.WebSocketResponse(
             timeout=CLOSE_SECONDS, max_msg_size=messages.MAX_REPORT_BYTES, compress=False, autoping=False
