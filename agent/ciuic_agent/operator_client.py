@@ -43,6 +43,8 @@ logger = logging.getLogger(__name__)
 
 RECONNECT_SECONDS = (0.2, 5.0)
 CONNECT_SECONDS = 10.0
+ADMISSION_SECONDS = 35.0
+"""The operator has this long to accept a connection, because the API server must verify the token first."""
 CLOSE_SECONDS = 1.0
 PING_AFTER_SECONDS, PONG_SECONDS = 10.0, 5.0
 """The agent pings an operator that has been silent for this long, or for longer than the agent may be quiet."""
@@ -150,8 +152,9 @@ class OperatorClient:
             await asyncio.sleep(random.uniform(low, backoff_seconds(failures + 2, low, high)))
 
     async def _run_connection(self) -> None:
-        async with aiohttp.ClientSession(raise_for_status=_raise_for_rejection) as session:
-            async with asyncio.timeout(CONNECT_SECONDS):
+        timeout = aiohttp.ClientTimeout(connect=CONNECT_SECONDS)
+        async with aiohttp.ClientSession(raise_for_status=_raise_for_rejection, timeout=timeout) as session:
+            async with asyncio.timeout(CONNECT_SECONDS + ADMISSION_SECONDS):
                 connection = await session.ws_connect(
                     self._config.server_url,
                     headers=self._build_headers(),

@@ -119,13 +119,11 @@ async def serve(config: Settings) -> int:
     except OperatorError as error:
         log.error("%s", error)
         return 2
-    kube = Kube(
-        transport, lambda: lease.is_held(), write_seconds=config.lease_seconds / 3, namespaces=config.watch_namespaces
-    )
+    kube = Kube(transport, lambda: lease.is_held(), namespaces=config.watch_namespaces)
     lease_thread = LeaseThread(config.stall_seconds)
     lease_transport = await lease_thread.run(Transport.connect(config.kubeconfig))
     lease = Lease(
-        Kube(lease_transport, may_write=lambda: False, write_seconds=0.0),
+        Kube(lease_transport, may_write=lambda: False),
         release=config.release,
         pod_name=config.pod_name,
         pod_uid=config.pod_uid,

@@ -323,7 +323,7 @@ class Executor:
             if job.schedulers:
                 body = await self.groups.add_pod(job, action, body)
             await self._ensure_network_policy(job, batch)
-            create = partial(self.kube.create_pod, job.namespace, wait_for_admission=action.slot != SPARE)
+            create = partial(self.kube.create_pod, job.namespace)
             record = await _submit_pod(create, body)
         except AlreadyExists:
             record = await self.kube.get_pod(job.namespace, name)

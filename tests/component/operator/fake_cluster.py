@@ -106,7 +106,7 @@ class Cluster(Kube):
     async def dry_run_pod(self, namespace: str, body: dict[str, Any]) -> None:
         pass
 
-    async def create_pod(self, namespace: str, body: dict[str, Any], wait_for_admission: bool) -> PodRecord:
+    async def create_pod(self, namespace: str, body: dict[str, Any]) -> PodRecord:
         name = body["metadata"]["name"]
         self.busy += 1
         self.busiest = max(self.busiest, self.busy)

@@ -193,9 +193,9 @@ async def test_slow_pod_creation_stops_at_the_time_budget() -> None:
     """The next pass creates the remaining pods, so other jobs and the liveness probe are not affected."""
 
     class Slow(Cluster):
-        async def create_pod(self, namespace: str, body: dict[str, Any], wait_for_admission: bool) -> PodRecord:
+        async def create_pod(self, namespace: str, body: dict[str, Any]) -> PodRecord:
             self.now += 1
-            return await super().create_pod(namespace, body, wait_for_admission)
+            return await super().create_pod(namespace, body)
 
     cluster = Slow()
     many = tuple(CreatePod(slot=slot, incarnation=slot) for slot in range(300))

@@ -103,7 +103,7 @@ async def all_calls(kube: Kube) -> None:
     await kube.get_pod("team", "p")
     await kube.is_pod_gone("team", "p", "u")
     await kube.pod_events("team", "u")
-    await kube.create_pod("team", {}, wait_for_admission=True)
+    await kube.create_pod("team", {})
     await kube.dry_run_pod("team", {})
     await kube.label_pod("team", "p", "u", {"ciuic.io/slot": "1"})
     await kube.stop_pod("team", "p", "u")
@@ -125,7 +125,7 @@ async def all_calls(kube: Kube) -> None:
 
 async def test_rbac_rules_match_the_api_calls() -> None:
     recorder = Recorder()
-    kube = Kube(recorder, lambda: True, write_seconds=10.0)
+    kube = Kube(recorder, lambda: True)
     await all_calls(kube)
     granted = {(rule.group, rule.resource, verb) for rule in RULES for verb in rule.verbs}
     by_kopf = {("ciuic.io", "deepseekjobs", "list"), ("ciuic.io", "deepseekjobs", "watch")}
@@ -137,7 +137,7 @@ async def test_rbac_rules_match_the_api_calls() -> None:
 WRITES: dict[str, tuple[Any, ...]] = {
     "write_job_status": ("team", "tiny", "7", {}),
     "delete_job": ("team", "tiny", "uid"),
-    "create_pod": ("team", {}, False),
+    "create_pod": ("team", {}),
     "label_pod": ("team", "p", "u", {}),
     "create_network_policy": ("team", {}),
     "stop_pod": ("team", "p", "u"),
@@ -156,22 +156,15 @@ WRITES: dict[str, tuple[Any, ...]] = {
 async def test_nothing_is_written_without_the_lease(name: str) -> None:
     recorder = Recorder()
     with pytest.raises(LeaseLost):
-        await getattr(Kube(recorder, lambda: False, write_seconds=10.0), name)(*WRITES[name])
+        await getattr(Kube(recorder, lambda: False), name)(*WRITES[name])
     assert recorder.calls == []
-    await getattr(Kube(recorder, lambda: True, write_seconds=3.5), name)(*WRITES[name])
-    assert recorder.seconds == [3.5], "writes must time out before a new leader takes over"
-
-
-async def test_admission_webhooks_are_waited_for() -> None:
-    """A webhook may take 30 s, and the API server cancels the request if the client disconnects."""
-    recorder = Recorder()
-    await Kube(recorder, lambda: True, write_seconds=3.5).create_pod("team", {}, wait_for_admission=True)
-    assert recorder.seconds[0] > 30
+    await getattr(Kube(recorder, lambda: True), name)(*WRITES[name])
+    assert recorder.seconds[0] > 30, "a webhook may take 30 s"
 
 
 async def test_status_write_replaces_the_status_with_a_version_precondition() -> None:
     recorder = Recorder()
-    await Kube(recorder, lambda: True, 10.0).write_job_status("team", "tiny", "7", {"state": "Running"})
+    await Kube(recorder, lambda: True).write_job_status("team", "tiny", "7", {"state": "Running"})
     (call,) = recorder.calls
     assert call == (
         "PATCH",
@@ -185,7 +178,7 @@ async def test_status_write_replaces_the_status_with_a_version_precondition() ->
 
 async def test_deletions_use_a_uid_precondition_and_background_propagation() -> None:
     recorder = Recorder()
-    kube = Kube(recorder, lambda: True, 10.0)
+    kube = Kube(recorder, lambda: True)
     await kube.delete_pod("team", "p", "u", 0)
     await kube.delete_pod("team", "p", "u", None)
     await kube.delete_job("team", "tiny", "j")
@@ -206,7 +199,7 @@ class Reviewer(Recorder):
 async def test_a_review_counts_only_for_its_audience() -> None:
     extra = {"authentication.kubernetes.io/pod-uid": ["u"]}
     kube = Reviewer(status={"authenticated": True, "audiences": ["mine"], "user": {"username": "x", "extra": extra}})
-    review = Kube(kube, lambda: True, 10.0).review_token
+    review = Kube(kube, lambda: True).review_token
     assert await review("t", "mine") == {"authentication.kubernetes.io/pod-uid": ("u",)}
     assert await review("t", "other") is None
     kube.status = {"authenticated": True, "user": {"extra": extra}}

@@ -62,7 +62,7 @@ async def test_server_survives_bad_requests_and_a_recreated_configuration(
     authority = make_authority(datetime.now(UTC))
     tls = server_context(issue_server_certificate(authority, "127.0.0.1", datetime.now(UTC)))
     transport = await Transport.connect(str(account))
-    kube = Kube(transport, lambda: True, write_seconds=60.0)
+    kube = Kube(transport, lambda: True)
     task = asyncio.create_task(label_webhook.serve_webhook(kube, port, tls, authority.certificate_pem.decode))
     try:
         await eventually("the missing configuration is logged", lambda: "Cannot set the CA bundle" in caplog.text)

@@ -297,6 +297,34 @@ async def test_acquire_retries_errors(error: Exception) -> None:
     await asyncio.wait_for(acquiring, 2)
 
 
+@dataclass
+class SlowServer(Server):
+    write_seconds: float = 0.0
+
+    async def update_lease(self, body: dict[str, Any], seconds: float) -> dict[str, Any]:
+        await asyncio.sleep(min(seconds, self.write_seconds))
+        if seconds < self.write_seconds:
+            raise Unavailable("no answer")
+        return await super().update_lease(body, seconds)
+
+
+@pytest.mark.parametrize("write_seconds", [6, 30])
+async def test_lease_is_extended_only_while_the_api_server_is_slow(write_seconds: float) -> None:
+    server, clock = SlowServer(write_seconds=write_seconds), asyncio.get_running_loop().time
+    leader = Lease(server, release="ns/a", pod_name="", pod_uid="p", process="1", seconds=15, clock=clock)
+    await leader.acquire()
+    with renewing(leader):
+        await asyncio.sleep(3 * write_seconds)
+        standby = asyncio.create_task(lease(server, pod="standby").acquire())
+        for _ in range(150):
+            await asyncio.sleep(1)
+            assert leader.is_held()
+        assert standby.cancel(), "the standby is still waiting"
+        server.write_seconds = 0
+        await asyncio.sleep(240)
+        assert server.spec["leaseDurationSeconds"] == 15
+
+
 class UnreliableLink:
     """One process's connection to the server. Requests and responses are delayed or lost, sometimes for a long time."""
 
@@ -314,8 +342,8 @@ class UnreliableLink:
 
     async def _travel(self) -> None:
         now = asyncio.get_running_loop().time()
-        if self._rng.random() < 0.02:
-            self._broken_until = now + self._rng.uniform(0, 30)
+        if now >= self._broken_until and self._rng.random() < 0.02:
+            self._broken_until = now + self._rng.uniform(0, 240)  # This is twice the longest Lease.
         await asyncio.sleep(self._rng.choice([0.01] * 30 + [2.0, 20.0]))  # The longest delay is a frozen process.
         if now < self._broken_until:
             raise Unavailable("no answer")
@@ -345,7 +373,7 @@ async def test_two_processes_never_hold_the_lease_at_once(seed: int) -> None:
             await candidate.keep_renewing()
 
     tasks = [asyncio.create_task(compete(candidate)) for candidate in leases]
-    for _ in range(3000):
+    for _ in range(9000):
         await asyncio.sleep(0.5)
         assert sum(candidate.is_held() for candidate in leases) <= 1
     assert server.spec["leaseTransitions"] > 5 and not any(task.done() for task in tasks)

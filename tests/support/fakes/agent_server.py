@@ -21,8 +21,6 @@ class FakeAgentServer:
     """The current directive by incarnation. It is sent when it changes and in reply to each report."""
     connections: int = 0
     """The total number of accepted connections."""
-    silent: bool = False
-    """Whether to accept reports without replying."""
     refusal: str = ""
     """If set, connections are rejected with this message."""
     headers: list[dict[str, str]] = field(default_factory=list)
@@ -94,7 +92,7 @@ class FakeAgentServer:
                 self._sockets[report.incarnation] = socket
                 self.reports.setdefault(report.incarnation, []).append(report)
                 directive = self.directives.get(report.incarnation)
-                if directive is not None and not self.silent:
+                if directive is not None:
                     await socket.send_bytes(messages.encode(directive))
         except (ConnectionError, asyncio.IncompleteReadError):
             pass  # The agent exited, or the test aborted the connection.

@@ -137,7 +137,7 @@ def test_every_pod_is_cheap_to_parse_and_to_keep(text: str) -> None:
 
 async def test_large_jobs_slow_only_their_own_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
-    kube = Kube(AsyncMock(call=AsyncMock(return_value=b"{}".ljust(OBJECT_BYTES))), lambda: True, 1.0)
+    kube = Kube(AsyncMock(call=AsyncMock(return_value=b"{}".ljust(OBJECT_BYTES))), lambda: True)
     for namespace in (*["hostile"] * 20, "team"):
         await kube.get_job(namespace, "large")
     hostile, team = (call.args[0] for call in sleep.call_args_list[-2:])
@@ -169,7 +169,7 @@ async def test_list_returns_every_object_in_bounded_memory(period: int) -> None:
     tracemalloc.start()
     try:
         items: list[int] = []
-        async for page in Kube(transport, lambda: True, 1.0).pages(PODS):
+        async for page in Kube(transport, lambda: True).pages(PODS):
             items += map(int, map(bytes, page.items or ()))
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:

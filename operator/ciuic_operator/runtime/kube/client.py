@@ -2,7 +2,9 @@
 
 Invariants:
 
-- Each write first checks that this process still holds the leader Lease, so a replaced leader changes nothing.
+- Each write first checks that this process still holds the leader Lease, so a replaced leader begins none.
+- A slow write may outlast the leadership. A status write has a resourceVersion as its precondition, and the change of a pod has
+  a UID. If a pod is created late, the new leader deletes it as a duplicate.
 - Failures are raised as the errors of `runtime.errors`, never as those of the client library.
 - Objects are decoded by the caller, which reads only the fields that it needs. The watches of pods and groups are limited to
   objects with a job's label.
@@ -117,9 +119,6 @@ class _ReviewUser(msgspec.Struct, frozen=True):
     extra: dict[str, tuple[str, ...]] = {}
 
 
-ADMISSION_SECONDS = 35.0
-"""The timeout for creating a pod allows for an admission webhook, which may take up to 30 s."""
-
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 _decode_page = msgspec.json.Decoder(Page).decode
 _decode_metadata_list = msgspec.json.Decoder(_JobPage).decode
@@ -135,7 +134,6 @@ class Kube:
         self,
         transport: Transport,
         may_write: Callable[[], bool],
-        write_seconds: float,
         namespaces: tuple[str, ...] = (),
     ) -> None:
         self.namespaces = namespaces or (ALL_NAMESPACES,)
@@ -143,8 +141,6 @@ class Kube:
         self._transport = transport
         self._large_job_rates: dict[str, TokenBucket] = {}
         self._may_write = may_write
-        self._write_seconds = write_seconds
-        """Writes other than pod creation time out after this long, so that none is in flight when a new leader takes over."""
 
     async def _get(self, path: str) -> JsonObject:
         return _decode_object(await self._transport.call("GET", path))
@@ -155,7 +151,6 @@ class Kube:
         path: str,
         body: JsonObject | list[JsonObject],
         content_type: str = "application/json",
-        seconds: float | None = None,
         query: Query = (),
     ) -> bytes:
         return await self._transport.call(
@@ -164,7 +159,6 @@ class Kube:
             query=query,
             body=body,
             content_type=content_type,
-            seconds=seconds or self._write_seconds,
             allow=self._require_leadership,
         )
 
@@ -320,16 +314,10 @@ class Kube:
         except NotFound:
             return True
 
-    async def create_pod(self, namespace: str, body: JsonObject, wait_for_admission: bool) -> PodRecord:
-        """Create a pod. With `wait_for_admission`, the timeout is long enough for slow admission webhooks.
-
-        The request may then outlast this process's leadership. That is safe: the new leader creates a pod with a higher
-        incarnation and deletes this one.
-        """
-        seconds = ADMISSION_SECONDS if wait_for_admission else None
+    async def create_pod(self, namespace: str, body: JsonObject) -> PodRecord:
         # By default the API server drops fields that its version does not know.
         query = [("fieldValidation", "Strict")]
-        return parse_pod(await self._write("POST", PODS.path(namespace), body, seconds=seconds, query=query))
+        return parse_pod(await self._write("POST", PODS.path(namespace), body, query=query))
 
     async def dry_run_pod(self, namespace: str, body: JsonObject) -> None:
         """Raise the error that creating the pod would raise, without creating it."""

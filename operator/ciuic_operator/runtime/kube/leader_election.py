@@ -3,13 +3,15 @@
 A process is a standby until it acquires the Lease. As the leader, it is in one of these states, by the time since it sent its
 last successful renewal:
 
-- Held, up to two thirds of the Lease duration. Only in this state may it write to the API server and send directives. Writes
-  time out within the last third, so they end before a successor starts (except for pod creations that wait for webhooks).
+- Held, up to two thirds of the Lease duration. Only in this state may it write to the API server and send directives.
 - Lapsed. It keeps trying to renew the Lease, and resumes if no other process has taken it.
 - Expired, after the full duration. There may be a successor, which this process cannot see while the API server is unreachable,
   so it also disconnects its agents. It can still resume.
 
 If the Lease has another holder, it is lost, and the process becomes a standby again.
+
+The duration follows the latency of the API server. With a fixed one, no process could lead once a renewal took a third of it.
+Each renewal stores its duration in the Lease, and a standby waits for the stored one.
 
 Invariants:
 
@@ -28,8 +30,9 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import UTC
+from functools import partial
 from typing import Any, TypeVar
 
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
@@ -45,6 +48,11 @@ ANNOTATION_RELEASE = "ciuic.io/release"
 ANNOTATION_POD = "ciuic.io/pod"
 """This Lease annotation holds the name and UID of the leader's pod."""
 HELD_FRACTION = 2 / 3
+REQUESTS_PER_DURATION = 6
+"""The Lease lasts for this many slow requests. It stays held if the next ones take twice as long."""
+MAX_DURATION_FACTOR = 8
+DURATION_DECAY = 0.98
+"""Each fast request shortens an extended duration by this factor, which halves it in about a minute."""
 HEARTBEAT_SECONDS = 1.0
 T = TypeVar("T")
 
@@ -117,7 +125,9 @@ class Lease:
         """The holder identity includes a process ID, so that a restarted container counts as a different holder."""
         self._seconds = seconds
         self._clock = clock
-        self._renewed_at = float("-inf")
+        self._duration_seconds = seconds
+        """The duration for the next renewal. It exceeds the configured one while the API server is slow."""
+        self._held_until = self._expires_at = -math.inf
         self._body: JsonObject = {}
 
     def publish(self, annotation: str, value: str) -> None:
@@ -125,21 +135,16 @@ class Lease:
         self._published = {**self._published, annotation: value}
 
     def is_held(self) -> bool:
-        return self._clock() - self._renewed_at < self._seconds * HELD_FRACTION
+        return self._clock() < self._held_until
 
     def has_expired(self) -> bool:
         """Return whether another process may have become the leader."""
-        return self._clock() - self._renewed_at > self._seconds
+        return self._clock() > self._expires_at
 
     @property
     def renew_interval_seconds(self) -> float:
         """Return the seconds between Lease renewals. A candidate polls the Lease twice as often."""
         return self._seconds / 10
-
-    @property
-    def request_timeout_seconds(self) -> float:
-        """Return the timeout in seconds for Lease requests, which can be slow during an API server or etcd restart."""
-        return self._seconds / 3
 
     async def acquire(self, on_standby: Callable[[], None] = lambda: None) -> None:
         """Wait until this process is the leader. Raises LeaseRefused if another release's operator is renewing the Lease.
@@ -151,7 +156,7 @@ class Lease:
         waits = OnceLogger(log)
         while True:
             try:
-                body = await self._client.get_lease(self.request_timeout_seconds)
+                body = await self._request(self._client.get_lease)
                 holder, release, renewed, duration_seconds = _parse_lease(body)
                 if body is None or not holder or self._is_predecessor(holder):
                     if await self._try_acquire(body):
@@ -176,18 +181,19 @@ class Lease:
     async def keep_renewing(self) -> None:
         """Renew the Lease until canceled, however long the API server fails. Return if the Lease is lost."""
         errors = OnceLogger(log)
-        requested_at = self._renewed_at
+        requested_at = self._clock()
         while True:
             await asyncio.sleep(max(0.0, requested_at + self.renew_interval_seconds - self._clock()))
             requested_at = self._clock()
             try:
-                holder = await self._renew()
+                holder = await self._update(self._hold)
             except KubeError as error:
                 errors.log(f"the Lease could not be renewed: {error}")
                 if not self.is_held():
                     errors.log("the Lease has lapsed, so jobs are not managed until it is renewed")
                 continue
             if holder != self._identity:
+                self._held_until = self._expires_at = -math.inf
                 log.warning("the Lease was lost; its holder is now %s", holder or "unset")
                 return
             errors.reset("the Lease was renewed again")
@@ -196,9 +202,9 @@ class Lease:
         """Release the Lease during a clean shutdown, so that the next operator does not have to wait for it to expire."""
         if not self.is_held():
             return
-        self._renewed_at = float("-inf")
+        self._held_until = self._expires_at = -math.inf
         try:
-            await self._update(lambda body: {**body, "spec": {**body["spec"], "holderIdentity": ""}})
+            await self._update(self._clear_holder)
         except KubeError as error:
             log.info("cannot release the Lease, so it will expire instead: %s", error)
 
@@ -222,36 +228,48 @@ class Lease:
         return await self._client.is_pod_gone(release.partition("/")[0], name, uid)
 
     async def _try_acquire(self, old: JsonObject | None) -> bool:
-        requested_at = self._clock()
         try:
-            if old is None:
-                self._body = await self._client.create_lease(self._build_body(None), self.request_timeout_seconds)
-            else:
-                self._body = await self._client.update_lease(self._build_body(old), self.request_timeout_seconds)
+            await self._hold(old)
         except (AlreadyExists, Conflict):
             return False
-        self._renewed_at = requested_at
         return True
 
-    async def _renew(self) -> str:
-        """Renew the Lease if this process still holds it, and return the identity of the current holder."""
-        requested_at = self._clock()
-        holder = await self._update(self._build_body)
-        self._renewed_at = requested_at if holder == self._identity else float("-inf")
-        return holder
+    async def _hold(self, old: JsonObject | None) -> None:
+        """Write the Lease with this process as its holder. The duration counts from before the request."""
+        now = self._clock()
+        held_until, expires_at = now + self._duration_seconds * HELD_FRACTION, now + self._duration_seconds
+        # A shorter duration applies at once, because it may be stored although the response is lost.
+        self._held_until, self._expires_at = min(self._held_until, held_until), min(self._expires_at, expires_at)
+        write = self._client.create_lease if old is None else self._client.update_lease
+        self._body = await self._request(partial(write, self._build_body(old)))
+        self._held_until, self._expires_at = held_until, expires_at
 
-    async def _update(self, write: Callable[[JsonObject], JsonObject]) -> str:
+    async def _clear_holder(self, old: JsonObject) -> None:
+        body = {**old, "spec": {**old["spec"], "holderIdentity": ""}}
+        self._body = await self._request(partial(self._client.update_lease, body))
+
+    async def _update(self, write: Callable[[JsonObject], Awaitable[None]]) -> str:
         """Apply a change to the Lease if this process still holds it. Return the holder's identity before the change."""
         try:
-            self._body = await self._client.update_lease(write(self._body), self.request_timeout_seconds)
+            await write(self._body)
         except (Conflict, NotFound):
             # A conflict can also come from a new annotation or a lost response, so check the holder.
-            body = await self._client.get_lease(self.request_timeout_seconds)
+            body = await self._request(self._client.get_lease)
             holder = _parse_lease(body)[0]
             if body is None or holder != self._identity:
                 return holder
-            self._body = await self._client.update_lease(write(body), self.request_timeout_seconds)
+            await write(body)
         return self._identity
+
+    async def _request(self, send: Callable[[float], Awaitable[T]]) -> T:
+        """Call `send` with a timeout in seconds, and adapt the duration to its latency. A timeout doubles the next one."""
+        started_at = self._clock()
+        try:
+            return await send(self._duration_seconds / 3)
+        finally:
+            needed_seconds = REQUESTS_PER_DURATION * (self._clock() - started_at)
+            seconds = max(self._seconds, needed_seconds, self._duration_seconds * DURATION_DECAY)
+            self._duration_seconds = min(seconds, MAX_DURATION_FACTOR * self._seconds)
 
     def _build_body(self, old: JsonObject | None) -> JsonObject:
         now = system_time().astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
@@ -259,7 +277,7 @@ class Lease:
         if spec.get("holderIdentity") != self._identity:
             spec["acquireTime"] = now
             spec["leaseTransitions"] = int(spec.get("leaseTransitions") or 0) + 1
-        duration_seconds = max(1, math.ceil(self._seconds))  # The API accepts only whole seconds.
+        duration_seconds = max(1, math.ceil(self._duration_seconds))  # The API accepts only whole seconds.
         spec |= {"holderIdentity": self._identity, "renewTime": now, "leaseDurationSeconds": duration_seconds}
         meta: dict[str, Any] = dict((old or {}).get("metadata") or {"name": LEASE_NAME, "namespace": LEASE_NAMESPACE})
         meta["annotations"] = {

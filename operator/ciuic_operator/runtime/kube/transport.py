@@ -32,7 +32,8 @@ from ciuic_operator.runtime.errors import (
 from .flow_control import FairSemaphore
 
 CONNECT_SECONDS = 5.0
-CALL_SECONDS = 10.0
+CALL_SECONDS = 35.0
+"""This allows for an admission webhook, which may take 30 s. The API server cancels a request whose client gives up."""
 MAX_CONNECTIONS = 100
 MAX_CONCURRENT_REQUESTS = 64
 """At most this many API requests run concurrently. The remaining connections are reserved for watches."""
