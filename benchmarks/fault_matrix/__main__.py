@@ -261,7 +261,7 @@ def install() -> None:
         "--create-namespace",
         "--take-ownership",
         "--set",
-        "chaos.allowed=true,trainerImage=ciuic/deepseek-train:latest",
+        "chaos.allowed=true,trainerImage=ciuic/deepseek-train:dev",
         "--wait",
     ]
     environment = os.environ | {"KUBECONFIG": os.environ.get("KUBECONFIG") or str(CACHE / "run" / "admin.conf")}

@@ -67,7 +67,7 @@ def two_ranks_for_partitions() -> Iterator[SpecFields]:
 @contextmanager
 def two_ranks_with_removable_image() -> Iterator[SpecFields]:
     """Use an image tag that can be removed from the node."""
-    with tagged("ciuic/deepseek-train:latest", IMAGE):
+    with tagged("ciuic/deepseek-train:dev", IMAGE):
         yield {"image": IMAGE}
 
 

@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.suite("pods")
 
-IMAGE = "ciuic/deepseek-train:latest"
+IMAGE = "ciuic/deepseek-train:dev"
 SAMPLE = ("batch_inference", "rotation")
 
 
@@ -43,7 +43,7 @@ class Cluster:
 
     async def run_plain_job(self, run: Run) -> JobEnd:
         name, pod = run.directory.name, build_pod_spec(run)
-        pod["containers"][0] |= {"image": IMAGE, "imagePullPolicy": "IfNotPresent", "command": run.program.command}
+        pod["containers"][0] |= {"image": IMAGE, "command": run.program.command}
         spec = {"backoffLimit": MAX_PLAIN_RESTARTS, "template": {"spec": pod | {"restartPolicy": "Never"}}}
         self.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": spec})
 

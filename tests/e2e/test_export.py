@@ -44,7 +44,7 @@ def export_job(run_name: str, *arguments: str) -> dict[str, Any]:
     spec = body["spec"]["template"]["spec"]
     spec["volumes"] = [{"name": "models", "emptyDir": {}}]
     (container,) = spec["containers"]
-    container["image"] = "ciuic/deepseek-train:latest"
+    container["image"] = "ciuic/deepseek-train:dev"
     container["envFrom"] = [{"secretRef": {"name": "s3"}}]
     run = f"s3://{S3_BUCKET}/e2e/{run_name}"
     options = [run, "/models/tiny", f"--endpoint={S3_ENDPOINT}", "--path-style", *arguments]

@@ -83,6 +83,6 @@ def test_selftest_passes(deepseek: Command, namespace: str, tmp_path: Path) -> N
     body = jobs.tiny("real", "real-run", accelerator="nvidia", podTemplate=gpu_nodes.build_pod_template())
     file.write_text(json.dumps(body))
     with gpu_nodes.advertised_gpus([FIRST_NODE], count=2):
-        result = deepseek("selftest", "-n", namespace, "--image", "ciuic/deepseek-train:latest", "--from", str(file))
+        result = deepseek("selftest", "-n", namespace, "--image", "ciuic/deepseek-train:dev", "--from", str(file))
     print(result.stderr, result.stdout)
     assert "0 failed" in result.stdout

@@ -119,16 +119,16 @@ def test_a_lost_node_costs_one_restart(
 
 @pytest.mark.suite("soak")
 def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> None:
-    """With no peer to detect the loss, recovery waits until Kubernetes marks the node unreachable."""
+    """With no peer to detect the loss, recovery waits until Kubernetes evicts the pod, which takes 300 s by default."""
     there = {"key": "kubernetes.io/hostname", "operator": "In", "values": [second_node]}
     preferred = {
         "preferredDuringSchedulingIgnoredDuringExecution": [
             {"weight": 100, "preference": {"matchExpressions": [there]}}
         ]
     }
-    job = apply(
-        script("alone", ENDLESS, nodes=1, image=IMAGE, podTemplate={"spec": {"affinity": {"nodeAffinity": preferred}}})
-    )
+    toleration = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "tolerationSeconds": 10}
+    template = {"spec": {"affinity": {"nodeAffinity": preferred}, "tolerations": [toleration]}}
+    job = apply(script("alone", ENDLESS, nodes=1, image=IMAGE, podTemplate=template))
     job.wait_state("Running")
     assert nodes_of(job) == {0: second_node}
     localcluster("stop", second_node)

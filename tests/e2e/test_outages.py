@@ -88,7 +88,7 @@ def test_network_partition_causes_one_restart(apply: Apply, run_name: str) -> No
 
 @pytest.mark.suite("soak")
 def test_replacement_pod_waits_for_missing_image(apply: Apply, run_name: str) -> None:
-    with tagged("ciuic/deepseek-train:latest", "ciuic/soon-gone:test") as image:
+    with tagged("ciuic/deepseek-train:dev", "ciuic/soon-gone:test") as image:
         job = apply(tiny("tiny", run_name, steps=ENDLESS, image=image))
         job.wait_committed(10)
         stays = job.uids()[0]

@@ -76,7 +76,7 @@ def test_user_env_wins(apply: Apply) -> None:
 def test_job_is_corrected_in_place_and_keeps_its_logs_despite_a_sidecar(apply: Apply, deepseek: Command) -> None:
     sidecar = {
         "name": "proxy",
-        "image": "ciuic/deepseek-train:latest",
+        "image": "ciuic/deepseek-train:dev",
         "imagePullPolicy": "Never",
         "command": ["sleep", "999"],
     }

@@ -28,6 +28,6 @@ def default_chart(helm: Command, operator: Operator) -> Iterator[None]:
 def test_selftest_passes_with_s3(deepseek: Command, namespace: str, tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
     file.write_text(json.dumps(jobs.tiny("real", "real-run")))
-    result = deepseek("selftest", "-n", namespace, "--image", "ciuic/deepseek-train:latest", "--from", str(file))
+    result = deepseek("selftest", "-n", namespace, "--image", "ciuic/deepseek-train:dev", "--from", str(file))
     print(result.stderr, result.stdout)
     assert "0 failed, 0 skipped" in result.stdout

@@ -39,11 +39,11 @@ class Image:
     local_arguments: Mapping[str, str] = field(default_factory=dict)  # A release does not use these build arguments.
 
 
-# The demo and the tests install the chart with these image names.
+# The demo and the tests install the chart with these image names. The kubelet would try to pull the tag `latest`.
 IMAGES = {
     "operator": Image("ciuic/deepseekjob-operator:0.1.0", "operator/Dockerfile"),
     "agent": Image("ciuic/deepseekjob-agent:0.1.0", "agent/Dockerfile"),
-    "trainer": Image("ciuic/deepseek-train:latest", "trainer_image/Dockerfile", local_arguments={"CUDA_OPS": "0"}),
+    "trainer": Image("ciuic/deepseek-train:dev", "trainer_image/Dockerfile", local_arguments={"CUDA_OPS": "0"}),
     # This stands in for a user's image in tests. It shares the trainer's library layers but has no project code.
     "stock": Image("ciuic/stock-pytorch:test", "trainer_image/Dockerfile", target="dependencies"),
 }

@@ -98,8 +98,6 @@ def preserve_pod_behavior(pod: Json, container: Json, notes: list[str]) -> None:
     """Adjust the settings that have another default or meaning in a DeepSeekJob."""
     if "serviceAccountName" in pod or "serviceAccount" in pod:
         pod.setdefault("automountServiceAccountToken", True)
-    if container["image"].rpartition("/")[2].partition(":")[2] in ("", "latest"):
-        container.setdefault("imagePullPolicy", "Always")
     if (seconds := pod.get("terminationGracePeriodSeconds", 0)) >= DEFAULT_GRACE_SECONDS:
         pod["terminationGracePeriodSeconds"] = 2 * seconds
         notes.append(f"terminationGracePeriodSeconds was doubled: ranks get {seconds} s, and the rest is for uploads.")

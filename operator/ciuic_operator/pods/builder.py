@@ -36,7 +36,6 @@ from .agent import DISK_VOLUME, Platform, build_agent_config, build_store_config
 from .default_requests import add_default_requests
 from .security import add_output_volume, add_scratch_volume
 
-TOLERATION_SECONDS = 10
 TOKEN_SECONDS = 3600
 STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
 RDMA_CLAIM = "ciuic-rdma"
@@ -104,7 +103,6 @@ def build_common_pod(job: Job) -> PodBody:
     if pod["spec"].get("hostNetwork"):  # The node's DNS server cannot resolve the operator's Service.
         pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
     _add_store_volume(job, pod)
-    _add_default_tolerations(pod)
     _reserve_memory_tier(job, pod)
     add_default_requests(job, pod, trainer, sizing.memory_tier_bytes(job) or sizing.estimate_unreserved_bytes(job))
     _mark_secret_env(trainer)
@@ -121,7 +119,6 @@ def _build_base_pod(job: Job) -> PodBody:
     container: dict[str, Any] = {
         "name": names.CONTAINER,
         "image": job.spec.image,
-        "imagePullPolicy": "IfNotPresent",
         "env": _build_environment(job),
         "resources": _build_resources(job),
         "volumeMounts": [
@@ -348,24 +345,6 @@ def _mark_secret_env(container: dict[str, Any]) -> None:
             for index, source in enumerate(sources)
             if isinstance(source, dict) and "secretRef" in source
         ]
-
-
-def _add_default_tolerations(pod: PodBody) -> None:
-    """Evict the pod quickly from a failed node, unless the pod template has its own toleration for that taint."""
-    tolerations = pod["spec"].get("tolerations", [])
-    tolerated_keys = {
-        toleration.get("key", "")
-        for toleration in tolerations
-        if toleration.get("effect", "") in ("", "NoExecute") and not toleration.get("value")
-    }
-    if "" in tolerated_keys:  # An empty key matches every taint.
-        return
-    defaults = [
-        {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS}
-        for key in ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
-        if key not in tolerated_keys
-    ]
-    pod["spec"]["tolerations"] = [*defaults, *tolerations]
 
 
 def _reserve_memory_tier(job: Job, pod: PodBody) -> None:

@@ -19,7 +19,7 @@ from tests.support.kube_objects import job_class
 from tests.support.processes.api_server import binary
 
 RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
-SIDECAR_IMAGE = "ciuic/deepseek-train:latest"
+SIDECAR_IMAGE = "ciuic/deepseek-train:dev"
 LIMITS = {
     "type": "Container",
     "min": {"cpu": "50m", "memory": "32Mi"},

@@ -43,7 +43,7 @@ def training_nodes() -> Iterator[dict[str, Any]]:
     localcluster("up", "--nodes", str(1 + len(OTHER_NODES)))
     for node in OTHER_NODES:
         build_python_image(node)
-    images.ctr(layout, "images", "mount", builds.qualify_name("ciuic/deepseek-train:latest"), str(files))
+    images.ctr(layout, "images", "mount", builds.qualify_name("ciuic/deepseek-train:dev"), str(files))
     try:
         volumes = [
             {"name": f"files-{number}", "hostPath": {"path": f"{files}{path}"}}

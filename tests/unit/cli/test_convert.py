@@ -110,10 +110,9 @@ def test_remaining_host_name_is_reported() -> None:
 def test_pod_settings_with_other_defaults_keep_their_effect() -> None:
     volume = {"name": "shm", "emptyDir": {"medium": "Memory"}}
     settings = {"serviceAccountName": "sft", "terminationGracePeriodSeconds": 120, "volumes": [volume]}
-    master = replica(pod=settings, image="registry:5000/sft", volumeMounts=[{"name": "shm", "mountPath": "/dev/shm"}])
+    master = replica(pod=settings, volumeMounts=[{"name": "shm", "mountPath": "/dev/shm"}])
     pod = convert_job(manifest(master))[0]["spec"]["podTemplate"]["spec"]
     assert pod["automountServiceAccountToken"] and pod["terminationGracePeriodSeconds"] == 240
-    assert pod["containers"][0]["imagePullPolicy"] == "Always"
     assert pod["volumes"][0]["name"] == pod["containers"][0]["volumeMounts"][0]["name"] != "shm"
 
 

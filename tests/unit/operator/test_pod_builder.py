@@ -350,26 +350,6 @@ def test_only_the_chart_allows_chaos() -> None:
     assert allowed(replace(PLATFORM, chaos=True)) == ("allowed", True)
 
 
-NOT_READY, UNREACHABLE = "node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"
-
-
-@pytest.mark.parametrize(
-    ("toleration", "default_keys"),
-    [
-        ({"key": NOT_READY, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 600}, [UNREACHABLE]),
-        ({"key": UNREACHABLE}, [NOT_READY]),
-        ({"operator": "Exists"}, []),
-        ({"operator": "Exists", "effect": "NoSchedule"}, [NOT_READY, UNREACHABLE]),
-        ({"key": NOT_READY, "value": "other"}, [NOT_READY, UNREACHABLE]),
-    ],
-)
-def test_user_toleration_replaces_the_default(toleration: dict[str, Any], default_keys: list[str]) -> None:
-    pod = build_rank_pod(job(podTemplate={"spec": {"tolerations": [toleration]}}), 0, 0, PLATFORM)
-    *defaults, last = pod["spec"]["tolerations"]
-    assert [default["key"] for default in defaults] == default_keys
-    assert last == toleration
-
-
 @pytest.mark.parametrize(
     ("resources", "expected"),
     [
