@@ -97,9 +97,9 @@ _CHECK_NODE = Text("If this recurs, check the node.", "如果反复出现，请�
 _FIX_ERROR = Text("Find the error in the rank's log and correct it.", "请在该 rank 的日志中查找错误并修正。")
 _FIX_AND_RETRY = Text(
     "Correct the error. If the job came from `kubectl deepseek run`, use that command again, because a restart repeats"
-    " the old code. Otherwise, apply the job again or run `kubectl deepseek restart`.",
+    " the old code. Otherwise, apply any change and run `kubectl deepseek restart`.",
     "请修正错误。如果任务由 `kubectl deepseek run` 创建，请再次执行该命令，因为重启仍会运行旧代码。"
-    "否则，请重新提交任务或执行 `kubectl deepseek restart`。",
+    "否则，请应用修改，然后执行 `kubectl deepseek restart`。",
 )
 _READ_STACKS = Text(
     "Read the stack traces to see where the ranks are waiting.", "请查看调用栈，确认各 rank 在何处等待。"
@@ -619,8 +619,8 @@ class Reason(enum.StrEnum):
         Severity.CRITICAL,
         Text("The job is not restarted because the watchdog is disabled.", "未启用 watchdog，任务不会自动重启。"),
         remedy=Text(
-            f'To retry the job with automatic restarts, add the label {LABEL_WATCHDOG}: "true".',
-            f'如需重试并启用自动重启，请添加标签 {LABEL_WATCHDOG}: "true"。',
+            f'To retry the job with automatic restarts, add the label {LABEL_WATCHDOG}: "true" and restart it.',
+            f'如需重试并启用自动重启，请添加标签 {LABEL_WATCHDOG}: "true"，然后重启任务。',
         ),
         command=_APPLY,
     )
@@ -639,10 +639,11 @@ class Reason(enum.StrEnum):
         Severity.CRITICAL,
         Text("Training diverged, and a rollback is off or cannot fix it.", "训练发散，且回滚未启用或无法恢复。"),
         remedy=Text(
-            "Lower the learning rate (training.learningRate.peak for the built-in trainer), or correct the data.",
-            "请调低学习率（内置训练器为 training.learningRate.peak）或修正数据。",
+            "Lower the learning rate (training.learningRate.peak for the built-in trainer), or correct the data."
+            " Then restart the job.",
+            "请调低学习率（内置训练器为 training.learningRate.peak）或修正数据，然后重启任务。",
         ),
-        command=_APPLY,
+        command=f"{_APPLY} && kubectl deepseek restart {{job}} {{n}}",
     )
     PREPARATION_FAILED = Entry(
         "PreparationFailed",
@@ -719,8 +720,8 @@ class Reason(enum.StrEnum):
             "任务已达到时间上限（--time 或 runPolicy.activeDeadlineSeconds）。",
         ),
         remedy=Text(
-            "Restart the job to continue from its newest checkpoint for the same time again, or raise the limit.",
-            "重启任务即可从最新的检查点继续，并重新计时；也可以调大上限。",
+            "Restart the job to continue from its newest checkpoint for the same time again. You can raise the limit first.",
+            "重启任务即可从最新的检查点继续，并重新计时；也可以先调大上限。",
         ),
         command="kubectl deepseek restart {job} {n}",
     )
@@ -1172,7 +1173,7 @@ class Reason(enum.StrEnum):
         "SpecIgnored",
         Severity.WARNING,
         Text("Part of the spec or an annotation is not applied.", "部分 spec 或注解未生效。"),
-        effect=Text("The job continues without it.", "任务继续运行。"),
+        effect=Text("The job's state does not change.", "任务状态不变。"),
         remedy=Text("Correct or remove the setting.", "请修正或删除该配置。"),
         command=_EDIT,
         alert=Alerting.UNTIL_RESOLVED,

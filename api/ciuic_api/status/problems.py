@@ -49,6 +49,10 @@ class Problem(Schema):
         return " ".join(filter(None, (self.cause, location, self.remedy if with_remedy else None)))
 
 
+RETRY_NOT_REQUESTED = "RetryNotRequested"
+"""This finding of SpecIgnored means that the edit of a failed job is valid, and applies once the user asks for a retry."""
+
+
 class JobWarning(Problem):
     """A problem that does not change the job's state. It is removed when it clears."""
 

@@ -21,7 +21,7 @@ from ciuic_api.names import (
 )
 from ciuic_api.reasons import Alerting, Reason, suggest_command
 from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State, flatten_fields
-from ciuic_api.status.problems import NO_OUTPUTS, JobWarning, Problem
+from ciuic_api.status.problems import NO_OUTPUTS, RETRY_NOT_REQUESTED, JobWarning, Problem
 from deepseekjob.errors import ClientError
 
 Json = Mapping[str, Any]
@@ -192,13 +192,13 @@ def _is_retry_pending(job: Json, status: JobStatus) -> bool:
     generation = job["metadata"].get("generation", 0)
     if 0 < status.observed_generation < generation:
         return True
-    if any(warning.reason == Reason.SPEC_IGNORED for warning in status.warnings):
-        return False  # The operator has refused the retry.
     request = get_annotations(job).get(ANNOTATION_RESTART, "")[:MAX_REQUEST_CHARACTERS]
     is_requested = request not in ("", status.handled_restart_request)
+    for warning in status.warnings:
+        if warning.reason == Reason.SPEC_IGNORED:  # A request does not help if the spec is invalid.
+            return is_requested and RETRY_NOT_REQUESTED in warning.findings
     is_edited = status.revision is not None and generation > status.revision.generation
-    has_gained_watchdog = status.reason == Reason.WATCHDOG_OFF and has_watchdog(job)
-    return is_requested or is_edited or has_gained_watchdog
+    return is_requested or is_edited
 
 
 def describe_excluded_nodes(status: JobStatus) -> dict[str, str]:

@@ -94,15 +94,15 @@ def _check_with_class(cluster: Cluster, job: Json) -> None:
 
 
 def _retry_finished_job(cluster: Cluster, before: Json) -> None:
-    """Retry a failed job whose spec has not changed, or say why nothing runs. The operator itself acts on a changed spec."""
+    """Request the retry of a failed job, or say why nothing runs."""
     name, status = before["metadata"]["name"], read_status(before)
     job = cluster.get_job(name)
     if status.state is State.COMPLETE:
         report_hint(f"Job {name} has already completed, so nothing runs. To run it again, give it another name.")
-    elif job["metadata"]["generation"] != before["metadata"]["generation"]:
-        return
     elif status.reason == Reason.RUN_HAS_OTHER_SETTINGS:
-        report_hint(f"Job {name} is not retried. {status.message}")
+        # Such a job has not trained, so the operator itself acts on a changed spec.
+        if job["metadata"]["generation"] == before["metadata"]["generation"]:
+            report_hint(f"Job {name} is not retried. {status.message}")
     elif is_suspended(job):
         report_hint(f"Job {name} is not retried, because runPolicy.suspend is true.")
     else:

@@ -11,15 +11,13 @@ from ciuic_api.status.job import Revision
 
 from .world import Job
 
-SUSPEND_FIELD = "runPolicy.suspend"
 LIMIT_FIELDS = (
     "watchdog",
     "runPolicy.activeDeadlineSeconds",
     "runPolicy.startupDeadlineSeconds",
     "checkpoint.run",
-    SUSPEND_FIELD,
 )
-"""Changing one of these fields needs no new pods, but retries a failed job."""
+"""Changing one of these fields needs no new pods, but can correct a job that has failed before it trained."""
 OPTIONAL_COLLECTIONS = frozenset(
     (
         *("metadata", "labels", "annotations", "spec", "containers", "initContainers", "imagePullSecrets", "volumes"),

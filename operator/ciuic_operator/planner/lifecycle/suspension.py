@@ -7,15 +7,16 @@ pod was deleted, because its ranks have been asked to stop. Pods of two specs ne
 
 from dataclasses import replace
 
-from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.mutability import REPLACES_PODS
 from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.status.problems import RETRY_NOT_REQUESTED
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.model.goodput import record_suspension
 from ciuic_operator.model.plan import (
     Action,
     EmitEvent,
+    Notice,
     Plan,
     clear_stall,
     delete_pods,
@@ -24,9 +25,10 @@ from ciuic_operator.model.plan import (
     make_wait_plan,
     next_attempt,
 )
-from ciuic_operator.model.revision import SUSPEND_FIELD, list_changed_fields, list_outdated_fields
+from ciuic_operator.model.revision import list_changed_fields, list_outdated_fields
 from ciuic_operator.model.status import (
     find_warning,
+    has_ever_worked,
     join_sentences,
     parse_time,
     set_observed_generation,
@@ -141,7 +143,7 @@ def apply_update(world: World) -> Plan | None:
 
 
 def retry_failed_job(world: World) -> Plan | None:
-    """Start a new attempt of a failed job that the user has corrected or restarted. Its history is kept."""
+    """Start a new attempt of a failed job that the user has restarted, or has corrected before it trained. Its history is kept."""
     job, status = world.job, world.job.status
     if not _is_retry_pending(job):
         return None
@@ -183,10 +185,8 @@ def record_revision(job: Job, status: JobStatus) -> JobStatus:
     if current is None or recorded == current:
         return status
     changed = list_changed_fields(recorded, current)
-    if job.status.state is State.FAILED and changed and recorded is not None:
-        # Suspending a failed job leaves it unchanged. It is recorded, so that resuming it counts as a change.
-        added = [entry for entry in current.hashes if entry.startswith(SUSPEND_FIELD) and entry not in recorded.hashes]
-        return update_status(status, revision=recorded.model_copy(update={"hashes": (*recorded.hashes, *added)}))
+    if job.status.state is State.FAILED and changed:
+        return status
     if any(field in REPLACES_PODS for field in changed):
         return status
     return update_status(status, revision=current)
@@ -197,7 +197,8 @@ def describe_deferred_update(world: World) -> str | None:
     job, status = world.job, world.job.status
     if status.state is State.FAILED:
         is_unreadable = job.revision is None  # Such an edit cannot be compared with the spec that failed.
-        if (is_unreadable or _describe_retry_request(job)) and (problem := find_spec_problem(job)):
+        is_edited = is_unreadable or bool(list_changed_fields(status.revision, job.revision))
+        if (is_edited or job.is_restart_requested) and (problem := find_spec_problem(job)):
             return join_sentences(f"The job is not retried because its spec is invalid: {problem[1]}")
         return None
     names = ", ".join(list_outdated_fields(job))
@@ -208,6 +209,20 @@ def describe_deferred_update(world: World) -> str | None:
     if _can_keep_pods(world) and (obstacle := _describe_obstacle(job)):
         return join_sentences(f"The change to {names} is not applied because {obstacle}")
     return None
+
+
+def check_edit_of_failed_job(job: Job) -> Notice | None:
+    """Say how to retry a failed job whose edit does not start it again."""
+    if job.status.state is not State.FAILED or _describe_retry_request(job) is not None:
+        return None
+    fields = list_changed_fields(job.status.revision, job.revision)
+    if not fields:
+        return None
+    return Notice(
+        f"The change to {', '.join(fields)} does not retry the job, because it had trained before it failed.",
+        remedy=f"To retry it with the new spec, run `kubectl deepseek restart {job.name} -n {job.namespace}`.",
+        findings=(RETRY_NOT_REQUESTED,),
+    )
 
 
 def must_defer_change(world: World) -> bool:
@@ -236,11 +251,15 @@ def _describe_obstacle(job: Job) -> str | None:
 def _describe_retry_request(job: Job) -> str | None:
     if job.is_restart_requested:
         return "a restart was requested"
-    if fields := list_changed_fields(job.status.revision, job.revision):
+    fields = list_changed_fields(job.status.revision, job.revision)
+    if fields and not _has_trained(job.status):
         return f"{', '.join(fields)} changed"
-    if job.status.reason == Reason.WATCHDOG_OFF and job.watchdog:
-        return f"the label {LABEL_WATCHDOG} was set"
     return None
+
+
+def _has_trained(status: JobStatus) -> bool:
+    # A restart without a checkpoint resets the highest step.
+    return has_ever_worked(status) or any(failure.step > 0 for failure in status.failure_history)
 
 
 def _adopt_spec(world: World, plan: Plan) -> Plan:

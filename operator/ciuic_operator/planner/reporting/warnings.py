@@ -39,7 +39,7 @@ from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan, 
 from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import check_resume
-from ciuic_operator.planner.lifecycle.suspension import describe_deferred_update
+from ciuic_operator.planner.lifecycle.suspension import check_edit_of_failed_job, describe_deferred_update
 from ciuic_operator.planner.lifecycle.validation import check_spec
 from ciuic_operator.planner.placement import quota, spares
 from ciuic_operator.planner.placement.flagged_nodes import check_node_signals
@@ -140,7 +140,7 @@ def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
     """Report the settings that cannot be applied to a running job. They never stop training."""
     job, deferred = world.job, describe_deferred_update(world)
     if job.status.attempt == 0 or job.status.state in (*TERMINAL, State.SUSPENDED):
-        return Notice(deferred) if deferred else None
+        return Notice(deferred) if deferred else check_edit_of_failed_job(job)
     messages = [deferred] if deferred else [message for _, message in job.problems]
     messages += quota.list_unapplied_settings(world)
     remedy = None
