@@ -3507,6 +3507,31 @@ spec:
                           incarnation:
                             type: integer
                             description: The serial number of the pod.
+                  success:
+                    type: object
+                    description: The work of the current attempt has finished. The job is Complete once its results are in
+                      the store.
+                    required:
+                    - at
+                    - message
+                    properties:
+                      at:
+                        type: string
+                        description: When the operator saw that the work had finished, in RFC 3339 format.
+                      message:
+                        type: string
+                        description: How the ranks have ended.
+                        maxLength: 2048
+                      uploadedSlots:
+                        type: array
+                        description: The pods that have nothing left to upload, so that their loss does no harm.
+                        maxItems: 4096
+                        items:
+                          type: integer
+                      uploadedAt:
+                        type: string
+                        description: When all results were in the store, in RFC 3339 format. The first pod then records there
+                          that the run has completed.
                   start:
                     type: object
                     description: How the ranks of an attempt were started after a restart.

@@ -61,6 +61,7 @@ class Archiver:
         self._state: tuple[object, ...] = ()
         self._slot = SPARE
         self._summary: RunSummary | None = None
+        self._stored_state: str | None = None
         self._failed_pods: tuple[tuple[int, int], ...] = ()
         self._stored_failed_pods: tuple[tuple[int, int], ...] = ()
         self._sampler = history.Sampler()
@@ -74,6 +75,11 @@ class Archiver:
 
     def start(self) -> None:
         self._worker.start()
+
+    @property
+    def must_record_completion(self) -> bool:
+        """Whether this pod may be the one that writes the summary, and the store does not have the state Complete yet."""
+        return self._slot in (0, SPARE) and self._stored_state != "Complete"
 
     def flush(self, timeout_seconds: float) -> None:
         """Write everything before the agent exits. A store that is already failing gets only a fifth of the time."""
@@ -193,6 +199,8 @@ class Archiver:
                     self._due_at[write] = now + interval_seconds
                 except StoreError as error:
                     failure = error
+                    if is_flushed:
+                        self._due_at[write] = now  # The job may be waiting for this write.
         self._is_failing = failure is not None
         if failure is None:
             self._errors.reset("the log and the curves are being archived again")
@@ -249,6 +257,7 @@ class Archiver:
     def _write_summary(self) -> None:
         if (summary := self._summary) is not None:
             self._archive.put_summary(summary)
+            self._stored_state = summary.state
 
     def _write_failed_pods(self) -> None:
         if (pods := self._failed_pods) != self._stored_failed_pods:

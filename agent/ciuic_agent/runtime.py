@@ -34,6 +34,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from ciuic.ipc import messages
 from ciuic_agent import log, supervisor
 from ciuic_agent.archiver import Archiver
@@ -154,9 +156,11 @@ class Runtime:
         if report.failure is not None:
             # An abort becomes a failure after a delay, so the operator could end the attempt before the main loop sees it.
             self.runner.collect_diagnostics()
-        if self._archiver is not None and self.pod.directive is not None:
+        if self._archiver is None:
+            return report
+        if self.pod.directive is not None:
             self._archiver.observe(self.pod.directive, report)
-        return report
+        return replace(report, must_record_completion=self._archiver.must_record_completion)
 
     def handle_directive(self, directive: Directive) -> None:
         """Record a directive from the operator, unless it is older than the current one, and wake the main loop.

@@ -27,6 +27,7 @@ from .waits import Stop, Wait
 
 MAX_LINEAGE_LINKS, RECENT_FAILURES = 16, 8
 MAX_REPAIRS, MAX_STATUS_METRICS = 1024, 12
+MAX_UPLOADED_SLOTS = 4096
 MAX_EXCLUDED_NODES, MAX_SIGNALED_NODES = 8, 24
 """These constants limit the lists in the status. The API server rejects the whole status if a list is too long."""
 MAX_FAILURE_HISTORY = 20
@@ -409,6 +410,19 @@ class KnownScript(Schema):
     generation: int
 
 
+class Success(Schema):
+    """The work of the current attempt has finished. The job is Complete once its results are in the store."""
+
+    at: str
+    """When the operator saw that the work had finished, in RFC 3339 format."""
+    message: Annotated[str, Truncated(MESSAGE_MAX)]
+    """How the ranks have ended."""
+    uploaded_slots: Annotated[tuple[int, ...], Truncated(MAX_UPLOADED_SLOTS)] = ()
+    """The pods that have nothing left to upload, so that their loss does no harm."""
+    uploaded_at: str | None = None
+    """When all results were in the store, in RFC 3339 format. The first pod then records there that the run has completed."""
+
+
 class InternalState(Schema):
     """Bookkeeping of the operator and its plugin. These fields can change in any release, so do not depend on them."""
 
@@ -420,6 +434,7 @@ class InternalState(Schema):
     """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
     revision: Revision | None = None
     stop: Stop | None = None
+    success: Success | None = None
     start: Start | None = None
     backoff: RestartBackoff | None = None
     capacity_wait: CapacityWait | None = None

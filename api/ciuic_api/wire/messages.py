@@ -770,6 +770,8 @@ class Report(Message, frozen=True, kw_only=True):
     """The time since one of this pod's own snapshots was last waiting for upload, or None if none has been seen."""
     uploads_done: bool = False
     """Whether the ranks have exited and every pending upload has either been committed or failed permanently."""
+    must_record_completion: bool = False
+    """Whether this pod writes the run's summary to the store, and has not yet written that the job is Complete."""
     quiet_seconds: Seconds = 0.0
     """For this long, the agent sends another report only if something changes or the operator asks for one."""
 

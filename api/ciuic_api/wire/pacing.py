@@ -48,6 +48,7 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
         report.upload.committed,
         report.upload.failing_seconds > 0,
         report.uploads_done,
+        report.must_record_completion,
         report.diagnostics,
         report.gpu_faults,
         report.blocked_volume,

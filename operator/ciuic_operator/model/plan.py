@@ -294,7 +294,7 @@ def clear_stall(world: World, status: JobStatus) -> JobStatus:
 
 def fail_job(world: World, status: JobStatus, reason: Reason, message: str | Notice) -> Plan:
     """Build a plan that marks the job as Failed, after which only the user can start it again."""
-    status = update_status(clear_stall(world, status), completion_time=timestamp(world.now))
+    status = update_status(clear_stall(world, status), completion_time=timestamp(world.now), success=None)
     return make_plan(world, status, State.FAILED, reason, message, urgent=True)
 
 
@@ -305,6 +305,7 @@ def next_attempt(world: World, status: JobStatus) -> JobStatus:
         attempt=status.attempt + 1,
         ranks_started=False,
         stop=None,
+        success=None,
         unused_attempts=0,
         parent=get_lineage_tip(status),
         restored=None,

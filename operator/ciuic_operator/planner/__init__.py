@@ -43,7 +43,7 @@ from ciuic_operator.planner.lifecycle.directives import add_requests, build_dire
 
 from . import stop, waits
 from .checkpoints import resume
-from .lifecycle import admission, capacity, completion, running, startup, suspension, validation
+from .lifecycle import admission, capacity, completion, last_upload, running, startup, suspension, validation
 from .placement import pods, quota, spares
 from .recovery import divergence, drain, escalation, failure_policy, fault_rules, hang, manual_restart
 from .reporting import checkpoint_risks, progress, recovery_times, transport, warnings
@@ -127,7 +127,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         failure_policy.fail_unresumed_job,
         # A diverged script may exit successfully, and a diverged trainer exits with an error.
         divergence.handle_divergence,
-        # Once the final checkpoint is committed, a fault must not cause a restart.
+        # Once the ranks have succeeded, no rule below applies, unless a pod is lost before its upload has ended.
         completion.complete_job,
         transport.enforce_required_rdma,
         # The exit codes and errors of ranks that were asked to stop mean neither success nor failure.
@@ -157,11 +157,13 @@ def determine_phase(world: World) -> JobPhase:
         return JobPhase.DELETING
     if job.status.state in TERMINAL:
         return JobPhase.FINISHED
+    if last_upload.is_completing(world):
+        return JobPhase.ACTIVE
     if job.spec.run_policy.suspend:
         return JobPhase.SUSPENDED
     if admission.needs_admission(world):
         return JobPhase.QUEUED
-    if job.status.state in (State.SUSPENDING, State.SUSPENDED):
+    if job.status.state in (State.SUSPENDING, State.SUSPENDED) and job.status.success is None:
         return JobPhase.RESUMING
     return JobPhase.ACTIVE if job.status.ranks_started else JobPhase.PREPARING
 
@@ -173,6 +175,7 @@ def plan(world: World) -> Plan:
     of the last plan. A recovery therefore takes several passes, each of which makes one decision.
     """
     observed = world.with_status(progress.aggregate_reports(world))
+    observed = observed.with_status(last_upload.track_uploads(observed))
     phase = determine_phase(observed)
     result = _apply_first_rule(observed, phase)
     if phase is JobPhase.DELETING:

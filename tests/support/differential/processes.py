@@ -75,9 +75,6 @@ async def run_deepseek_job(api: ApiServer, run: Run) -> JobEnd:
         await eventually("the pod exists", job.pods, pause=POLL_SECONDS)
         pods.start()
         await eventually("it ends", lambda: job.status()["state"] in ("Complete", "Failed"), pause=POLL_SECONDS)
-        if run.program.days > 1:  # The agent records in the store that the run has completed, which the next job reads.
-            processes = [agent.process for agent in pods.agents.values() if agent.process is not None]
-            await eventually("the agent exits", lambda: all(process.poll() is not None for process in processes))
     except AssertionError as error:
         error.add_note(f"{run.directory}\n{pods.log()}\n{job.status()}")
         raise

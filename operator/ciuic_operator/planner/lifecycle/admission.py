@@ -32,6 +32,7 @@ from ciuic_operator.planner.placement.quota import find_api_error, is_admitted, 
 from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS, StopResult, assess_checkpoint
 from ciuic_operator.pods.sizing import termination_grace_seconds
 
+from .last_upload import is_completing
 from .suspension import must_defer_change, release_pods
 from .validation import find_spec_error
 
@@ -45,7 +46,7 @@ STOPPED_STATES = (State.SUSPENDING, State.SUSPENDED)
 def handle_eviction(world: World) -> Plan | None:
     """Take the next step toward stopping the pods of a job from which a scheduler has withdrawn its admission."""
     eviction = _find_eviction(world)
-    if eviction is None:
+    if eviction is None or (is_completing(world) and not world.job.deleting):
         return None
     holders = list_quota_holders(world)
     if not holders:

@@ -6,9 +6,8 @@ from dataclasses import replace
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
-from ciuic_api.status.job import State
+from ciuic_api.status.job import State, Success
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_api.wire.messages import AgentState, Report
 from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.hang_detection import find_stall
 from ciuic_operator.diagnosis.heartbeats import find_unreachable_pods
@@ -40,6 +39,10 @@ from ciuic_operator.planner.checkpoints.selection import get_committed_step, mer
 from ciuic_operator.planner.recovery.failure_policy import restart_at_once, restart_or_fail
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
+from . import last_upload
+
+RECORD_TIMEOUT_SECONDS = 300.0
+"""A job whose results are safe keeps its pods for at most this long to record its completion in the store."""
 EXIT_TIMEOUT_SECONDS = 30.0
 """An agent has this long to exit after its job finishes. Then its pod is deleted."""
 SIDECAR_SECONDS = 3.0
@@ -105,6 +108,8 @@ def stop_at_time_limit(world: World) -> Plan | None:
     status, is_overdue = world.job.status, get_remaining_seconds(world) < 0
     if not is_overdue and not is_stopping_for(status, StopCause.DEADLINE):
         return None
+    if _is_work_done(world) or (not is_overdue and status.success is not None):
+        return None
     assessment, cause = assess_checkpoint(world, StopCause.DEADLINE), _describe_time_limit(world)
     if assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, cause)
@@ -116,6 +121,13 @@ def stop_at_time_limit(world: World) -> Plan | None:
     return fail_job(world, status, Reason.DEADLINE_EXCEEDED, cause)
 
 
+def _is_work_done(world: World) -> bool:
+    """Return whether the job is about to complete. Its ranks may have finished while the operator was away."""
+    if world.job.status.success is None:
+        return last_upload.have_ranks_succeeded(world)
+    return last_upload.is_completing(world)
+
+
 def _describe_time_limit(world: World) -> str:
     seconds = int(seconds_since(world.job.status.allocated_at, world.now))
     return f"The job has reached its time limit after {seconds} s (--time, or runPolicy.activeDeadlineSeconds)."
@@ -124,7 +136,7 @@ def _describe_time_limit(world: World) -> str:
 def enforce_deadlines(world: World) -> Plan | None:
     """Fail a job that has exceeded its time limit or its startup deadline, without waiting for a save."""
     status, policy = world.job.status, world.job.spec.run_policy
-    if get_remaining_seconds(world) < 0:
+    if get_remaining_seconds(world) < 0 and not _is_work_done(world):
         return fail_job(world, status, Reason.DEADLINE_EXCEEDED, _describe_time_limit(world))
     age_seconds = seconds_since(status.start_time, world.now)
     limit = policy.startup_deadline_seconds
@@ -137,29 +149,56 @@ def enforce_deadlines(world: World) -> Plan | None:
 
 
 def complete_job(world: World) -> Plan | None:
-    """Complete the job once training has finished and its final checkpoint is committed to the store."""
-    status, reports = world.job.status, world.reports
-    steps = world.total_steps or 0
-    exports = world.job.spec.training is not None and world.job.spec.training.export is not None
+    """Record that the work has finished, and complete the job once the store has its results and says that it has completed."""
+    success = _find_success(world)
+    if success is None:
+        return None
+    if success.uploaded_at is None:
+        if len(success.uploaded_slots) < world.job.nodes:
+            return _wait_for_store(world, success, "All ranks exited successfully. Uploading the final checkpoint.")
+        if (fault := _check_final_checkpoint(world)) is not None:
+            return restart_or_fail(world, update_status(world.job.status, success=None), fault)
+        success = success.model_copy(update={"uploaded_at": timestamp(world.now)})
+    if not world.job.has_store or last_upload.is_completion_recorded(world):
+        return _mark_complete(world, success.message)
+    is_in_time = seconds_since(success.uploaded_at, world.now) < RECORD_TIMEOUT_SECONDS
+    if is_in_time and last_upload.can_record_completion(world):
+        return _wait_for_store(world, success, "The results are in the store. Recording that the run has completed.")
+    note = "Pod 0 did not record the completion in the store, so a new job with this name may resume this run."
+    return _mark_complete(world, join_sentences(success.message, note))
+
+
+def _find_success(world: World) -> Success | None:
+    """Return the recorded success, or a new one if the work has just finished."""
+    status, now = world.job.status, timestamp(world.now)
+    if status.success is not None and status.success.uploaded_at is not None:
+        return status.success
     # Only a successful exit shows that the export is complete.
-    if not exports and 0 < steps <= _get_committed_step(world) and _has_failed_during_shutdown(world):
-        return _mark_complete(world, "Training finished and the final checkpoint is in the store.")
-    if len(reports) < world.job.nodes:
-        return None
-    is_stopping = status.stop is not None or any(report.terminating for report in reports.values())
-    if is_stopping and not world.job.capabilities.has_managed_loop:
-        return None  # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
-    if not all(_has_succeeded(report, status.attempt, steps) for report in reports.values()):
-        return None
-    if not all(report.uploads_done for report in reports.values()):
-        message = "All ranks exited successfully. Uploading the final checkpoint."
-        return make_wait_plan(world, WaitKind.RESULTS, Reason.TRAINING, message, state=State.RUNNING)
+    exports = world.job.spec.training is not None and world.job.spec.training.export is not None
+    is_result_safe = not exports and 0 < (world.total_steps or 0) <= _get_committed_step(world)
+    if is_result_safe and _has_failed_during_shutdown(world):
+        return Success(at=now, uploaded_at=now, message="Training finished and the final checkpoint is in the store.")
+    if status.success is None and last_upload.have_ranks_succeeded(world):
+        status = update_status(status, success=Success(at=now, message=_describe_success(world)))
+        status = last_upload.track_uploads(world.with_status(status))
+    return status.success
+
+
+def _wait_for_store(world: World, success: Success, message: str) -> Plan:
+    status = update_status(clear_stall(world, world.job.status), success=success)
+    is_new = success != world.job.status.success
+    return make_wait_plan(
+        world, WaitKind.RESULTS, Reason.TRAINING, message, status=status, state=State.RUNNING, urgent=is_new
+    )
+
+
+def _check_final_checkpoint(world: World) -> Fault | None:
+    status, steps = world.job.status, world.total_steps or 0
     committed = status.last_committed.step if status.last_committed is not None else 0
-    if committed < steps:
-        message = f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step {committed}."
-        fault = Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, cause=message, fingerprint="last checkpoint")
-        return restart_or_fail(world, status, fault)
-    return _mark_complete(world, _describe_success(world))
+    if committed >= steps:
+        return None
+    message = f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step {committed}."
+    return Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, cause=message, fingerprint="last checkpoint")
 
 
 def _has_failed_during_shutdown(world: World) -> bool:
@@ -187,7 +226,7 @@ def _get_committed_step(world: World) -> int:
 
 
 def _mark_complete(world: World, message: str) -> Plan:
-    status = update_status(clear_stall(world, world.job.status), completion_time=timestamp(world.now))
+    status = update_status(clear_stall(world, world.job.status), completion_time=timestamp(world.now), success=None)
     has_trained = bool(status.failure_history) or (status.goodput is not None and len(status.goodput.marks) > 1)
     finished = describe_finished_run(world)
     if has_trained and _has_exited_without_resuming(world, has_done_nothing=finished is not None):
@@ -210,9 +249,3 @@ def _has_exited_without_resuming(world: World, *, has_done_nothing: bool) -> boo
         return world.awaits_script_step and not any(rank.first_step for rank in world.ranks)
     evidence = list_evidence(world)
     return has_done_nothing and bool(evidence) and not any(pod.was_read or pod.first_steps for pod in evidence)
-
-
-def _has_succeeded(report: Report, attempt: int, steps: int) -> bool:
-    ranks = report.ranks
-    has_exited = report.attempt == attempt and report.state is AgentState.EXITED
-    return has_exited and bool(ranks) and all(rank.exit_code == 0 and rank.step >= steps for rank in ranks)

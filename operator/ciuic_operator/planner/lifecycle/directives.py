@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import SPARE
+from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.spec.watchdog import DivergenceAction
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, JobStatus, State
@@ -69,7 +70,7 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
 
     # Terminating agents keep waiting for the shards of other pods while they receive directives.
     # The pass that ends a drain still has to tell the terminating agents that they may exit.
-    if common.save is not None or _is_saving(status) or was_waiting_for_peers:
+    if common.save is not None or _is_saving(status) or was_waiting_for_peers or common.wait_for_peers:
         for slot, agent in world.terminating_agents.items():
             if slot not in by_slot:
                 should_claim = slot == 0 and _should_claim_run(world)
@@ -170,8 +171,10 @@ def _is_saving(status: JobStatus) -> bool:
 
 
 def _waits_for_peers(world: World) -> bool:
-    """Return whether a script may be writing a final checkpoint to its directory, which needs a part from every pod."""
+    """Return whether a terminating pod is still needed for the job's completion, or for a script's final checkpoint."""
     status = world.job.status
+    if status.wait is not None and status.wait.kind is WaitKind.RESULTS:
+        return True
     is_draining = is_stopping_for(status, StopCause.DRAIN) and _is_saving(status)
     return is_draining and world.job.capabilities.has_checkpoint_directory
 
@@ -234,6 +237,8 @@ def _build_run_orders(world: World) -> Directive:
     outcome = None
     if job.has_store and (is_finished or is_suspended):
         outcome = FinalState(state=status.state, reason=status.reason or "", message=status.message or "")
+    elif job.has_store and status.success is not None and status.success.uploaded_at is not None:
+        outcome = FinalState(state=State.COMPLETE, reason=Reason.COMPLETED, message=status.success.message)
     return Directive(
         attempt=status.attempt,
         slot=SPARE,

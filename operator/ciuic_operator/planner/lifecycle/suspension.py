@@ -43,6 +43,7 @@ from ciuic_operator.planner.recovery.load_fallback import reconsider_checkpoints
 from ciuic_operator.planner.recovery.manual_restart import accept_restart_request
 from ciuic_operator.planner.stop import POLICIES, StopResult, assess_checkpoint, wait_for_checkpoint
 
+from .last_upload import is_completing
 from .validation import find_spec_problem
 
 
@@ -130,7 +131,7 @@ def resume_job(world: World, cause: str = "") -> Plan:
 def apply_update(world: World) -> Plan | None:
     """Save a final checkpoint, delete all pods and resume, if the pods were built from an earlier spec."""
     fields = list_outdated_fields(world.job)
-    if not fields or must_defer_change(world):
+    if not fields or must_defer_change(world) or is_completing(world):
         return None
     names = ", ".join(fields)
     plan = release_pods(world, StopCause.UPDATE, f"Replacing all pods to apply the change to {names}.")

@@ -1,0 +1,117 @@
+"""Follows the uploads of a job whose ranks have all succeeded, until `completion` marks it as Complete.
+
+The success is in `status.internal.success`, so it outlives the pods and the operator's process. A time limit, a suspension, an
+eviction or an edit then waits for the uploads. The record is removed only if a pod is lost before its files are in the store, and
+the usual rules then run the job again. See docs/design/recovery.md.
+"""
+
+from ciuic_api.status.job import JobStatus
+from ciuic_api.wire.messages import AgentState, Report
+from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, find_lost_pods, is_silent
+from ciuic_operator.model.status import seconds_since, update_status
+from ciuic_operator.model.world import Agent, Pod, World
+from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
+from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS
+
+
+def have_ranks_succeeded(world: World) -> bool:
+    """Return whether the current reports show that all ranks have finished their work."""
+    status, reports = world.job.status, world.reports.values()
+    if len(reports) < world.job.nodes or not all(_has_succeeded(world, report) for report in reports):
+        return False
+    # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
+    is_stopping = status.stop is not None or any(report.terminating for report in reports)
+    return world.job.capabilities.has_managed_loop or not is_stopping
+
+
+def _has_succeeded(world: World, report: Report) -> bool:
+    if report.attempt != world.job.status.attempt or report.state is not AgentState.EXITED or not report.ranks:
+        return False
+    return all(rank.exit_code == 0 and rank.step >= (world.total_steps or 0) for rank in report.ranks)
+
+
+def track_uploads(world: World) -> JobStatus:
+    """Record which pods have finished their uploads, or remove the success if one of them never will."""
+    status, success = world.job.status, world.job.status.success
+    if success is None or success.uploaded_at is not None:
+        return status
+    uploaded, lost = set(success.uploaded_slots), _find_lost_slots(world)
+    for slot in range(world.job.nodes):
+        agent = _get_agent(world, slot)
+        if agent is None:
+            continue
+        if not _has_succeeded(world, agent.report):
+            lost.add(slot)  # The container has restarted.
+        elif agent.report.uploads_done:
+            uploaded.add(slot)
+        else:
+            uploaded.discard(slot)
+    if world.job.has_store and lost - uploaded:
+        return update_status(status, success=None)
+    return update_status(status, success=success.model_copy(update={"uploaded_slots": tuple(sorted(uploaded | lost))}))
+
+
+def is_completing(world: World) -> bool:
+    """Return whether planned stops must wait. Uploads that do not advance get only the time of the stop protocol."""
+    success = world.job.status.success
+    if success is None:
+        return False
+    uploading = set(range(world.job.nodes)).difference(success.uploaded_slots)
+    if success.uploaded_at is not None or not uploading:
+        return True
+    if seconds_since(success.at, world.now) > UPLOAD_LIMIT_SECONDS:
+        return False
+    return not any(_is_upload_stuck(world, slot) for slot in uploading)
+
+
+def can_record_completion(world: World) -> bool:
+    """Return whether slot 0 may still have to write to the store that the run has completed, and is there to do it."""
+    if not world.job.has_store or 0 in _find_lost_slots(world) or _is_unreachable(world, 0):
+        return False
+    agent = _get_agent(world, 0)
+    return agent is None or agent.report.must_record_completion
+
+
+def is_completion_recorded(world: World) -> bool:
+    agent = _get_agent(world, 0)
+    return agent is not None and not agent.report.must_record_completion
+
+
+def _is_upload_stuck(world: World, slot: int) -> bool:
+    agent = _get_agent(world, slot)
+    if (
+        agent is not None
+        and agent.report.upload.failing_seconds > STALE_SECONDS
+        and not agent.report.upload.progressing
+    ):
+        return True
+    return _is_unreachable(world, slot)
+
+
+def _is_unreachable(world: World, slot: int) -> bool:
+    agent = _get_agent(world, slot)
+    silent_seconds = world.server_uptime_seconds if agent is None else agent.heartbeat_age_seconds
+    return silent_seconds >= UNREACHABLE_SECONDS
+
+
+def _find_lost_slots(world: World) -> set[int]:
+    """Return the slots whose agents can upload nothing more. A terminating pod still can."""
+    lost = {outage.pod.slot for outage in find_lost_pods(world)}
+    for slot in range(world.job.nodes):
+        pod, agent = _get_pod(world, slot), _get_agent(world, slot)
+        if pod is None or pod.has_terminated:
+            lost.add(slot)
+        elif agent is None or not agent.fresh:
+            is_container_down = pod.exit_code is not None or bool(pod.waiting_reason)
+            if is_container_down or world.is_gone(pod) or (pod.deleting and is_silent(world, pod)):
+                lost.add(slot)
+    return lost
+
+
+def _get_pod(world: World, slot: int) -> Pod | None:
+    return world.current_pods.get(slot) or world.newest_pods.get(slot)
+
+
+def _get_agent(world: World, slot: int) -> Agent | None:
+    pod = _get_pod(world, slot)
+    return None if pod is None else world.agents.get(pod.uid)

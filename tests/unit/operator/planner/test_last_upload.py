@@ -1,0 +1,66 @@
+"""Tests for the time between the success of a script's ranks and the completion of its job."""
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from ciuic_api.status.job import JobStatus, State
+from ciuic_api.wire.messages import Report, UploadState
+from ciuic_operator import planner
+from ciuic_operator.model.plan import Plan
+from ciuic_operator.planner.lifecycle.completion import RECORD_TIMEOUT_SECONDS
+from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS
+from tests.support.builders import KINDS, NOW, exited_report, job, pod, status, world
+
+UPLOADING = exited_report(0, 0, must_record_completion=True)
+UPLOADED = exited_report(0, 0, must_record_completion=True, uploads_done=True)
+RECORDED = exited_report(0, 0, uploads_done=True)
+PEER = exited_report(1, 0, uploads_done=True)
+
+
+def plan(before: JobStatus, *reports: Report, seconds: float = 0, **fields: Any) -> Plan:
+    """Plan a job of two pods, of which only those with a report still exist."""
+    by_slot = {report.incarnation: report for report in reports}
+    observed = world(job(before, **KINDS["script with a directory"], **fields), tuple(map(pod, by_slot)), by_slot)
+    return planner.plan(replace(observed, now=NOW + timedelta(seconds=seconds)))
+
+
+def test_store_learns_of_the_completion_after_the_uploads_and_before_the_status() -> None:
+    uploading = plan(status(), UPLOADING, PEER)
+    assert uploading.urgent
+    assert uploading.directives[pod(0).uid].outcome is None
+    recording = plan(uploading.status, UPLOADED, PEER)
+    outcome = recording.directives[pod(0).uid].outcome
+    assert outcome is not None
+    assert (outcome.state, recording.status.state) == (State.COMPLETE, State.RUNNING)
+    assert plan(recording.status, RECORDED, PEER).status.state is State.COMPLETE
+
+
+@pytest.mark.parametrize(("reports", "seconds"), [((UPLOADED, PEER), RECORD_TIMEOUT_SECONDS), ((PEER,), 0)])
+def test_job_says_if_its_completion_cannot_be_recorded(reports: tuple[Report, ...], seconds: float) -> None:
+    result = plan(plan(status(), UPLOADED, PEER).status, *reports, seconds=seconds)
+    assert result.status.state is State.COMPLETE
+    assert "did not record the completion" in result.message
+
+
+def test_loss_of_a_pod_matters_only_before_its_upload_has_ended() -> None:
+    uploading = plan(status(), UPLOADING, PEER).status
+    assert plan(uploading, RECORDED).status.state is State.COMPLETE
+    restarted = plan(uploading, PEER).status
+    assert (restarted.attempt, restarted.success) == (2, None)
+
+
+def test_script_that_is_first_seen_to_have_finished_after_its_time_limit_completes() -> None:
+    before = status(allocated_at="2026-11-30T11:00:00Z")
+    assert plan(before, RECORDED, PEER, runPolicy={"activeDeadlineSeconds": 60}).status.state is State.COMPLETE
+
+
+@pytest.mark.parametrize(("failing_seconds", "seconds"), [(90, 90), (0, UPLOAD_LIMIT_SECONDS + 1)])
+def test_stuck_upload_does_not_block_a_suspension(failing_seconds: int, seconds: int) -> None:
+    stuck = exited_report(0, 0, upload=UploadState(pending=1, failing_seconds=failing_seconds))
+    policy = {"suspend": True}
+    stopping = plan(plan(status(), UPLOADING, PEER).status, stuck, PEER, seconds=seconds, runPolicy=policy).status
+    assert stopping.state is State.SUSPENDING
+    assert plan(stopping, RECORDED, PEER, seconds=seconds, runPolicy=policy).status.state is State.COMPLETE
