@@ -34,6 +34,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from ciuic.ipc import messages
 from ciuic_agent import log, supervisor
 from ciuic_agent.archiver import Archiver
@@ -108,7 +110,6 @@ class Runtime:
                 exit_code = self._reconcile(now)
                 if exit_code is not None:
                     return exit_code
-                self._update_fence()
                 self.runner.collect_diagnostics()
                 if self._reporter.poll_urgent_change():
                     request_report()
@@ -155,9 +156,11 @@ class Runtime:
         if report.failure is not None:
             # An abort becomes a failure after a delay, so the operator could end the attempt before the main loop sees it.
             self.runner.collect_diagnostics()
-        if self._archiver is not None and self.pod.directive is not None:
+        if self._archiver is None:
+            return report
+        if self.pod.directive is not None:
             self._archiver.observe(self.pod.directive, report)
-        return report
+        return replace(report, must_record_completion=self._archiver.must_record_completion)
 
     def handle_directive(self, directive: Directive) -> None:
         """Record a directive from the operator, unless it is older than the current one, and wake the main loop.
@@ -171,9 +174,16 @@ class Runtime:
         log.label_lines(self.pod.local.attempt, directive.slot)
         self._log_news(directive, previous)
         self.pod.directive = directive
-        self.runner.fence.directive_at = time.monotonic()
+        self.pod.is_replaced = False  # Only the pods of the job get directives.
         self.runner.ranks.log.set_rules(directive.log_patterns)
         self._checkpoints.apply_directive(directive, changed=directive != previous)
+        self._wakeup.set()
+
+    def handle_replacement(self) -> None:
+        """Record the operator's statement that the job has begun a later attempt without this pod."""
+        if not self.pod.is_replaced and self.runner.ranks.processes.count_alive():
+            logger.warning("killing the ranks, because the operator has replaced this pod")
+        self.pod.is_replaced = True
         self._wakeup.set()
 
     def _log_news(self, directive: Directive, previous: Directive | None) -> None:
@@ -199,11 +209,6 @@ class Runtime:
             if message is not None:
                 self.runner.handle_rank_message(message)
 
-    def _update_fence(self) -> None:
-        fence, peers = self.runner.fence, self._checkpoints.peers
-        if self.pod.config.writes_shared_volume and (fence.is_closed or self.runner.ranks.processes.count_alive()):
-            fence.update(time.monotonic(), peers.get_silent_seconds(), peers.are_in_same_attempt())
-
     def _choose_poll_seconds(self) -> float:
         ranks = self.runner.ranks
         is_starting = ranks.processes.count_alive() > 0 and ranks.read_startup_stage() is not StartupStage.TRAINING
@@ -228,6 +233,7 @@ async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int
         runtime.handle_directive,
         is_terminating=lambda: runtime.pod.is_terminating,
         before_report=runtime.runner.investigate_failure,
+        on_replaced=runtime.handle_replacement,
     )
     connection = keep_running("operator connection", client.run)
     try:
