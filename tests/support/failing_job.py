@@ -91,7 +91,7 @@ class FailingJob:
         self, error: str = BUG, step: int = 0, *, slots: tuple[int, ...] = (1,), code: int = 1, **fields: Any
     ) -> None:
         self.seconds += self.attempt_seconds
-        lines = format_traceback(error) if code == 1 else [error]
+        lines = format_traceback(error) if code == 1 else error.split("\n")
         reports = [self.report(slot, step) for slot in SLOTS]
         for slot in slots:
             failure = describe_failure(slot, code, lines, 0.5) if code else None
@@ -109,7 +109,9 @@ class FailingJob:
     def lose_pod(self, reason: str, message: str = "") -> "FailingJob":
         """Let Kubernetes fail pod 1, and start the next attempt."""
         self.seconds += self.attempt_seconds
-        self.pods[1] = replace(self.pods[1], phase="Failed", status_reason=reason, status_message=message)
+        self.pods[1] = replace(
+            self.pods[1], phase="Failed", status_reason=reason, status_message=message, deletion_grace_seconds=0
+        )
         self.reconcile(self.report(0, 0))
         del self.pods[1]
         return self.restart()

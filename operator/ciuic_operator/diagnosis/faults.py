@@ -87,8 +87,6 @@ class Fault:
     node: str | None = None
     incarnation: int | None = None
     """If the fault is a terminated pod, this is that pod's incarnation (serial number)."""
-    fingerprint: str = ""
-    """A rank's error without its numbers. It shows whether several pods have the same one."""
     signature: Signature | None = None
     is_verified: bool = False
     """Whether the GPU driver or the probe has confirmed the fault. Log text and exit codes can be forged."""
@@ -111,8 +109,6 @@ class Fault:
     """The checkpoint that could not be restored or loaded."""
     is_injected_load: bool = False
     """Whether an adapter had made the script load that checkpoint."""
-    nodes: int = 1
-    """This many nodes failed together. If there are several, no single node is blamed."""
 
     @property
     def scope(self) -> Scope | None:
@@ -126,6 +122,10 @@ class Fault:
     @property
     def is_secondary(self) -> bool:
         return self.signature is not None and self.signature.is_secondary
+
+    def resembles(self, other: "Fault") -> bool:
+        """Return whether two faults are the same kind of error, wherever they have occurred."""
+        return (self.reason, self.error_type, self.signature) == (other.reason, other.error_type, other.signature)
 
     def with_signature(self, signature: Signature | None) -> "Fault":
         """Return the fault with a signature, and with the cause and the remedy that the catalog gives for it."""
@@ -254,7 +254,6 @@ def find_gpu_faults(world: World) -> Iterator[Fault]:
                 node=node,
                 cause=gpu.cause,
                 remedy=gpu.remedy,
-                fingerprint="gpu",
                 signature=signature,
                 is_verified=True,
             )
@@ -263,7 +262,7 @@ def find_gpu_faults(world: World) -> Iterator[Fault]:
 def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
     """Classify why a pod has terminated or is terminating. The pod is None if it no longer exists."""
     if pod is None:
-        return Fault(reason=Reason.POD_DELETED, slot=slot, cause="the pod no longer exists", fingerprint="gone")
+        return Fault(reason=Reason.POD_DELETED, slot=slot, cause="the pod no longer exists")
     node = world.get_node(pod)
     detail = f": {pod.exit_message}" if pod.exit_message else ""
     # The taint may come from a node failure or from an administrator.
@@ -299,7 +298,6 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
         pod=pod.name,
         cause=f"the pod {outcome}",
         remedy=remedy or None,
-        fingerprint=f"{reason}/{pod.phase}",
     )
 
 
@@ -317,7 +315,6 @@ def _build_container_fault(pod: Pod, detail: str) -> Fault:
         node=pod.node,
         cause=cause,
         remedy=remedy,
-        fingerprint="agent",
         signature=signature,
     )
 
@@ -328,7 +325,7 @@ def _find_agent_faults(world: World, report: Report, pod: Pod, steps: int) -> li
     if report.attempt < status.attempt:
         # Every agent acknowledged this attempt before it started, so an older number means that the agent lost its state.
         message = "the agent restarted and lost its ranks"
-        return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, cause=message, fingerprint="agent")]
+        return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, cause=message)]
     if report.attempt > status.attempt:
         return []
     if report.restore_failed is not None:
@@ -344,15 +341,13 @@ def _find_agent_faults(world: World, report: Report, pod: Pod, steps: int) -> li
         faults.append(_build_reported_fault(pod, failure))
     if not faults and report.state is AgentState.EXITED and any(rank.exit_code is None for rank in report.ranks):
         message = "ranks terminated without an exit code"
-        faults = [Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, cause=message, fingerprint="no exit code")]
+        faults = [Fault(reason=Reason.RANK_FAILED, slot=slot, node=pod.node, cause=message)]
     return faults
 
 
 def _build_restore_fault(pod: Pod, failure: RestoreFailure) -> Fault:
     """Build the fault for a failed restore. A damaged local copy is no reason to give up the checkpoint."""
-    fault = Fault(
-        reason=Reason.SNAPSHOT_CORRUPT, slot=pod.slot, node=pod.node, cause=failure.message, fingerprint="snapshot"
-    )
+    fault = Fault(reason=Reason.SNAPSHOT_CORRUPT, slot=pod.slot, node=pod.node, cause=failure.message)
     if failure.is_local_copy:
         return fault
     return replace(
@@ -374,7 +369,6 @@ def _build_reported_fault(pod: Pod, failure: AgentFailure) -> Fault:
         rank=failure.rank,
         node=pod.node,
         cause=cause,
-        fingerprint=failure.fingerprint or failure.reason,
         seconds_ago=failure.at_seconds_ago,
         error_type=failure.error_type,
         output=failure.output,
@@ -403,7 +397,6 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
         rank=rank.rank,
         node=pod.node,
         cause=f"Rank {rank.rank} {outcome}.",
-        fingerprint=f"{reason}/{code}",
         exit_code=code,
     )
     action = world.job.watchdog_config.find_exit_action(code)
@@ -413,7 +406,6 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
         fault = replace(
             fault,
             cause=join_sentences(failure.cause, fault.cause, describe_source(failure.source_line)),
-            fingerprint=failure.fingerprint or fault.fingerprint,
             error_type=failure.error_type,
             output=failure.output,
             seconds_ago=failure.at_seconds_ago,

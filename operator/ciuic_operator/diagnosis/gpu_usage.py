@@ -46,7 +46,7 @@ def find_idle_suspect(reports: Sequence[Report], stall_seconds: float) -> Suspec
     if idle_pods != 1 or len(idle) >= len(busy) or len(idle | busy) < len(ranks):
         return None
     explanation = f"its GPU is idle while {len(busy)} other GPUs are busy, as they are when they wait in a collective"
-    return Suspect(rank=min(idle), explanation=explanation, location="idle-gpu")
+    return Suspect(rank=min(idle), explanation=explanation)
 
 
 def describe_idle_gpus(reports: Iterable[Report]) -> str:

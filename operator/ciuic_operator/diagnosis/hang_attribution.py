@@ -18,7 +18,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
-from ciuic_api.status.job import FINGERPRINT_MAX
 from ciuic_api.wire.messages import Collective, Stack
 
 INNERMOST_FRAMES = 4
@@ -47,8 +46,6 @@ class Suspect:
 
     rank: int | None
     explanation: str
-    location: str
-    """The code location of the hang omits line numbers, so that repeats of the same hang compare equal."""
     process: str = ""
     """Names the suspect if it is a Ray process. `rank` then only tells its pod."""
 
@@ -56,16 +53,12 @@ class Suspect:
     def label(self) -> str:
         return self.process or f"Rank {self.rank}"
 
-    @property
-    def fingerprint(self) -> str:
-        return f"Hang/{self.location}"[:FINGERPRINT_MAX]
-
 
 def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]) -> Suspect | None:
     """Return the rank that most likely blocks the others, or None. `positions` maps each rank to its (step, micro-step)."""
     stopped = [stack for stack in stacks if is_stopped(stack)]
     if stopped:
-        return Suspect(rank=stopped[0].rank, explanation="its process is stopped by a signal", location="stopped")
+        return Suspect(rank=stopped[0].rank, explanation="its process is stopped by a signal")
     readable = [stack for stack in stacks if stack.frames]
     lines = {stack.frames[0] for stack in readable if _waits_on_device(stack)}
     waiting = [stack for stack in readable if waits_for_others(stack) or stack.frames[0] in lines]
@@ -75,7 +68,6 @@ def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int
         return Suspect(
             rank=uninterruptible[0].rank,
             explanation="it is blocked in the kernel and its stack is unreadable",
-            location="kernel",
         )
     if any(map(_waits_for_peer, stacks)):
         return _find_suspect_in_pipeline(stacks, positions)
@@ -183,9 +175,7 @@ def _find_suspect_in_deadlock(
             outlier,
             f"it is waiting in {outlier_collective.call}, but most ranks are in {most_common.call} of another process group",
         )
-    unattributed = Suspect(
-        rank=None, explanation="ranks wait for each other in different process groups", location="mismatch"
-    )
+    unattributed = Suspect(rank=None, explanation="ranks wait for each other in different process groups")
     return _find_mismatch(stacks, positions) or unattributed
 
 
@@ -261,17 +251,17 @@ def _find_mismatch(waiting: Sequence[Stack], positions: Mapping[int, tuple[int, 
     if len(lagging) < len(waiting):
         return _build_suspect(lagging[0], f"it is behind the others, at step {behind[0]}, micro-step {behind[1]}")
     if len(callers) > 1:
-        return Suspect(rank=None, explanation="the ranks wait in different collectives", location="mismatch")
+        return Suspect(rank=None, explanation="the ranks wait in different collectives")
     return None
 
 
 def _build_suspect(stack: Stack, explanation: str) -> Suspect:
     if not stack.frames:
-        return Suspect(rank=stack.rank, explanation=explanation, location="unread")
+        return Suspect(rank=stack.rank, explanation=explanation)
     explanation += f". It is in {_describe_position(stack.frames)}"
     if stack.process_state == "D":
         explanation += ", blocked in the kernel"
-    return Suspect(rank=stack.rank, explanation=explanation, location=_strip_line_number(stack.frames[0]))
+    return Suspect(rank=stack.rank, explanation=explanation)
 
 
 def _describe_position(frames: Sequence[str]) -> str:
@@ -339,8 +329,3 @@ def _is_wait(frame: str) -> bool:
     if is_rendezvous or any(part in location for part in COLLECTIVE_PATHS):
         return True
     return function.rpartition(".")[2] in WAITING_FUNCTIONS and location.startswith(FRAMEWORK_PATHS)
-
-
-def _strip_line_number(frame: str) -> str:
-    location, _, function = frame.rpartition(" ")
-    return f"{location.rpartition(':')[0]} {function}"

@@ -288,7 +288,7 @@ def _find_awaited_exit(world: World, stacks: Sequence[Stack]) -> Suspect | None:
     waiting = {stack.rank for stack in stacks if is_in_collective(stack)}
     if exited is None or any(rank.exit_code is None and rank.rank not in waiting for rank in world.ranks):
         return None
-    return Suspect(rank=exited.rank, explanation="they are waiting for it in a collective", location="exited")
+    return Suspect(rank=exited.rank, explanation="they are waiting for it in a collective")
 
 
 def _is_working_outside_steps(world: World, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:

@@ -55,7 +55,6 @@ def attribute_failure(world: World, fault: Fault) -> Fault:
         fault,
         reason=Reason.RANK_KILLED,
         cause=join_sentences(actor.out_of_memory, f"{actor.label} died.", summary),
-        fingerprint=f"ActorDied/{actor.name}",
         signature=OUT_OF_MEMORY if actor.out_of_memory else None,
         remedy=None,
     )

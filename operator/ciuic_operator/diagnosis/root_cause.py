@@ -71,7 +71,6 @@ def make_lost_pod_fault(lost: tuple[PodOutage, ...]) -> Fault:
         slot=pod.slot,
         node=pod.node,
         cause=f"The pod has sent no heartbeat to the operator or to its peers for {int(seconds)} s.",
-        fingerprint=str(Reason.POD_LOST),
         seconds_ago=seconds,
         reported_seconds_ago=max(0.0, seconds - HEARTBEAT_TIMEOUT_SECONDS),
     )
@@ -83,7 +82,7 @@ def _mark_simultaneous(cause: Fault, nodes: Set[str | None]) -> Fault:
     if len(nodes) < 2:
         return cause
     message = join_sentences(cause.cause, f"{len(nodes)} nodes failed at the same time.")
-    return replace(cause, node=None, nodes=len(nodes), cause=message)
+    return replace(cause, node=None, cause=message)
 
 
 def blame_peer(world: World, fault: Fault, detected: Sequence[Fault]) -> Fault:

@@ -91,12 +91,12 @@ class Script:
     async def check_stopped_ranks(self, rank: int) -> None:
         self.fault_file.write_text(f"hang {rank}")
         suspect = await self.diagnose_hang(1)
-        assert (suspect.rank, suspect.location) == (rank, "support/workloads/uneven_ranks.py Block.forward")
+        assert suspect.rank == rank and "Block.forward" in suspect.explanation
         pid = sampling.find_rank_pids(self.agent.scratch / "attempt-1")[0]
         assert pid is not None
         os.kill(pid, signal.SIGSTOP)
         suspect = await self.diagnose_hang(2)
-        assert (suspect.rank, suspect.location) == (0, "stopped")
+        assert suspect.rank == 0 and "stopped" in suspect.explanation
         assert "the startup hook ignored" not in self.agent.log
 
 

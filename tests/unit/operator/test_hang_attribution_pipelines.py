@@ -25,7 +25,7 @@ def test_rank_that_waits_to_receive_is_not_blamed_for_a_missing_collective() -> 
         Stack(rank=3, frames=RECEIVING, collectives=done),
     ]
     suspect = find_suspect(stacks, {})
-    assert suspect is not None and (suspect.rank, suspect.location) == (2, "train.py forward")
+    assert suspect is not None and suspect.rank == 2 and "forward" in suspect.explanation
 
 
 def test_chain_of_gpu_transfers_ends_at_the_suspect() -> None:

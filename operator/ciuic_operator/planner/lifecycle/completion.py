@@ -36,7 +36,7 @@ from ciuic_operator.model.status import (
 from ciuic_operator.model.world import World, find_saved_checkpoint, get_run
 from ciuic_operator.planner.checkpoints.resume import describe_finished_run, list_evidence
 from ciuic_operator.planner.checkpoints.selection import get_committed_step, merge_attempts
-from ciuic_operator.planner.recovery.failure_policy import restart_at_once, restart_or_fail
+from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
 from . import last_upload
@@ -115,7 +115,7 @@ def stop_at_time_limit(world: World) -> Plan | None:
         return wait_for_checkpoint(world, assessment, cause)
     if not is_overdue:  # Ranks that were asked to stop never continue.
         cause = "The time limit was raised after the ranks had been asked to stop."
-        return restart_at_once(world, status, Fault(reason=Reason.RESTART_REQUESTED, slot=None, cause=cause))
+        return restart_or_fail(world, status, Fault(reason=Reason.RESTART_REQUESTED, slot=None, cause=cause))
     if assessment.outcome is StopResult.IMPOSSIBLE:
         cause = join_sentences(cause, assessment.message)
     return fail_job(world, status, Reason.DEADLINE_EXCEEDED, cause)
@@ -198,7 +198,7 @@ def _check_final_checkpoint(world: World) -> Fault | None:
     if committed >= steps:
         return None
     message = f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step {committed}."
-    return Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, cause=message, fingerprint="last checkpoint")
+    return Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, cause=message)
 
 
 def _has_failed_during_shutdown(world: World) -> bool:

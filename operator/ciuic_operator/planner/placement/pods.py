@@ -376,7 +376,7 @@ def _find_unreachable_pod(world: World) -> Pod | None:
 
 def _replace_unreachable_pod(world: World, pod: Pod) -> Plan:
     cause = "its agent is unreachable"
-    fault = Fault(reason=Reason.POD_LOST, slot=pod.slot, node=pod.node, cause=cause, fingerprint=str(Reason.POD_LOST))
+    fault = Fault(reason=Reason.POD_LOST, slot=pod.slot, node=pod.node, cause=cause)
     status = world.job.status
     if pod.uid not in world.agents:
         # The agent never connected, so its node may be no better than those that were excluded earlier.

@@ -165,9 +165,7 @@ def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
         )
     for slot, finding in assessment.slow.items():
         node = world.current_pods[slot].node
-        fault = Fault(
-            reason=Reason.PREFLIGHT_FAILED, slot=slot, node=node, cause=finding.message, fingerprint=finding.code
-        )
+        fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=slot, node=node, cause=finding.message)
         status, excluded, note = decide_exclusion(world, world.job.status, fault)
         if excluded:
             status = update_status(
@@ -248,7 +246,7 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
         cause = f"{summary} Preflight also failed on {' and '.join(failed)}."
         remedy = "Repair one of these nodes or correct the job's spec."
         return make_blocked_plan(world, Reason.PREFLIGHT_FAILED, Notice(cause, remedy=remedy))
-    fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, cause=summary, fingerprint="checks")
+    fault = Fault(reason=Reason.PREFLIGHT_FAILED, slot=pod.slot, node=pod.node, cause=summary)
     status, excluded, note = decide_exclusion(world, world.job.status, fault)
     if not excluded:
         remedy = f"Repair node {pod.node}, and the job will resume automatically."

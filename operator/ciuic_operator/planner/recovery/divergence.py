@@ -37,7 +37,7 @@ def handle_divergence(world: World) -> Plan | None:
     request = find_rollback_request(world)
     if request is None:
         return None
-    fault = Fault(reason=Reason.DIVERGED, slot=None, cause=request.message, fingerprint=str(Reason.DIVERGED))
+    fault = Fault(reason=Reason.DIVERGED, slot=None, cause=request.message)
     allowed = 0 if action is DivergenceAction.FAIL else ROLLBACKS_ALLOWED
     if (observed := observe_divergence(world)).cause:
         # A script repeats the same data at the same rate, so a second try would not help.
@@ -45,7 +45,7 @@ def handle_divergence(world: World) -> Plan | None:
         fault = replace(fault, remedy=SCRIPT_REMEDY)
     may_roll_back = request.to_step is not None and allowed > 0
     if may_roll_back and not _is_rollback_limit_reached(world, allowed):
-        fault = replace(fault, reason=Reason.ROLLED_BACK, remedy=None, fingerprint=str(Reason.ROLLED_BACK))
+        fault = replace(fault, reason=Reason.ROLLED_BACK, remedy=None)
         plan = restart_or_fail(world, status, fault)
         if plan.status.attempt == status.attempt:
             return plan  # The job has failed.

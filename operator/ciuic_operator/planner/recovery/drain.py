@@ -105,7 +105,6 @@ def _build_fault(world: World, drained: DrainedPod) -> Fault:
         slot=drained.slot,
         node=drained.node,
         incarnation=drained.incarnation,
-        fingerprint=drained.reason,
     )
 
 

@@ -263,7 +263,7 @@ def _is_trial_move_due(world: World, status: JobStatus, fault: Fault) -> bool:
     is_related = is_stuck or seconds_since(previous.at, world.now) <= RECENT_SECONDS
     if previous.node != fault.node or previous.reason not in UNEXPLAINED_REASONS or not is_related:
         return False
-    if any(other.node != fault.node and other.fingerprint == fault.fingerprint for other in find_faults(world)):
+    if any(other.node != fault.node and other.resembles(fault) for other in find_faults(world)):
         return False
     # A job that saves between its failures gets one move in all. A job that is stuck gets one for each series of failures.
     considered = list_counted_failures(status) if is_stuck else counted

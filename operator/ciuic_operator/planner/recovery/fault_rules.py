@@ -258,7 +258,7 @@ def _suggest_remedy(launcher: str, mode: LaunchMode) -> str:
 
 
 def _fail(world: World, slot: int, cause: str, remedy: str) -> Plan:
-    fault = Fault(reason=Reason.WORLD_SIZE_MISMATCH, slot=slot, cause=cause, remedy=remedy, fingerprint="world size")
+    fault = Fault(reason=Reason.WORLD_SIZE_MISMATCH, slot=slot, cause=cause, remedy=remedy)
     return fail_without_retry(world, fault)
 
 
@@ -300,7 +300,6 @@ def _apply_action(world: World, finding: LogMatch) -> Plan:
         slot=finding.slot,
         rank=finding.rank,
         cause=finding.message,
-        fingerprint=f"{Reason.LOG_RULE_TRIGGERED}/{finding.rule.name}",
         seconds_ago=finding.seconds_ago,
     )
     if finding.slot is not None:

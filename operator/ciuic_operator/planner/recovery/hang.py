@@ -139,7 +139,6 @@ def blame_hardware(world: World, fault: Fault, diagnostics: Mapping[int, Diagnos
         rank=rank,
         node=world.current_pods[slot].node,
         cause=join_sentences(f"Rank {rank} has logged this error.", fault.cause),
-        fingerprint=f"{fault.reason}/{signature.name}",
         seconds_ago=fault.seconds_ago,
     ).with_signature(signature)
 
@@ -296,7 +295,6 @@ def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Sus
                 node=pod.node,
                 cause=message,
                 remedy=driver.remedy,
-                fingerprint="gpu",
                 signature=GPU_TIMED_OUT,
             )
     return None
@@ -314,7 +312,7 @@ def _find_network_fault(world: World, stall: Stall, summary: str) -> Fault | Non
     partition = find_partition_for_stall(world, stall.seconds, math.inf if previous else stall.limit_seconds)
     if partition is None:
         return None
-    fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, cause="", fingerprint="partition")
+    fault = Fault(reason=Reason.NETWORK_PARTITION, slot=None, cause="")
     if partition.isolated_slot is not None:
         pod = world.current_pods[partition.isolated_slot]
         tried = {entry.node for entry in previous if entry.slot == pod.slot}
@@ -322,16 +320,16 @@ def _find_network_fault(world: World, stall: Stall, summary: str) -> Fault | Non
             message = f"A pod is connected to the operator, but its peers cannot reach it. {summary}"
             return replace(fault, slot=pod.slot, node=pod.node, cause=message)
     # If moving the pod did not help or is not possible, no single node is blamed.
-    return replace(fault, nodes=2, cause=f"Pods {partition.name_pods(world)} cannot reach each other. {summary}")
+    return replace(fault, cause=f"Pods {partition.name_pods(world)} cannot reach each other. {summary}")
 
 
 def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspect | None) -> Fault:
     if suspect is None:
         cause = join_sentences(summary, "No suspect rank was identified.")
-        return Fault(reason=Reason.HANG, slot=None, cause=cause, fingerprint="Hang/unknown")
+        return Fault(reason=Reason.HANG, slot=None, cause=cause)
     if suspect.rank is None:
         cause = join_sentences(summary, suspect.explanation)
-        return Fault(reason=Reason.HANG, slot=None, cause=cause, fingerprint=suspect.fingerprint)
+        return Fault(reason=Reason.HANG, slot=None, cause=cause)
     slot = world.job.find_slot(suspect.rank)
     pod = world.current_pods[slot]
     return Fault(
@@ -340,5 +338,4 @@ def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspe
         rank=None if suspect.process else suspect.rank,
         node=pod.node,
         cause=join_sentences(f"{suspect.label} is blocking the other ranks: {suspect.explanation}", summary),
-        fingerprint=suspect.fingerprint,
     )

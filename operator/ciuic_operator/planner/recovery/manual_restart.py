@@ -38,7 +38,7 @@ def handle_restart_request(world: World) -> Plan | None:
             return wait_for_checkpoint(world, assessment, cause)
         if assessment.outcome is StopResult.IMPOSSIBLE:
             cause = join_sentences(cause, "The ranks could not save first.", assessment.message)
-    fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, cause=cause, fingerprint="requested")
+    fault = Fault(reason=Reason.RESTART_REQUESTED, slot=None, cause=cause)
     return restart_or_fail(world, job.status, fault)
 
 

@@ -183,7 +183,7 @@ def test_wait_ends_early(change: dict[str, Any]) -> None:
         ("TypeError: the request timed out", 1, (LOOP, 1)),
         ("ModuleNotFoundError: No module named 'trl'", 1, (LOOP, 1)),
         ("torch.OutOfMemoryError: CUDA out of memory", 1, (LOOP, 1)),
-        ("train.py: error: unrecognized arguments: --lr", 2, (LOOP, 1)),
+        ("usage: train.py [-h]\ntrain.py: error: unrecognized arguments: --lr", 2, (LOOP, 1)),
         ("sh: 1: pyton: not found", 127, (Reason.RANK_FAILED, 0)),
         ("ImportError: Stale file handle", 1, (LIMIT, 6)),
         ("ray.exceptions.OutOfMemoryError: Task was killed", 1, (LIMIT, 6)),

@@ -230,7 +230,7 @@ def test_replacement_node_needs_the_same_devices_and_no_extra_taints(
     base = world(
         job(status()), PODS, nodes={"node1": node("node1", *here)}, free_nodes={"other": node("other", *other)}
     )
-    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", cause="", fingerprint="gpu")
+    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", cause="")
     assert decide_exclusion(base, base.job.status, broken).excluded == excluded
 
 
@@ -248,7 +248,7 @@ def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
         )
         return base, base.job.status
 
-    lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", cause="", fingerprint="")
+    lost = Fault(reason=Reason.POD_LOST, slot=1, node="node1", cause="")
     after = decide_exclusion(*observed("bad", "back"), lost).status
     assert {item.node: item.required for item in after.excluded_nodes} == {"bad": True, "back": False, "node1": True}
     after = decide_exclusion(*observed("bad"), lost).status
@@ -264,5 +264,5 @@ def test_node_of_a_healthy_spare_counts_as_free(faults: tuple[GpuFault, ...], ex
     base = world(job(status()), (*PODS, spare), {0: training_report(0), 1: training_report(1)}, nodes=nodes)
     agent = replace(base.agents["pod-0-0"], pod_uid=spare.uid, report=quiesced_report(SPARE, 1, gpu_faults=faults))
     base = replace(base, agents={**base.agents, spare.uid: agent})
-    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", cause="", fingerprint="gpu")
+    broken = Fault(reason=Reason.GPU_FAULT, slot=1, node="node1", cause="")
     assert decide_exclusion(base, base.job.status, broken).excluded is excluded
