@@ -1924,7 +1924,8 @@ spec:
                       minutes for the data phase and for a custom `command`). Until a rank has completed a phase 20 times,
                       the default is 10 minutes for init, step and exit, and 30 minutes for the other phases. For a custom
                       `command`, collectives, forward passes and I/O count as progress. If log output is its only signal,
-                      the longest timeout that is set applies.
+                      the longest timeout that is set applies. A timeout that is set here also overrides the timeout of the
+                      script's process group.
                     default: {}
                     properties:
                       initSeconds:
@@ -2273,7 +2274,8 @@ spec:
                     default: false
                   maxReplacements:
                     type: integer
-                    description: How many slow nodes the benchmark may replace during the job's lifetime, in mode Require.
+                    description: How many slow nodes may be replaced during the job's lifetime, in mode Require. A node is
+                      slow if the benchmark says so, or if it has fewer or slower RDMA ports than the others.
                     default: 2
                     x-kubernetes-validations:
                     - message: preflight.maxReplacements must be from 0 to 8; 0 only reports slow nodes
