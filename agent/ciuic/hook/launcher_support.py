@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import signal
@@ -181,6 +182,7 @@ def install(directory: Path) -> None:
     after_import("trl.cli.commands.training", lambda _: wrap(sys.modules.get("subprocess"), "run", run_trl_script))
     if is_per_node() and "LOCAL_RANK" not in os.environ:
         after_import("subprocess", lambda module: wrap(module.Popen, "poll", partial(_poll_child, directory)))
+        atexit.register(_record_spawn_failure, directory)
 
 
 def configure_torchrun(topology: Topology, config: Any) -> None:
@@ -277,3 +279,11 @@ def _poll_child(directory: Path, original: Callable[[Any], int | None], child: A
         return exit_code
     record_child_exit(directory, child.pid, exit_code)
     return None if Fact.STOPPING.read(directory) else exit_code
+
+
+@guarded
+def _record_spawn_failure(directory: Path) -> None:
+    """Record how a worker of `torch.multiprocessing.spawn` has died, unless the script has handled that."""
+    error: Any = getattr(sys, "last_value", None)
+    if type(error).__name__ == "ProcessExitedException":
+        record_child_exit(directory, error.error_pid, error.exit_code)

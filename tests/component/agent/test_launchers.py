@@ -115,6 +115,31 @@ async def test_single_pod_has_a_rank_for_each_worker(
     assert list_exit_codes(await pod.wait_for(has_exited)) == [0] * count
 
 
+SPAWNING_SCRIPT = """
+import os, signal, torch.distributed as dist, torch.multiprocessing as mp
+
+def work(rank):
+    dist.init_process_group("gloo", rank=rank, world_size=2)
+    print("an ordinary line")
+    dist.barrier()
+    os.kill(os.getpid(), signal.SIGKILL) if rank else signal.pause()
+
+mp.start_processes(work, nprocs=2, start_method="fork")
+"""
+
+
+@pytest.mark.suite("components")
+async def test_killed_worker_of_spawn_is_reported_with_its_signal(
+    agent_server: FakeAgentServer, new_agent: NewAgent
+) -> None:
+    agent = new_agent(command=("python", "train.py"))
+    (agent.directory / "train.py").write_text(SPAWNING_SCRIPT)
+    ready = await quiesce(agent_server, agent, 1)
+    await agent_server.send_directive(0, start_directive(1, ready.rendezvous, per_node=True))
+    failure = (await agent_server.wait_for_report(0, "the failure", lambda r: r.failure)).failure
+    assert failure is not None and (failure.rank, failure.exit_code, failure.cause) == (1, -signal.SIGKILL, "")
+
+
 def run_python(code: str) -> str:
     return f"{sys.executable} -c '{code}'"
 
