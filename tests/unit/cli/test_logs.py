@@ -49,6 +49,8 @@ class Container:
 
 @dataclass
 class FakeCluster:
+    namespace, options = "x", ""
+
     store: StoreConfig
     state: str | None = "Running"
     pods: dict[int, list[Container]] = field(default_factory=dict)
