@@ -112,7 +112,7 @@ def test_update_waits_until_uploads_work_again() -> None:
     assert cluster.status.lost_steps == 0 and not get_ignored_message(cluster)
 
 
-@pytest.mark.parametrize("correction", ["image", "limit", "restart", "resume"])
+@pytest.mark.parametrize("correction", ["image", "limit", "restart"])
 def test_failed_job_is_retried_with_its_history(correction: str) -> None:
     cluster = start_training(spare_nodes=0, upload_seconds=5, watchdog={"restarts": {"max": 0}})
     cluster.memory_every = 1
@@ -127,13 +127,9 @@ def test_failed_job_is_retried_with_its_history(correction: str) -> None:
         assert cluster.status.state is State.FAILED
     if correction == "limit":
         cluster.edit(watchdog={"restarts": {"max": 3}})
-    elif correction == "restart":
-        cluster.restart_request = "now"
-    elif correction == "resume":
-        for cluster.suspended in (True, False):
-            assert cluster.status.state is State.FAILED
-            cluster.edit(runPolicy={"suspend": cluster.suspended})
-            advance_clock(cluster, 5)
+        advance_clock(cluster, 20)
+        assert "does not retry the job" in get_ignored_message(cluster)
+    cluster.restart_request = "now"
     wait_for_image(cluster, cluster.spec.image)
     advance_clock(cluster, 20)
     status = cluster.status

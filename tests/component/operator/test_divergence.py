@@ -84,6 +84,7 @@ async def test_plain_loop_rolls_back_once_and_continues_after_a_correction(run: 
 
     (run.directory / "corrected").touch()
     await run.apply("plain", 80)
+    run.job.kubectl("annotate", "dsj", run.job.name, "ciuic.io/restarted-at=now")
     status = await run.job.wait_for_status("the job completes", state="Complete")
     assert (run.directory / "starts").read_text().split() == ["0", "40", "40"]
     assert "Diverging" not in list_warnings(status)

@@ -20,8 +20,6 @@ INTENDED_DIFFERENCES = {
     "container.command",
     "container.env",
     "container.volumeMounts",
-    # A pod without requests is the first to be evicted.
-    "container.resources",
     # The final checkpoint needs more than 30 seconds.
     "terminationGracePeriodSeconds",
     # Training code gets no access to the API server unless it asks for it.

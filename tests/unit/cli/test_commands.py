@@ -187,7 +187,11 @@ def test_watch_exits_when_the_job_finishes(
         ),
         ({"annotations": {"ciuic.io/restarted-at": "new"}}, {}, False),
         ({"annotations": {"ciuic.io/restarted-at": "old"}}, {}, True),
-        ({"labels": {"ciuic.io/watchdog": "true"}}, {"reason": "WatchdogOff"}, False),
+        (
+            {"annotations": {"ciuic.io/restarted-at": "new"}},
+            {"warnings": [{"reason": "SpecIgnored", "cause": "", "since": "", "findings": ["RetryNotRequested"]}]},
+            False,
+        ),
     ],
 )
 def test_failed_job_is_not_finished_while_its_retry_is_pending(

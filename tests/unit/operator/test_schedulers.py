@@ -109,7 +109,7 @@ async def test_pod_gets_the_updates_of_flavors_and_admission_checks() -> None:
     }
     workload = Workload(name="w", settings="", size=2, status=status)
     pod = merge_template(context.pod, await KUEUE.build_membership(context, workload, 1))
-    assert pod["spec"]["nodeSelector"] == {"pool": "spot"} and pod["spec"]["tolerations"][2:] == [TOLERATION]
+    assert pod["spec"]["nodeSelector"] == {"pool": "spot"} and pod["spec"]["tolerations"] == [TOLERATION]
     assert pod["spec"]["schedulingGates"] == [{"name": "kueue.x-k8s.io/topology"}]
     assert pod["metadata"]["annotations"]["a"] == "b"
 

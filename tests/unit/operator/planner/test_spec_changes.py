@@ -18,6 +18,7 @@ from tests.support.builders import (
     JobStatus,
     State,
     exited_report,
+    get_warning_text,
     job,
     replace,
     spec,
@@ -160,10 +161,14 @@ def test_only_corrections_retry_a_failed_job(reason: str, fields: dict[str, Any]
     assert (planner.plan(world(edited(failed, **fields))).reason is Reason.RESUMED) is is_retried
 
 
-@pytest.mark.parametrize("has_label", [True, False])
-def test_watchdog_label_retries_a_job_that_failed_without_it(has_label: bool) -> None:
-    failed = job(status(State.FAILED, reason="WatchdogOff"), watchdog=has_label)
-    assert (planner.plan(world(failed)).reason is Reason.RESUMED) is has_label
+@pytest.mark.parametrize("progress", [{"highest_step": 17}, {"failure_history": make_history(17)}])
+def test_edit_of_a_failed_job_that_has_trained_waits_for_a_request(progress: dict[str, Any]) -> None:
+    failed = edited(status(State.FAILED, reason="RestartLimitExceeded", **progress), image="other")
+    waiting = planner.plan(world(failed)).status
+    assert waiting.state is State.FAILED
+    assert "kubectl deepseek restart tiny -n team" in get_warning_text(waiting, Reason.SPEC_IGNORED)
+    retried = planner.plan(world(replace(failed, status=waiting, restart_request="now"))).status
+    assert (retried.state, retried.revision, retried.warnings) == (State.PENDING, failed.revision, ())
 
 
 def test_edit_that_fails_a_job_does_not_retry_it() -> None:
