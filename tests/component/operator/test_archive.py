@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.dashboard import queries
 from ciuic_cli.dashboard.runs import Stores
+from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.run_archive import RunArchive, list_runs
 from deepseekjob.cluster import kube
@@ -94,37 +96,35 @@ async def test_log_and_curves_outlive_the_pod_and_the_job(
 async def test_drained_pod_stores_the_results_and_the_completion_before_the_job_is_complete(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
-    s3 = S3Server(tmp_path / "s3")
-    s3.start()
-    pods = Pods(job, tmp_path, s3.environment(), None)
+    pods = Pods(job, tmp_path, {}, None)
+    pods.store_volume = volume = tmp_path / "volume"
+    volume.mkdir()
     await operator.start()
     kubelet = asyncio.create_task(pods.run())
-    output, store = tmp_path / "output", S3Store(s3.config())
+    output = tmp_path / "output"
     script = (
         f"echo started; until [ -e {tmp_path}/finish ]; do sleep 0.1; done; mkdir -p {output}; echo 42 > {output}/model"
     )
-    checkpoint = {
-        "path": f"s3://{s3.bucket}/runs",
-        "directory": str(output),
-        "s3": {"endpoint": s3.endpoint, "region": "us-east-1"},
-    }
+    checkpoint = {"path": "pvc://shared/runs", "directory": str(output)}
     try:
         job.apply(nodes=1, prefork="Never", launchMode="PerRank", command=["sh", "-c", script], checkpoint=checkpoint)
         await eventually("the script runs", lambda: "] started" in pods.log())
-        s3.stop()
+        unmounted = volume.rename(tmp_path / "unmounted")
+        volume.touch()  # Every write to the store fails now.
         (tmp_path / "finish").touch()
         await eventually("the success is recorded", lambda: "success" in job.status()["internal"], pause=0.2)
         job.kubectl("delete", "pod", "tiny-0-0", "--wait=false")
         await eventually("the pod terminates", lambda: "received SIGTERM" in pods.log())
-        s3.start()
+        volume.unlink()
+        unmounted.rename(volume)
         status = await job.wait_for_status("the job completes", state="Complete")
         pods.stop()
         assert status["attempt"] == 1
         assert "did not record" not in status["message"]
+        store = open_store(StoreConfig(bucket="shared", prefix="runs", directory=str(volume)))
         (summary,) = list_runs(store, f"runs/{job.namespace}").values()
         assert summary.state == "Complete"
     finally:
         kubelet.cancel()
         pods.stop()
-        s3.stop()
         print(pods.log())
