@@ -18,6 +18,7 @@ from tests.support.builders import (
     JobStatus,
     State,
     exited_report,
+    get_warning_text,
     job,
     replace,
     spec,
@@ -158,6 +159,15 @@ def test_invalid_edit_is_reported() -> None:
 def test_only_corrections_retry_a_failed_job(reason: str, fields: dict[str, Any], is_retried: bool) -> None:
     failed = status(State.FAILED, reason=reason, completion_time="2026-11-30T11:59:00Z")
     assert (planner.plan(world(edited(failed, **fields))).reason is Reason.RESUMED) is is_retried
+
+
+def test_edit_of_a_failed_job_that_has_trained_waits_for_a_request() -> None:
+    failed = edited(status(State.FAILED, reason="RestartLimitExceeded", has_trained=True), image="other")
+    waiting = planner.plan(world(failed)).status
+    assert waiting.state is State.FAILED
+    assert "kubectl deepseek restart tiny -n team" in get_warning_text(waiting, Reason.SPEC_IGNORED)
+    retried = planner.plan(world(replace(failed, status=waiting, restart_request="now"))).status
+    assert (retried.state, retried.revision, retried.warnings) == (State.PENDING, failed.revision, ())
 
 
 def test_edit_that_fails_a_job_does_not_retry_it() -> None:
