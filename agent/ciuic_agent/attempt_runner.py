@@ -385,5 +385,4 @@ class AttemptRunner:
     def _record_start_failure(self, error: Exception) -> None:
         message = f"the ranks could not be started: {error}"
         logger.error(message)
-        fingerprint = f"StartFailed/{getattr(error, 'errno', 'thread')}"
-        self._start_failure = AgentFailure(reason="StartFailed", message=message, fingerprint=fingerprint)
+        self._start_failure = AgentFailure(reason="StartFailed", message=message)

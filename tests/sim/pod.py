@@ -643,5 +643,5 @@ class SimulatedPod:
         if self.local.state is AgentState.EXITED and self.ranks is None:
             return AgentFailure(reason=AGENT_RESTARTED, message="the container restarted")
         if self.ranks is not None and (error := self.ranks.error):
-            return AgentFailure(reason="RankExited", message=error, rank=self.slot, cause=error, fingerprint=error)
+            return AgentFailure(reason="RankExited", message=error, rank=self.slot, cause=error)
         return None

@@ -155,4 +155,4 @@ class Restorer:
 
     def _record_pod_failure(self, reason: str, message: str, bug: Exception | None = None) -> None:
         logger.error("%s", message, exc_info=bug)
-        self.pod_failure = AgentFailure(reason=reason, message=message, fingerprint=reason)
+        self.pod_failure = AgentFailure(reason=reason, message=message)

@@ -1,8 +1,8 @@
 """Explains the failure of a rank from its exit code, its last log lines and what NVML showed before it started.
 
 The type of the error comes from the startup hook's record, or else from the structure of the traceback. The cause is the message
-that a person would quote, and the output adds its context. The fingerprint is its main line without numbers, so that the operator
-can tell when a failure repeats. The signature names a known kind of error, such as a GPU that is out of memory.
+that a person would quote, and the output adds its context. The signature names a known kind of error, such as
+a GPU that is out of memory.
 """
 
 import re
@@ -33,7 +33,6 @@ WANDB_PREFIX = "wandb: "
 """Lines with this prefix are ignored, because the long summary that wandb prints at exit would hide the error."""
 LINE_CHARACTERS = 400
 MESSAGE_CHARACTERS = 1000
-FINGERPRINT_CHARACTERS = 160
 EXCEPTION_EXIT_CODE, USAGE_EXIT_CODE = 1, 2
 NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE = 127, 126
 """The shell's conventional exit codes for a command that is not found or cannot be executed."""
@@ -62,8 +61,6 @@ _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ")
 _FRAME = re.compile(r'^ +File "(?P<path>[^"<][^"]*)", line (?P<line>\d+)')
 _LIBRARY_PATH = re.compile(r"/(site-packages|dist-packages|lib/python3[.\d]*|ciuic(_agent|_api|_store|_trainer)?)/")
 _ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;:?]*[A-Za-z]")
-_NUMBER = re.compile(r"0x[0-9a-fA-F]+|\btmp[a-z0-9_]{8}\b|\d+")
-"""Matches the parts of an error that vary between runs: addresses, temporary file names and numbers."""
 
 
 def describe_failure(
@@ -97,8 +94,6 @@ def describe_failure(
         cause = _find_fatal_error(relevant)
     if not cause and recorded is not None:
         cause = _clean_line(recorded.message.partition("\n")[0]).strip()
-    # The exit code is left out, because the same error makes some ranks exit and others abort.
-    fingerprint = mask_numbers(cause)
     if not cause and exit_code is not None and (exit_code > 0 or exit_code == -signal.SIGABRT):
         # The last line is the best guess for a rank that ended by itself. For a killed rank it is unrelated.
         own_lines = list(takewhile(lambda line: line != "Fatal Python error: Aborted", relevant))
@@ -108,7 +103,7 @@ def describe_failure(
     whole, root = _read_message(relevant, cause, prefixed, recorded)
     output = format_output(relevant, _find_error_start(relevant, cause))
 
-    # 2. Recognize the kind of error, from which the operator chooses the recovery.
+    # 2. Recognize the kind of error, which explains it and may point to a node.
     if oom_kill is not None:
         known = KnownError(signatures.OUT_OF_MEMORY if oom_kill.at_limit else signatures.NODE_OUT_OF_MEMORY)
         if not was_killed:  # The victim is usually a child process, such as a data loader worker.
@@ -125,8 +120,6 @@ def describe_failure(
 
     # 3. Add what other lines say about the error.
     detail = _sanitize_line(known.detail[:LINE_CHARACTERS])
-    if detail and detail not in cause:
-        fingerprint = mask_numbers(detail)
     cause = whole
     if detail not in cause:
         cause = f"{cause.removesuffix('.')}. Last error: {detail}"
@@ -146,7 +139,6 @@ def describe_failure(
         rank=rank,
         exit_code=exit_code,
         cause=cause,
-        fingerprint=fingerprint or f"{exit_code}/{mask_numbers(cause)}",
         at_seconds_ago=seconds_ago,
         signature=known.name,
         peer=known.peer,
@@ -330,11 +322,6 @@ def _drop_background_errors(lines: Sequence[str]) -> list[str]:
             main_lines.append(line)
             after_background_error = False
     return main_lines
-
-
-def mask_numbers(text: str) -> str:
-    """Mask steps, addresses and times in an error message, so that repetitions of the same failure compare equal."""
-    return _NUMBER.sub("#", text)[:FINGERPRINT_CHARACTERS]
 
 
 # --- Recognition of the errors in `ciuic_api.signatures` ---

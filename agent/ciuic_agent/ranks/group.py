@@ -511,7 +511,7 @@ class RankGroup:
         if signature is None:
             return failure
         # The last line of such a rank is unrelated to its exit.
-        return replace(failure, signature=signature.name, cause="", fingerprint=signature.name)
+        return replace(failure, signature=signature.name, cause="")
 
     def describe_ranks(self) -> list[RankInfo]:
         """Return the current state of each local rank for diagnostics."""

@@ -226,8 +226,6 @@ class AgentFailure(Message, frozen=True, kw_only=True):
     """This is None for a rank that has announced its abort and is still running."""
     cause: Text = ""
     """The last log line that looks like an error message, if any."""
-    fingerprint: Name = ""
-    """Identifies repeats of a failure by its reason, exit code and last error line with the numbers removed."""
     at_seconds_ago: Seconds = 0.0
     signature: Name = ""
     """The name of the entry in `ciuic_api.signatures` that matches the error, if any."""

@@ -30,7 +30,7 @@ class ProgressReporter:
                 texts["stop"] = f"The job restarts by itself. To stop it:  {self._stop_command}"
         if job.state == State.RUNNING:
             texts[job.state] = f"Running on {format_count(job.nodes, 'pod')}."
-        elif job.reason == "BackOff":  # Each wait is shown, although only its numbers differ.
+        elif job.reason == Reason.BACK_OFF:  # Each wait is shown, although only its numbers differ.
             texts[f"backoff {failure and failure.attempt}"] = f"{job.state}: {job.message}"
         elif job.reason and not job.is_finished and not is_explained:
             text = f"{job.state}: {job.message}"

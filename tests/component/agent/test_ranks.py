@@ -248,7 +248,7 @@ async def test_crash_is_reported_with_its_error(
     assert failure is not None
     assert (failure.reason, failure.rank, failure.exit_code) == ("RankExited", 0, 1)
     assert failure.cause == lines[-1]
-    assert failure.fingerprint == "ValueError: bad batch # at #"
+    assert failure.cause.startswith("ValueError: bad batch")
     assert report.ranks[0].exit_code == 1
     assert [r for r in agent_server.reports[0] if r.failure is not None and not r.failure.cause] == []
 
@@ -256,7 +256,7 @@ async def test_crash_is_reported_with_its_error(
 async def test_the_first_report_of_a_failure_has_its_last_lines(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    """The operator acts on the first report, so a late fingerprint would defeat crash loop detection."""
+    """The operator acts on the first report, so that must already have the error."""
     trigger = tmp_path / "crash"
     lines = [f"line {number}" for number in range(3000)]
     agent = new_agent(command=rank_command("crash-on", trigger, *lines, "KeyError: 'x'"))
@@ -264,7 +264,7 @@ async def test_the_first_report_of_a_failure_has_its_last_lines(
     trigger.touch()
     await agent_server.wait_for_report(0, "the rank exits", has_exited)
     failures = [report.failure for report in agent_server.reports[0] if report.failure is not None]
-    assert {failure.fingerprint for failure in failures} == {"KeyError: 'x'"}
+    assert {failure.cause for failure in failures} == {"KeyError: 'x'"}
 
 
 async def test_killed_rank_is_reported_immediately(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:

@@ -106,13 +106,6 @@ def test_message_names_the_fatal_error(exit_code: int, lines: list[str], message
     assert describe_failure(0, exit_code, lines, 0.0).message == f"rank 0 {message}"
 
 
-def test_fingerprint_ignores_temporary_file_names() -> None:
-    first, second = (
-        describe_failure(0, 1, [f"OSError: 7: '/tmp/{name}/x.c'"], 0.0) for name in ("tmpk3zqv_8w", "tmpab0_dlk9")
-    )
-    assert first.fingerprint == second.fingerprint == "OSError: #: '/tmp/#/x.c'"
-
-
 def test_oom_kill_is_named_as_the_cause() -> None:
     before, after = MemoryStats(1, 300 << 20), MemoryStats(2, 300 << 20)
     assert detect_oom_kill(before, before) is None
@@ -166,16 +159,6 @@ def test_privileged_container_finds_its_own_cgroup(tmp_path: Path) -> None:
     container.mkdir(parents=True)
     (container / "memory.events").write_text("oom_kill 1\n")
     assert find_own_cgroup(tmp_path, groups) == container
-
-
-def test_the_same_failure_has_the_same_fingerprint() -> None:
-    first = describe_failure(0, 1, ["RuntimeError: step 12 at 0x7f00"], 0.0)
-    again = describe_failure(1, 1, ["RuntimeError: step 15 at 0x7e10"], 0.0)
-    another = describe_failure(0, 1, ["RuntimeError: no route"], 0.0)
-    aborted = describe_failure(
-        1, -6, ["RuntimeError: step 17 at 0x7e20", "terminate called without an active exception"], 0.0
-    )
-    assert first.fingerprint == again.fingerprint == aborted.fingerprint != another.fingerprint
 
 
 @pytest.mark.parametrize(

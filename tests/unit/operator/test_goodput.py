@@ -75,9 +75,7 @@ class Job:
 
     def fails(self, seconds: float, step: int, attempt: int = 1, ago: float = 0.5, slot: int = 1) -> Plan:
         """Kill a rank. Two failures in one slot without progress between them also restart its container."""
-        failure = AgentFailure(
-            reason="RankExited", message="", rank=slot, fingerprint=f"at {seconds}", at_seconds_ago=ago
-        )
+        failure = AgentFailure(reason="RankExited", message="", rank=slot, at_seconds_ago=ago)
         reports = [training_report(0, attempt, step), training_report(1, attempt, step)]
         reports[slot] = exited_report(slot, -9, attempt, step, failure=failure)
         return self.at(seconds, *reports)
@@ -176,7 +174,7 @@ def test_failure_of_a_script_records_the_restored_checkpoint() -> None:
 def test_stale_reports_do_not_reduce_lost_steps() -> None:
     """With short steps, the failed rank's report can be several steps ahead of the other reports."""
     scenario = make_trained_job()
-    failure = AgentFailure(reason="RankKilled", message="", rank=1, fingerprint="killed", at_seconds_ago=0.1)
+    failure = AgentFailure(reason="RankKilled", message="", rank=1, at_seconds_ago=0.1)
     scenario.at(101, training_report(0, 1, 9), exited_report(1, -9, 1, 14, failure=failure))
     scenario.start_ranks(105, 2, 8)
     assert (scenario.entry().lost_steps, scenario.status.lost_steps) == (6, 6)
@@ -348,7 +346,7 @@ def test_goodput_of_a_finished_job_is_final(code: int, state: State) -> None:
 def test_failure_is_dated_by_the_earliest_fault() -> None:
     """The failed pod is the cause, but an earlier rank exit shows when training stopped."""
     scenario = make_trained_job()
-    failure = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="k", at_seconds_ago=30.0)
+    failure = AgentFailure(reason="RankExited", message="", rank=0, at_seconds_ago=30.0)
     broken = exited_report(0, 1, step=9, failure=failure)
     scenario.at(140, broken, pods=(pod(0), pod(1, phase="Failed")), heartbeat_age_seconds=2.0)
     assert scenario.entry().reason == "PodFailed" and scenario.entry().stages == Stages(detect=32_000, decide=0)

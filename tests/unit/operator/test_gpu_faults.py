@@ -44,7 +44,7 @@ QUICK = status(
     phase_durations_hash=hash_timing_fields(job().spec),
 )
 """This job has short steps, so its step timeout is 30 s."""
-FAILED = AgentFailure(reason="RankExited", message="", rank=0, fingerprint="nccl", at_seconds_ago=0.1)
+FAILED = AgentFailure(reason="RankExited", message="", rank=0, at_seconds_ago=0.1)
 
 
 def report_with_fault(fault: GpuFault, stalled_seconds: float) -> Report:

@@ -84,7 +84,7 @@ def test_invalid_spec_report_follows_the_current_error(suspend: bool) -> None:
 
 def test_oversized_agent_values_are_cut_to_the_crd_limits() -> None:
     text = "x" * 5000
-    failure = AgentFailure(reason="RankExited", message=text, cause=text, fingerprint=text)
+    failure = AgentFailure(reason="RankExited", message=text, cause=text)
     dead = exited_report(1, 1, step=2**64 - 1, failure=failure, diagnostics=Diagnostics(attempt=1, uri=text))
     current = status()
     for _ in range(2):  # The location of the diagnostics is recorded in the second pass.

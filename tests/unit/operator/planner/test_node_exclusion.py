@@ -70,7 +70,6 @@ class Job:
             reason="RankExited",
             message="",
             rank=slot,
-            fingerprint=cause or f"{step}",
             at_seconds_ago=0.1,
             signature=recognize_error([cause]).name,
         )

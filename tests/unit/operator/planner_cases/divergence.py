@@ -38,7 +38,7 @@ SKIPPED = Skip(start=160, end=272, lr_factor=0.5)
 ROLLBACK = Rollback(message="steps 15 to 17 were bad in a row", to_step=13, skip=SKIP)
 UNRECOVERABLE = Rollback(message="more than 1024 samples are bad")
 PENDING = PendingRollback(to_step=13, skip=SKIPPED)
-FAILED = AgentFailure(reason="RankExited", message="", rank=1, fingerprint="bad", at_seconds_ago=0.1)
+FAILED = AgentFailure(reason="RankExited", message="", rank=1, at_seconds_ago=0.1)
 
 
 def diverged(request: Rollback) -> dict[int, Report]:

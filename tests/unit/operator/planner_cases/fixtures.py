@@ -220,15 +220,9 @@ QUARANTINED_17 = Quarantined(step=17, attempt=1, message="fails its checksum")
 NEW_STATUS = JobStatus(next_incarnation=2, state=State.PENDING, reason="WaitingForPods")
 NUMBERED = status(State.PENDING, 1, ranks_started=False, reason="WaitingForAgents")
 HEALTHY = world(job(status()), PODS, {0: training_report(0), 1: training_report(1)})
-KILLED = exited_report(
-    1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, fingerprint="k", at_seconds_ago=0.5)
-)
-BROKEN = exited_report(
-    0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="b", at_seconds_ago=0.1)
-)
-FAILED_SECOND = exited_report(
-    0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, fingerprint="l", at_seconds_ago=1.2)
-)
+KILLED = exited_report(1, -9, failure=AgentFailure(reason="RankExited", message="", rank=1, at_seconds_ago=0.5))
+BROKEN = exited_report(0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, at_seconds_ago=0.1))
+FAILED_SECOND = exited_report(0, 1, failure=AgentFailure(reason="RankExited", message="", rank=0, at_seconds_ago=1.2))
 LOST_PEER = report(
     0,
     1,
