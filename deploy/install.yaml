@@ -1889,7 +1889,7 @@ spec:
               watchdog:
                 type: object
                 description: 'Failure detection and recovery settings. Setting this field, or the label ciuic.io/watchdog:
-                  "true", enables automatic restarts.'
+                  "true", enables the watchdog. Without it, a job restarts only after crashes and lost pods, as a Job does.'
                 x-kubernetes-validations:
                 - message: watchdog.logRules must have different names; rename one
                   rule: '!has(self.logRules) || self.logRules.all(a, self.logRules.exists_one(b, b.name == a.name))'
@@ -2062,9 +2062,9 @@ spec:
                             type: integer
                         action:
                           type: string
-                          description: '`Fail` fails the job. `Restart` restarts the ranks, as without a rule. `RestartWithoutCounting`
-                            does not count toward `restarts.max`, up to 3 times without progress. `RestartOnAnotherNode` moves
-                            the rank''s pod if a node is free.'
+                          description: '`Fail` fails the job. `Restart` restarts the ranks, even after an error that would
+                            end the job early. `RestartWithoutCounting` does not count toward `restarts.max`, up to 3 times
+                            without progress. `RestartOnAnotherNode` moves the rank''s pod if a node is free.'
                           enum:
                           - Fail
                           - Restart
@@ -2102,32 +2102,19 @@ spec:
                           rule: self >= 1 && self <= 8
                   restarts:
                     type: object
-                    description: Limits the restarts after the job's own failures. Disruptions, such as drains and preemptions,
-                      never count.
+                    description: Limits the restarts after failures. Lost nodes and failed init containers count. Drains,
+                      preemptions and requested restarts do not.
                     default: {}
                     properties:
                       max:
                         type: integer
-                        description: The maximum number of restarts without progress. One more failure fails the job. Progress
-                          is a checkpoint of a later step than any before. If no checkpoints are seen, this limits all restarts,
-                          like the backoffLimit of a Job.
+                        description: The maximum number of restarts since the last newer checkpoint. One more failure fails
+                          the job. If no checkpoints are seen, this limits all restarts, like the backoffLimit of a Job. The
+                          default outlasts an outage of 30 minutes.
                         default: 6
                         x-kubernetes-validations:
                         - message: watchdog.restarts.max must be from 0 to 1000; 6 is the default
                           rule: self >= 0 && self <= 1000
-                      maxTotal:
-                        type: integer
-                        description: The maximum number of restarts in the job's life, with or without progress. It includes
-                          warm restarts that fail and are repeated cold. By default, there is no such limit.
-                        x-kubernetes-validations:
-                        - message: watchdog.restarts.maxTotal must be from 0 to 1000; or omit it
-                          rule: self >= 0 && self <= 1000
-                      failOnRepeat:
-                        type: boolean
-                        description: 'Whether the job fails before it reaches `max` if it repeats a failure at the same step
-                          after starting from the same checkpoint: the second time for an exception of its code, and the third
-                          time for a deadlock.'
-                        default: true
                   spares:
                     type: integer
                     description: The number of warm standby pods in addition to `nodes`. A spare has pulled the image, passed
@@ -2780,11 +2767,11 @@ spec:
                     description: Restarts after software failures such as crashes and hangs.
                   hardware:
                     type: integer
-                    description: Restarts after GPU faults. Like software restarts, they count toward watchdog.restarts.
+                    description: Restarts after GPU faults, lost nodes and network partitions.
                   disruption:
                     type: integer
-                    description: Restarts after disruptions, such as an evicted pod, a lost node or an outage. They do not
-                      count toward the restart limit.
+                    description: Restarts that do not count toward the restart limit, such as those after drains, preemptions
+                      and requests.
                   falsePositive:
                     type: integer
                     description: Restarts for a suspected hang in which the ranks completed another step before they were
@@ -2796,8 +2783,7 @@ spec:
                 maxItems: 20
                 items:
                   type: object
-                  description: A problem that ended an attempt, and the cost of recovering from it. Restart limits are based
-                    on these records.
+                  description: A problem that ended an attempt, and the cost of recovering from it.
                   required:
                   - reason
                   - cause
@@ -2835,10 +2821,15 @@ spec:
                     at:
                       type: string
                       description: When the operator detected the failure, in RFC 3339 format.
-                    fingerprint:
+                    errorType:
                       type: string
-                      description: The error without its numbers, used to recognize repeats of the same failure.
-                      maxLength: 200
+                      description: The class of the exception that ended the rank, or UsageError or CommandNotFound.
+                      maxLength: 128
+                    output:
+                      type: string
+                      description: The whole error and the lines before it, as the rank has printed them. Only the newest
+                        failure has it.
+                      maxLength: 2048
                     signature:
                       type: string
                       description: The name of the known error, which docs/troubleshooting.md explains. Absent if the error
@@ -2849,17 +2840,34 @@ spec:
                         only from the ranks.
                     countsTowardLimit:
                       type: boolean
-                      description: Whether the failure counts toward the restart limit. Disruptions such as evictions do not,
-                        nor do the repeated failures of an outage.
+                      description: Whether the failure counts toward the restart limit. Drains, preemptions and requested
+                        restarts do not.
+                    checkpoint:
+                      type: object
+                      description: The checkpoint that could not be restored or loaded.
+                      required: &id002
+                      - step
+                      - attempt
+                      properties:
+                        step:
+                          type: integer
+                          description: The training step at which the checkpoint was written.
+                        attempt:
+                          type: integer
+                          description: The attempt that wrote the checkpoint.
+                    action:
+                      type: string
+                      description: The remedy that the operator has tried in addition to the restart.
+                      enum:
+                      - TryAnotherNode
+                      - RecreatePods
+                      - PassOverCheckpoint
                     step:
                       type: integer
                       description: The last step that the job completed before the failure.
                     madeProgress:
                       type: boolean
                       description: Whether the job had saved a later step than ever before since its previous failure.
-                    startStep:
-                      type: integer
-                      description: The step from which the attempt had started.
                     incarnation:
                       type: integer
                       description: The serial number of the failed pod, which is the last number in its name.
@@ -2873,9 +2881,7 @@ spec:
                       type: object
                       description: The checkpoint restored after the failure. If it is absent and `tier` is none, the job
                         restarted at step 0.
-                      required: &id003
-                      - step
-                      - attempt
+                      required: *id002
                       properties:
                         step:
                           type: integer
@@ -2933,7 +2939,7 @@ spec:
                           description: Pending until training continues. Then Verified if the training state equals the saved
                             one, Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot
                             be compared. Failed if the script started at another step, and Unverified otherwise.
-                          enum: &id002
+                          enum: &id003
                           - Pending
                           - Verified
                           - Loaded
@@ -2998,7 +3004,7 @@ spec:
                     description: Pending until training continues. Then Verified if the training state equals the saved one,
                       Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared.
                       Failed if the script started at another step, and Unverified otherwise.
-                    enum: *id002
+                    enum: *id003
                   cause:
                     type: string
                     description: The observation that the outcome is based on. The failure history omits it for Verified and
@@ -3010,7 +3016,7 @@ spec:
                   checkpoint:
                     type: object
                     description: The checkpoint that was restored. Absent if there was none.
-                    required: *id003
+                    required: *id002
                     properties:
                       step:
                         type: integer
@@ -3025,7 +3031,7 @@ spec:
                     type: object
                     description: The script's own checkpoint that was restored to its directory together with an automatic
                       save.
-                    required: *id003
+                    required: *id002
                     properties:
                       step:
                         type: integer
@@ -3315,7 +3321,7 @@ spec:
                     type: object
                     description: The checkpoint that was restored for the current attempt. `resume` says whether training
                       has continued from it.
-                    required: *id003
+                    required: *id002
                     properties:
                       step:
                         type: integer
@@ -3551,20 +3557,23 @@ spec:
                         type: string
                         description: The reason for a cold start, or for the delay of a warm one.
                         maxLength: 200
-                  backoff:
-                    type: object
-                    description: The delay before the next restart after a repeated failure. Absent unless the job is backing
-                      off.
-                    required:
-                    - since
-                    - until
-                    properties:
-                      since:
-                        type: string
-                        description: When the backoff began, in RFC 3339 format.
-                      until:
-                        type: string
-                        description: When the backoff ends, in RFC 3339 format.
+                  lastStartTime:
+                    type: string
+                    description: When the ranks were last started, or a failed start of a pod was last counted, in RFC 3339
+                      format.
+                  nextStartTime:
+                    type: string
+                    description: When the ranks may start again after a repeated failure, in RFC 3339 format.
+                  failedStarts:
+                    type: integer
+                    description: The counted failures of init containers and agents since the ranks were last started.
+                  recreateBelow:
+                    type: integer
+                    description: The pods with a lower serial number are recreated. It is 0 unless that was ordered since
+                      the last newer checkpoint.
+                  hasTrained:
+                    type: boolean
+                    description: Whether this job has ever completed a step or a save.
                   capacityWait:
                     type: object
                     description: The wait for pods that cannot be created or scheduled. Absent while the job has all of its
@@ -3594,8 +3603,8 @@ spec:
                     maxItems: 1024
                     items:
                       type: object
-                      description: A restart of a container or the replacement of a pod, for a failure that restarting the
-                        ranks does not cure.
+                      description: A restart of a container or the replacement of a pod, after the container has lost its
+                        GPUs.
                       required:
                       - slot
                       - action
@@ -3905,7 +3914,7 @@ spec:
                       snapshot:
                         type: object
                         description: The in-memory snapshot that is uploaded for the request, if the job takes snapshots.
-                        required: *id003
+                        required: *id002
                         properties:
                           step:
                             type: integer
@@ -3936,7 +3945,7 @@ spec:
                       total is limited too.
                   quarantined:
                     type: array
-                    description: Checkpoints that could not be restored and are not used again.
+                    description: Checkpoints that could not be restored or loaded. They are pinned, and not used again.
                     maxItems: 8
                     items:
                       type: object
@@ -3958,67 +3967,13 @@ spec:
                         isAutomatic:
                           type: boolean
                           description: Whether it is an automatic save of a script.
-                  loadFallback:
-                    type: object
-                    description: The latest series of attempts that could not load their checkpoint.
-                    required:
-                    - attempt
-                    - checkpoint
-                    - cause
-                    - fingerprint
-                    properties:
-                      attempt:
-                        type: integer
-                        description: The last attempt that failed in this way.
-                      checkpoint:
-                        type: object
-                        description: The checkpoint that it had restored.
-                        required: *id003
-                        properties:
-                          step:
-                            type: integer
-                            description: The training step at which the checkpoint was written.
-                          attempt:
-                            type: integer
-                            description: The attempt that wrote the checkpoint.
-                      cause:
-                        type: string
-                        description: The error of that attempt.
-                        maxLength: 768
-                      fingerprint:
-                        type: string
-                        description: The error without its numbers and paths.
-                        maxLength: 200
-                      haveErrorsDiffered:
-                        type: boolean
-                        description: Whether the series has had more than one error.
-                      abandoned:
-                        type: array
-                        description: The checkpoints that were given up and pinned, newest first.
-                        maxItems: 8
-                        items:
-                          type: object
-                          description: Identifies a checkpoint. IDs sort by step first, so within one lineage the greater
-                            ID is the newer checkpoint.
-                          required: *id003
-                          properties:
-                            step:
-                              type: integer
-                              description: The training step at which the checkpoint was written.
-                            attempt:
-                              type: integer
-                              description: The attempt that wrote the checkpoint.
-                      isCrash:
-                        type: boolean
-                        description: Whether that attempt only crashed before its first step. Otherwise an injected load was
-                          seen to fail.
-                      areDisksNew:
-                        type: boolean
-                        description: Whether all pods had only restored files in their directories, so that a plain Job would
-                          have started without any.
-                      isFinal:
-                        type: boolean
-                        description: Whether all checkpoints have failed, so that the job no longer resumes for the script.
+                        isInjected:
+                          type: boolean
+                          description: Whether the error was in a load that an adapter had injected.
+                  abandonedAttempt:
+                    type: integer
+                    description: The checkpoints of the attempts up to this one are not restored, because injected loads have
+                      failed.
                   parent:
                     type: integer
                     description: The attempt that the current attempt continues from.
@@ -4042,7 +3997,7 @@ spec:
                         restored:
                           type: object
                           description: The checkpoint from which it resumed. Absent if it started at step 0.
-                          required: *id003
+                          required: *id002
                           properties:
                             step:
                               type: integer

@@ -20,7 +20,7 @@ DOCS = ROOT / "docs/metrics.md"
 CHART_FILES = ROOT / "charts/deepseekjob/files"
 
 
-FAILED = Failure(at="", reason="RankKilled", fingerprint="k", counts_toward_limit=True, step=9, attempt=1, cause="")
+FAILED = Failure(at="", reason="RankKilled", counts_toward_limit=True, step=9, attempt=1, cause="")
 
 
 def make_agents(_job_uid: str) -> dict[str, Agent]:

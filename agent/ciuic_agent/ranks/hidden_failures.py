@@ -107,7 +107,7 @@ class ProgramExits:
     def _note_exit(self, record: ProcessRecord, exit_code: int, now: float) -> None:
         program = record.program
         ended = ProgramExit(record.pid, program, record.error, 0 if record.is_tolerated else exit_code, now)
-        local_rank = program.local_rank % self._ranks_per_node
+        local_rank = program.local_rank % self.ranks_per_node
         if program.role and program.started_at >= self._last_exits.get(local_rank, ended).program.started_at:
             self._last_exits[local_rank] = ended
 

@@ -167,7 +167,7 @@ def test_custom_script_without_progress_hides_steps() -> None:
     job = summarize_job(body, [])
     text = render(job)
     assert "step" not in text and "attempt      3" in text.splitlines()
-    assert "watchdog     off: the first failure fails the job" in text
+    assert "watchdog     off: hangs and bad nodes are not repaired" in text
     assert "attempt 3" in format_job_line(job) and "step" not in format_job_line(job)
 
 

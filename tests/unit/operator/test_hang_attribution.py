@@ -235,7 +235,7 @@ def test_collective_entered_by_all_ranks_is_ignored() -> None:
     )
     assert missing is not None and (missing.rank, missing.explanation[:31]) == (1, "it has not reached all_gather 8")
     elsewhere = find_suspect((rank(0, call(8), at=wait_frame), rank(1, call(8), at=loops)), {})
-    assert elsewhere is not None and (elsewhere.rank, elsewhere.location) == (1, "team/train.py busy_loop")
+    assert elsewhere is not None and elsewhere.rank == 1 and "busy_loop" in elsewhere.explanation
 
 
 def test_rank_with_fewer_queued_collectives_is_not_a_suspect() -> None:
@@ -305,7 +305,7 @@ def test_unreadable_rank_is_a_suspect_only_if_blocked_in_the_kernel() -> None:
     """A stack can also be unreadable for harmless reasons, such as a process that is not Python."""
     wait_frame = Stack(rank=0, process_state="S", frames=("torch/distributed/distributed_c10d.py:7 wait",))
     blocked = find_suspect((wait_frame, Stack(rank=1, process_state="D")), {})
-    assert blocked is not None and (blocked.rank, blocked.location) == (1, "kernel")
+    assert blocked is not None and blocked.rank == 1 and "kernel" in blocked.explanation
     assert find_suspect((wait_frame, Stack(rank=1, process_state="S")), {}) is None
 
 

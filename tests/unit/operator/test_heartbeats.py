@@ -208,7 +208,7 @@ def test_lost_pod_ends_the_attempt_before_it_is_replaced() -> None:
     assert (plan.reason, plan.status.attempt, plan.status.ranks_started) == (Reason.POD_LOST, 2, False)
     assert plan.message == (
         "The pod has sent no heartbeat to the operator or to its peers for 11 s."
-        " The replacement pod will run on another node. Location: pod tiny-1-1, node node1. If this recurs, check the node."
+        " The replacement pod will run on another node. Restart 1 of 6. Location: pod tiny-1-1, node node1. If this recurs, check the node."
     )
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
     assert plan.status.restarts.disruption == 1 and plan.status.failures_without_progress == 0
@@ -251,7 +251,7 @@ def test_unreachable_pod_is_blamed_for_failures_of_other_ranks(
     assert planner.plan(healthy).reason is Reason.RANK_FAILED
     if reason is Reason.POD_LOST:
         assert plan.status.last_failure is not None and plan.status.last_failure.slot == 1
-        assert plan.status.failures_without_progress == 0 and plan.status.restarts.disruption == 1
+        assert plan.status.failures_without_progress == 1 and plan.status.restarts.hardware == 1
 
 
 def test_directives_include_peer_addresses() -> None:

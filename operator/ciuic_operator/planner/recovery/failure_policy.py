@@ -90,6 +90,8 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
 
     status = _judge_trial_move(world, status, fault)
     fault = _suggest_older_checkpoint(world, status, fault)
+    if fault.reason is Reason.RESTORE_FAILED:  # Even a job that fails now must not upload a damaged snapshot.
+        status = load_fallback.pass_over(world, status, fault)
     if (ending := _end_early(world, status, fault) or enforce_restart_limit(world, status, fault)) is not None:
         return ending
 
@@ -263,7 +265,9 @@ def _is_trial_move_due(world: World, status: JobStatus, fault: Fault) -> bool:
     is_related = is_stuck or seconds_since(previous.at, world.now) <= RECENT_SECONDS
     if previous.node != fault.node or previous.reason not in UNEXPLAINED_REASONS or not is_related:
         return False
-    if any(other.node != fault.node and other.resembles(fault) for other in find_faults(world)):
+    is_named_by_peer = fault.signature is not None and fault.signature.is_remote
+    is_shared = any(other.node != fault.node and other.resembles(fault) for other in find_faults(world))
+    if is_shared and not is_named_by_peer:
         return False
     # A job that saves between its failures gets one move in all. A job that is stuck gets one for each series of failures.
     considered = list_counted_failures(status) if is_stuck else counted

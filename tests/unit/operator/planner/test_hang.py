@@ -279,7 +279,7 @@ def test_network_partition_restarts_the_job(nodes: int, named: int | None) -> No
     failure = result.status.last_failure
     assert failure is not None and (result.reason, failure.slot) == (Reason.NETWORK_PARTITION, named)
     assert [item.node for item in result.status.excluded_nodes] == ([] if named is None else ["node1"])
-    assert result.status.restarts.disruption == 1 and "33 s" in result.message, result.message
+    assert result.status.restarts.hardware == 1 and "33 s" in result.message, result.message
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def test_evidence_decides_the_outcome(name: str) -> None:
     after = script.status
     assert script.outcome is outcome
     if name == "different steps":
-        assert (after.state, after.reason, after.attempt) == (State.FAILED, Reason.RESUME_FAILED, 2)
+        assert (after.state, after.reason, after.attempt) == (State.RESTARTING, Reason.RESUME_FAILED, 3)
         assert text and text in after.message
     elif text is not None:
         assert after.state is State.RUNNING and text in get_warning_text(after, f"Resume{outcome}")
@@ -204,7 +204,7 @@ def test_script_that_starts_again_runs_until_a_rank_is_seen_at_another_step() ->
     assert (script.status.step, script.status.highest_step) == (3, 3)
     assert Reason.RESUME_FAILED in [alert.kind for alert in script.alerts]
     script.report(4, at_step(0, 0), at_step(80, 1))
-    assert (script.status.state, script.status.reason) == (State.FAILED, Reason.RESUME_FAILED)
+    assert (script.status.state, script.status.reason) == (State.RESTARTING, Reason.RESUME_FAILED)
 
 
 def test_setting_that_defeats_the_resume_makes_it_unverified() -> None:

@@ -88,7 +88,7 @@ CASES: tuple[Case, ...] = (
         Reason.LOG_RULE_TRIGGERED,
         all_of(
             attempt(2, False, State.RESTARTING),
-            message_contains("Rank 1 triggered log rule boom: boom! Location: rank 1, pod tiny-1-1"),
+            message_contains("Rank 1 triggered log rule boom: boom! Restart 1 of 6. Location: rank 1, pod tiny-1-1"),
             lambda p: p.status.restarts.software == 1,
         ),
     ),
