@@ -35,14 +35,12 @@ def test_following_a_rank_ends_with_the_job(apply: Apply, deepseek: Command, nam
 
 
 def test_failed_job_shows_cause_and_remedy(apply: Apply, deepseek: Command, namespace: str) -> None:
-    body = script("fail", FAIL)
-    del body["metadata"]["labels"]
-    apply(body)
+    apply(script("fail", FAIL, watchdog={"restarts": {"max": 0}}))
     watched = deepseek("status", "fail", "-n", namespace, "--watch", check=False)
     assert watched.returncode == 1 and "Failed" in watched.stdout.splitlines()[-1]
     shown = deepseek("status", "fail", "-n", namespace).stdout
     assert "RankFailed" in shown and "exited with code 3" in " ".join(shown.split())
-    assert "ciuic.io/watchdog" in shown, "the watchdog is off: the next step says how to turn it on"
+    assert "watchdog.restarts.max" in shown
     failed = deepseek("logs", "fail", "-n", namespace, "--rank", "failed")
     assert failed.stdout.splitlines() == ["[rank 1] here is 1"]
     assert failed.stderr.startswith("rank 1, RankFailed: ")

@@ -101,7 +101,7 @@ def test_a_lost_node_costs_one_restart(
     status = job.wait("a restart", lambda status: status["restarts"]["total"] == 1)
     assert (status["failureHistory"][-1]["reason"], status["failureHistory"][-1]["node"]) == ("PodLost", second_node)
     status = job.wait_step(26)
-    assert status["attempt"] == 2 and status["restarts"] == restarts(disruption=1)
+    assert status["attempt"] == 2 and status["restarts"] == restarts(hardware=1)
     assert status["checkpoints"]["restored"] == {"step": 10, "attempt": 1}, "newer snapshots lost a shard"
     after = job.uids()
     assert nodes_of(job) == {lost: "node1", stays: "node1"} and after[stays] == uids[stays]
@@ -136,7 +136,7 @@ def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> 
         status = job.wait("it runs elsewhere", lambda status: (status["attempt"], status["state"]) == (2, "Running"))
     finally:
         localcluster("start", second_node)
-    assert (status["failureHistory"][-1]["reason"], status["restarts"]) == ("NodeLost", restarts(disruption=1))
+    assert (status["failureHistory"][-1]["reason"], status["restarts"]) == ("NodeLost", restarts(hardware=1))
     assert nodes_of(job) == {0: "node1"}
 
 

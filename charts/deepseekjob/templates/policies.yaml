@@ -35,10 +35,10 @@ spec:
     - expression: variables.watchdog.orValue('true') in ['true', 'false']
       messageExpression: >-
         'label ciuic.io/watchdog must be "true" or "false", not "' + variables.watchdog.orValue('')
-        + '"; write ciuic.io/watchdog: "true" to turn restarts on'
+        + '"; write ciuic.io/watchdog: "true" to turn it on'
     - expression: variables.watchdog.orValue('true') != 'false' || !has(object.spec.watchdog)
       message: >-
-        label ciuic.io/watchdog is "false" but spec.watchdog is set, which enables restarts; remove one of the two
+        label ciuic.io/watchdog is "false" but spec.watchdog is set, which enables it; remove one of the two
     - expression: >-
         !variables.annotation.hasValue() || !variables.path.hasValue()
         || variables.annotation.value() == variables.path.value()

@@ -189,11 +189,11 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "watchdog label": (
         with_metadata(job(), labels={"ciuic.io/watchdog": "yes"}),
-        'label ciuic.io/watchdog must be "true" or "false", not "yes"; write ciuic.io/watchdog: "true" to turn restarts on',
+        'label ciuic.io/watchdog must be "true" or "false", not "yes"; write ciuic.io/watchdog: "true" to turn it on',
     ),
     "watchdog off and on": (
         with_metadata(job(watchdog={}), labels={"ciuic.io/watchdog": "false"}),
-        'label ciuic.io/watchdog is "false" but spec.watchdog is set, which enables restarts; remove one of the two',
+        'label ciuic.io/watchdog is "false" but spec.watchdog is set, which enables it; remove one of the two',
     ),
     "annotation and path differ": (
         annotated("s3://other/place", job()),

@@ -16,11 +16,12 @@ def list_series(operator: OperatorProcess, job: LiveJob) -> list[str]:
 
 
 async def test_retired_jobs_are_retried_cleaned_up_and_expired(operator: OperatorProcess, job: LiveJob) -> None:
+    no_restarts = {"restarts": {"max": 0}}
     names = ("restarted", "edited", "cleaned", "expiring")
-    jobs = restarted, edited, cleaned, expiring = [replace(job, name=name, agents={}, labels={}) for name in names]
+    jobs = restarted, edited, cleaned, expiring = [replace(job, name=name, agents={}) for name in names]
     await operator.start()
     for each in jobs:
-        each.apply(nodes=1)
+        each.apply(nodes=1, watchdog=no_restarts)
         await each.wait_for_pods(f"{each.name}-0-0")
         each.connect()
         await each.wait_for_status("it runs", state="Running")
@@ -37,8 +38,8 @@ async def test_retired_jobs_are_retried_cleaned_up_and_expired(operator: Operato
     )
 
     job.kubectl("annotate", "dsj", restarted.name, f"{ANNOTATION_RESTART}={datetime.now(UTC).isoformat()}")
-    edited.apply(nodes=1, image="corrected")
-    cleaned.apply(nodes=1, runPolicy={"cleanPodPolicy": "All"})
+    edited.apply(nodes=1, watchdog=no_restarts, image="corrected")
+    cleaned.apply(nodes=1, watchdog=no_restarts, runPolicy={"cleanPodPolicy": "All"})
     job.kubectl(
         "patch",
         "dsj",

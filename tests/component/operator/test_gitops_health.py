@@ -43,6 +43,8 @@ async def test_helm_waits_until_the_job_trains_and_reports_a_failed_job(
     job.connect()
     running = await run_helm(GUARD_SECONDS)
     assert running.returncode == 0 and job.status()["state"] == "Running", running.stderr
+    job.kubectl("patch", "dsj", "tiny", "--type=merge", "-p", '{"spec": {"watchdog": {"restarts": {"max": 0}}}}')
+    await job.wait_for_status("the limit applies", observedGeneration=2)
     job.agents["tiny-1-1"].lose_rank()
     await job.wait_for_status("the job fails", state="Failed")
     failed = await run_helm(GUARD_SECONDS)

@@ -81,7 +81,7 @@ async def test_submitting_a_fixed_script_retries_the_job(
     script.write_text(
         "import os, sys, time\nwhile not os.path.exists(sys.argv[0] + '.fail'): time.sleep(0.05)\nsys.exit(3)"
     )
-    spec: dict[str, Any] = {"nodes": 1, "command": [sys.executable, str(script)]}
+    spec: dict[str, Any] = {"nodes": 1, "command": [sys.executable, str(script)], "watchdog": {"restarts": {"max": 0}}}
     pods = Pods(job, tmp_path, {}, None)
     await operator.start()
     kubelet = asyncio.create_task(pods.run())

@@ -51,7 +51,7 @@ class Launch:
 
     async def run(self, *command: str, **spec: Any) -> dict[str, Any]:
         """Run a command in two pods with two ranks each, and return the job's final status."""
-        self.job.apply(**{"command": command, "ranksPerNode": 2, **spec})
+        self.job.apply(**{"command": command, "ranksPerNode": 2, "watchdog": {"restarts": {"max": 0}}, **spec})
         await eventually("the job ends", lambda: self.job.status().get("state") in ("Complete", "Failed"), pause=0.2)
         return self.job.status()
 
@@ -63,7 +63,6 @@ class Launch:
 @pytest.fixture
 async def launch(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> AsyncIterator[Launch]:
     (tmp_path / "worker.py").write_text(WORKER)
-    job.labels = {}  # Without the watchdog, any counted restart fails the job.
     pods = Pods(job, tmp_path, {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "OMP_NUM_THREADS": "1"}, None)
     await operator.start()
     kubelet = asyncio.create_task(pods.run())

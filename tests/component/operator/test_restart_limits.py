@@ -51,7 +51,6 @@ async def test_restart_that_exits_without_training_warns(launch: Launch, tmp_pat
     (tmp_path / "worker.py").write_text(REJECTS_RESUME)
     directory, job = tmp_path / "out", launch.job
     directory.mkdir()
-    job.labels = {"ciuic.io/watchdog": "true"}
     checkpoint = {"directory": str(directory), "resumeArgs": ["--load", "$(CIUIC_RESUME_FROM)"]}
     job.apply(command=["python", launch.worker, str(directory)], nodes=1, ranksPerNode=1, checkpoint=checkpoint)
     await eventually("a checkpoint", lambda: "lastCheckpoint" in job.status().get("checkpoints", {}), pause=0.2)

@@ -295,10 +295,10 @@ def _parse_log_line(line: str, run: Run) -> None:
     run.losses[key] = record["loss"]
 
 
-def restarts(software: int = 0, disruption: int = 0) -> dict[str, int]:
+def restarts(software: int = 0, disruption: int = 0, hardware: int = 0) -> dict[str, int]:
     """Return the expected value of `status.restarts`."""
-    total = software + disruption
-    return {"total": total, "software": software, "hardware": 0, "disruption": disruption, "falsePositive": 0}
+    total = software + disruption + hardware
+    return {"total": total, "software": software, "hardware": hardware, "disruption": disruption, "falsePositive": 0}
 
 
 def tiny(name: str, run: str, steps: int = STEPS, **changes: Any) -> dict[str, Any]:

@@ -54,7 +54,7 @@ class Job:
 
     status: JobStatus = field(default_factory=lambda: status(State.STARTING))
     suspend: bool = False
-    watchdog: bool = True
+    watchdog: bool | dict[str, Any] = True
     spec: dict[str, Any] = field(default_factory=dict)
 
     def at(
@@ -332,7 +332,7 @@ def test_custom_script_without_steps_has_no_ettr() -> None:
 @pytest.mark.parametrize(("code", "state"), [(0, State.COMPLETE), (-9, State.FAILED)])
 def test_goodput_of_a_finished_job_is_final(code: int, state: State) -> None:
     scenario = make_trained_job()
-    scenario.watchdog = False
+    scenario.watchdog = {"restarts": {"max": 0}}
     scenario.status = (
         scenario.status.model_copy(update={"last_committed": committed(100)}) if code == 0 else scenario.status
     )

@@ -140,7 +140,7 @@ def test_stall_with_a_failed_gpu_excludes_the_node_immediately() -> None:
     assert (plan.reason, plan.status.attempt) == (Reason.GPU_FAULT, 2)
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
     assert plan.message.endswith(
-        "The pods on node node1 are moving to another node."
+        "The pods on node node1 are moving to another node. Restart 1 of 6."
         " Location: pod tiny-1-1, node node1. Reset the GPU (nvidia-smi -r)."
     )
 

@@ -208,10 +208,11 @@ def test_lost_pod_ends_the_attempt_before_it_is_replaced() -> None:
     assert (plan.reason, plan.status.attempt, plan.status.ranks_started) == (Reason.POD_LOST, 2, False)
     assert plan.message == (
         "The pod has sent no heartbeat to the operator or to its peers for 11 s."
-        " The replacement pod will run on another node. Restart 1 of 6. Location: pod tiny-1-1, node node1. If this recurs, check the node."
+        " The replacement pod will run on another node. Restart 1 of 6."
+        " Location: pod tiny-1-1, node node1. If this recurs, check the node."
     )
     assert [item.node for item in plan.status.excluded_nodes] == ["node1"]
-    assert plan.status.restarts.disruption == 1 and plan.status.failures_without_progress == 0
+    assert plan.status.restarts.hardware == 1 and plan.status.failures_without_progress == 1
     assert not [item for item in plan.actions if isinstance(item, DeletePod)], "the attempt must be persisted first"
     after = planner.plan(subject.with_status(plan.status))
     (gone,) = [item for item in after.actions if isinstance(item, DeletePod)]

@@ -134,8 +134,8 @@ def test_drain_after_a_crash_flushes_the_snapshot() -> None:
 
 
 def test_pod_is_not_reused_after_two_failures_without_progress() -> None:
-    """A third failure would fail the job although another node is free."""
-    twice = NODE_EXCLUDED.model_copy(update={"failure_history": make_history(95, 95)})
+    """More failures would use up the restarts although another node is free."""
+    twice = NODE_EXCLUDED.model_copy(update={"failures_without_progress": 2})
     stale = twice.model_copy(update={"warnings": (STALE,)})
     plan = planner.plan(preparing_world(stale, upload=UploadState(pending=1, failing_seconds=900.0, message="timeout")))
     assert (

@@ -210,7 +210,7 @@ CASES: tuple[Case, ...] = (
             job(status()), (pod(0), pod(1, phase="Failed", status_reason="DeletionByPodGC")), {0: training_report(0)}
         ),
         Reason.NODE_LOST,
-        all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.disruption == 1),
+        all_of(attempt(2, False, State.RESTARTING), lambda p: p.status.restarts.hardware == 1),
     ),
     Case(
         "a pod evicted for exceeding its storage limit",
@@ -240,7 +240,7 @@ CASES: tuple[Case, ...] = (
             {0: training_report(0)},
         ),
         Reason.RESTART_LIMIT_EXCEEDED,
-        all_of(attempt(1, True, State.FAILED), message_contains("in 6 restarts", "cache.size")),
+        all_of(attempt(1, True, State.FAILED), message_contains("limit of 6 restarts", "cache.size")),
     ),
     Case(
         "an eviction explains the failures of peers",
@@ -421,7 +421,7 @@ CASES: tuple[Case, ...] = (
         lambda p: [(q.step, q.attempt) for q in p.status.quarantined] == [(16, 1)],
     ),
     Case(
-        "a corrupt copy in memory is neither counted nor quarantined",
+        "a corrupt copy in memory is not quarantined",
         world(
             job(status(attempt=2)),
             PODS,
@@ -435,7 +435,7 @@ CASES: tuple[Case, ...] = (
         Reason.SNAPSHOT_CORRUPT,
         all_of(
             attempt(3, False, State.RESTARTING),
-            lambda p: not p.status.quarantined and p.status.failures_without_progress == 0,
+            lambda p: not p.status.quarantined,
         ),
     ),
     Case(
