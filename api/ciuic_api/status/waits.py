@@ -42,7 +42,7 @@ class WaitKind(enum.StrEnum):
     INTERVENTION = "Intervention", "a problem to be corrected", 0, Escalation.ALERTED
     ADMISSION = "Admission", "its Workload or PodGroup", 300, Escalation.WARN
     OPERATOR = "Operator", "an action of the operator to take effect", 300, Escalation.WARN
-    BACKOFF = "Backoff", "the time of its next start", 960, Escalation.WARN
+    BACKOFF = "Backoff", "the end of its restart backoff", 960, Escalation.WARN
     PODS = "Pods", "its pods to start", 900, Escalation.WARN
     AGENTS = "Agents", "its agents to connect", 600, Escalation.WARN
     QUIESCENCE = "Quiescence", "its pods to stop old ranks and check their checkpoints", 300, Escalation.REPLACE_PODS

@@ -218,7 +218,8 @@ def _check_restartable(cluster: Cluster, job: JobSummary, *, needs_ranks: bool) 
         raise ClientError(f"{name} is being updated, which restarts its ranks")
     if job.state in (State.SUSPENDING, State.SUSPENDED, State.FAILED):
         raise ClientError(f"{name} is suspended; `kubectl deepseek resume {name}{format_options(cluster)}` starts it")
-    if not job.ranks_started and (needs_ranks or not job.attempt):
+    has_nothing_to_restart = not job.ranks_started and job.next_start_time is None
+    if has_nothing_to_restart and (needs_ranks or not job.attempt):
         raise ClientError(
             f"the ranks of {name} have not started yet ({job.state}: {job.reason}); there is nothing to restart"
         )
@@ -235,7 +236,7 @@ def _check_rehearsable(job: JobSummary, *, may_save: bool) -> None:
 
 
 def _describe_save(job: JobSummary, options: RestartOptions) -> str:
-    if options.step is not None:
+    if options.step is not None or not job.ranks_started:
         return ""
     if options.is_forced or any(warning.reason == Reason.NO_PROGRESS for warning in job.warnings):
         plan = "They are killed without a save."

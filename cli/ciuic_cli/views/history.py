@@ -33,6 +33,8 @@ def render_history(job: JobSummary) -> RenderableType:
 def _describe_count(job: JobSummary) -> str:
     """Say how many failures the status lists, and whether the job may have had more."""
     count = len(job.failure_history)
+    if count == 0 and job.restarts.total:
+        return "only pods that failed to start"
     if count == 0:
         return "no failures"
     if count > RECENT_FAILURES:
@@ -59,7 +61,7 @@ def format_totals(job: JobSummary) -> str:
 
 
 def format_restarts(counts: RestartCounts) -> str:
-    return f"{counts.total} ({counts.software + counts.hardware} counted, {counts.disruption} exempt)"
+    return f"{counts.total} ({counts.software + counts.hardware} counted, {counts.disruption} not counted)"
 
 
 def format_ettr(overall: str | None, last_hour: str | None) -> str:

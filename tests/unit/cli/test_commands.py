@@ -299,6 +299,15 @@ def test_restart_requires_started_ranks(monkeypatch: pytest.MonkeyPatch, status:
     assert result.exit_code == 1 and str(result.exception) == message
 
 
+def test_restart_ends_a_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting = responses(
+        "running", state="Restarting", reason="BackOff", ranksStarted=False, nextStartTime="2026-11-30T12:00:00Z"
+    )
+    api = FakeApi(waiting | {f"PATCH {TINY}": (200, {})})
+    assert run(monkeypatch, api, "restart", "tiny").exit_code == 0
+    assert list(api.requests[-1][2]["body"]["metadata"]["annotations"]) == ["ciuic.io/restarted-at"]
+
+
 def test_avoid_node_adds_and_removes_exclusions(monkeypatch: pytest.MonkeyPatch) -> None:
     data = responses("running") | {f"PATCH {TINY}": (200, {}), "GET /api/v1/nodes/node1": (200, {})}
     data["GET /api/v1/nodes/node2"] = (403, {"message": "may not read nodes"})

@@ -73,7 +73,7 @@ def test_history_shows_failures_stages_and_totals() -> None:
         "1     0.5     0.0   1.0   0.0      0.2    4.0         2.0  7.8",
         "2     0.0     0.0   1.2     -        -      -           -    -",
         "",
-        "restarts 2 (1 counted, 1 exempt)  ·  1,201 steps lost  ·  ETTR 97.3 % (last hour 90.0 %)",
+        "restarts 2 (1 counted, 1 not counted)  ·  1,201 steps lost  ·  ETTR 97.3 % (last hour 90.0 %)",
     ]
 
 
