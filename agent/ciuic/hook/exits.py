@@ -15,6 +15,7 @@ import ctypes
 import os
 import signal
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable
@@ -138,6 +139,7 @@ class ExitRecorder:
         self._pid = os.getpid()
         self._stream: ctypes.c_void_p | None = None
         self._program = Program()
+        self._handled_at_exit: BaseException | None = None
 
     def assume_role(self, role: Role, local_rank: int) -> None:
         """Record what this process does for the job, and watch for its end."""
@@ -161,6 +163,7 @@ class ExitRecorder:
         atexit.register(self._record_python_exit)
         after_fork(self._detach)
         before_call(os, "_exit", lambda status: self._record_code(status))
+        before_call(sys, "exit", self._note_exit_call)
         for name in ("execv", "execve"):  # The other variants call these.
             wrap(os, name, self._exec)
 
@@ -184,7 +187,15 @@ class ExitRecorder:
         self._record_code(0 if _get_uncaught_exception() is None else 1)
         # Handlers run in reverse order, so this one precedes the destructors of libraries, which sometimes abort.
         self._register_c_handler()
-        record_uncaught_exception(self._directory)
+        if not record_uncaught_exception(self._directory) and self._handled_at_exit is not None:
+            _record_fatal_error(self._directory, self._handled_at_exit)
+
+    def _note_exit_call(self, status: object = None) -> None:
+        """Remember an exception whose handler exits as the interpreter would have. Hydra does that with every error."""
+        error = sys.exc_info()[1]
+        is_fatal = isinstance(status, int) and status == 1 and isinstance(error, Exception)
+        if threading.current_thread() is threading.main_thread():
+            self._handled_at_exit = error if is_fatal else None
 
     def _exec(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Count handing over to another program as a clean end. A Python program starts a new record."""

@@ -152,7 +152,8 @@ def add_error(rank: RankProcess, error: FatalError | None) -> None:
         return
     rank.error = FatalError(*(redact(text[:MAX_ERROR_CHARACTERS]) for text in astuple(error)))
     lines = rank.error.traceback.rstrip().splitlines()
-    if lines and not any(line.endswith(lines[-1]) for line in list(rank.lines)):
+    # The interpreter may print a suggestion after the message.
+    if lines and not any(lines[-1] in line for line in list(rank.lines)):
         rank.lines.extend(lines)
 
 

@@ -161,7 +161,7 @@ def start_rank(
         process.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
         if isinstance(error, OSError) and error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC):
             process.error = FatalError(type(error).__name__)  # The command may exist, as on a stale mount.
-        line = f"{command[0]} cannot be started: {error}"
+        line = f"the command {command[0]} cannot be started: {error}"
         process.lines.append(redact(line))
         write_line(f"[rank {rank}] {line}".encode(errors="replace"))
         return process

@@ -58,3 +58,16 @@ def test_own_load_counts_if_it_ends_the_process(
     assert any(record.error.error_type.endswith(error_type) for record in records), output
     failure = find_load_failure(record.checkpoints for record in records)
     assert (failure and failure.is_injected) is (False if is_load_failure else None), output
+
+
+@pytest.mark.parametrize(
+    ("handler", "exit_code", "error_type"),
+    [("sys.exit(1)", 1, "NameError"), ("sys.exit(2)", 2, ""), ("pass\nsys.exit(1)", 1, "")],
+    ids=["as Hydra does", "as a usage error does", "after the error was handled"],
+)
+def test_handler_that_exits_with_code_1_does_not_hide_the_type(
+    tmp_path: Path, handler: str, exit_code: int, error_type: str
+) -> None:
+    program = f"import sys\ntry:\n    pritn()\nexcept Exception:\n    {handler}"
+    HookedAttempt(tmp_path).run(program, exit_code=exit_code)
+    assert "".join(record.error.error_type for record in processes.read_records(tmp_path)) == error_type
