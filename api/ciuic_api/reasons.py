@@ -490,7 +490,7 @@ class Reason(enum.StrEnum):
             "重试一次后，任务会固定保留该检查点并尝试上一个。",
         ),
         remedy=Text(
-            "Check that the script saves all that is loaded. After a correction, `kubectl deepseek restart --from-step`"
+            "Check that the script can load what it saves. After a correction, `kubectl deepseek restart --from-step`"
             " returns to the checkpoint.",
             "请检查脚本是否保存了需要加载的全部内容。修正后，可用 `kubectl deepseek restart --from-step` 回到该检查点。",
         ),

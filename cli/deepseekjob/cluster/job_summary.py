@@ -120,6 +120,8 @@ class JobSummary(JobStatus):
         Returns:
             A command line, or None if there is nothing to suggest.
         """
+        if problem is None and self.failed_starts:
+            return None  # No rank has a log yet. The remedy names the container's.
         problem = problem or self.problem
         if problem is None:
             return suggest_command(self.reason, self.namespace, self.name, options=options)

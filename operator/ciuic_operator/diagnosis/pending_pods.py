@@ -102,7 +102,8 @@ def explain_pending_pod(world: World, pod: Pod) -> Delay:
         return _explain_config_error(world.job.spec, pod, pod.waiting_message)
     if pod.init_error:
         cause = f"init container {pod.init_container} of pod {pod.name} failed: {pod.init_error}"
-        return Delay(Reason.POD_FAILED, cause)
+        command = f"kubectl logs {pod.name} -n {world.job.namespace} -c {pod.init_container}"
+        return Delay(Reason.POD_FAILED, cause, f"Find the error with `{command}`, and correct it.")
     if kubelet_warning := world.startup_warnings.get(pod.uid):
         return _explain_config_error(world.job.spec, pod, kubelet_warning)
     if pod.unschedulable:

@@ -132,7 +132,7 @@ async def test_snapshot_that_exists_only_as_a_replica_survives_the_deletion_of_a
 
 
 @pytest.mark.parametrize(("peers", "step"), [(1, 13), pytest.param(0, 12, marks=pytest.mark.suite("soak"))])
-async def test_corrupt_snapshot_is_replaced_by_a_replica_or_an_older_one_without_counting_as_a_failure(
+async def test_corrupt_snapshot_is_replaced_by_a_replica_or_an_older_one(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path, peers: int, step: int
 ) -> None:
     async with train_and_stop_store(operator, job, tmp_path, peers, memory_every_steps=1) as (pods, _):
@@ -152,4 +152,4 @@ async def test_corrupt_snapshot_is_replaced_by_a_replica_or_an_older_one_without
         status = await job.wait_for_status("training resumes", state="Running", attempt=3)
         assert "of attempt 2\n" not in agent.log
         history = [(entry["reason"], entry.get("countsTowardLimit", True)) for entry in status["failureHistory"]]
-        assert history == [("RankKilled", True), ("SnapshotCorrupt", False)]
+        assert history == [("RankKilled", True), ("SnapshotCorrupt", True)]

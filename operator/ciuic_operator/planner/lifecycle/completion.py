@@ -59,8 +59,8 @@ def clean_up_finished_job(world: World) -> Plan:
     """Apply the pod cleanup policy and the TTL to a finished job.
 
     Agents normally exit on request, which preserves the pod logs. Pods that keep running are deleted after a timeout. If
-    only a sidecar keeps running, the pod is stopped instead, which also preserves its logs. The pod collector deletes
-    it if the sidecar ignores that.
+    only a sidecar or an init container keeps running, the pod is stopped instead, which also preserves its logs. The pod
+    collector deletes it if the sidecar ignores that.
     """
     job, status = world.job, world.job.status
     elapsed_seconds = seconds_since(status.completion_time, world.now)
@@ -74,7 +74,8 @@ def clean_up_finished_job(world: World) -> Plan:
         is_overdue = policy is not CleanPodPolicy.NONE and not pod.has_terminated and is_late
         if pod.deleting:
             continue
-        if pod.done and not pod.has_terminated and policy is CleanPodPolicy.RUNNING:
+        is_failing_to_start = status.failed_starts > 0 and pod.phase == "Pending" and pod.node is not None
+        if (pod.done or is_failing_to_start) and not pod.has_terminated and policy is CleanPodPolicy.RUNNING:
             if elapsed_seconds >= SIDECAR_SECONDS and not pod.stop_requested:
                 actions.append(StopPod(name=pod.name, uid=pod.uid))
         elif is_overdue or (policy is CleanPodPolicy.ALL and pod.has_terminated):

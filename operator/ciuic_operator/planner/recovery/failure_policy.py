@@ -205,7 +205,7 @@ def _suggest_older_checkpoint(world: World, status: JobStatus, fault: Fault) -> 
     remedy = fault.remedy or (general.en if general is not None else "")
     advice = (
         f"If checkpoint {status.restored.step} is the cause, return to an older one with"
-        f" `kubectl deepseek restart {world.job.name} --from-step STEP`."
+        f" `kubectl deepseek restart {world.job.name} -n {world.job.namespace} --from-step STEP`."
     )
     return replace(fault, remedy=join_sentences(remedy, advice))
 
@@ -228,7 +228,7 @@ def _blame_place(world: World, status: JobStatus, fault: Fault) -> Decision:
     if may_experiment and status.failures_without_progress >= RECREATE_AFTER_FAILURES and not status.recreate_below:
         status = update_status(status, recreate_below=status.next_incarnation)
         return Decision(
-            status, "All pods are recreated, which mounts their volumes again.", RecoveryAction.RECREATE_PODS
+            status, "All pods are recreated once, in case they are the cause.", RecoveryAction.RECREATE_PODS
         )
 
     must_stay = fault.scope is Scope.NODE and fault.node not in (None, *world.job.excluded_nodes)
@@ -340,7 +340,8 @@ def count_failed_start(world: World) -> Plan | None:
         failed_starts=status.failed_starts + 1,
         last_start_time=timestamp(world.now),
     )
-    fault = Fault(reason=Reason.POD_FAILED, slot=pod.slot, cause=explain_pending_pod(world, pod).cause)
+    delay = explain_pending_pod(world, pod)
+    fault = Fault(reason=Reason.POD_FAILED, slot=pod.slot, cause=delay.cause, remedy=delay.remedy)
     if (ending := enforce_restart_limit(world, status, fault)) is not None:
         return ending
     return replace(keep_state(world, recheck_after=0.0), status=count_restart(status, fault), urgent=True)

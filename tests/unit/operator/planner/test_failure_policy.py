@@ -15,6 +15,7 @@ from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, CheckpointUse, ResumeEvidence
 from ciuic_operator import planner
+from ciuic_operator.model.plan import StopPod
 from ciuic_operator.model.status import find_warning, update_status
 from tests.support import builders
 from tests.support.builders import NOW, PODS, State
@@ -134,6 +135,9 @@ def test_failed_init_containers_count_once_for_all_pods(limit: int, min_seconds:
     assert (job.status.reason, job.status.restarts.total) == (LIMIT, limit)
     assert "container fetch of pod tiny-0-0 failed: no data" in job.status.message
     assert min_seconds < job.seconds < 2 * min_seconds
+    assert "`kubectl logs tiny-0-0 -n team -c fetch`" in job.status.message
+    job.seconds += 600
+    assert [type(action) for action in job.reconcile().actions] == [StopPod, StopPod], "the logs must stay"
 
 
 # Spacing

@@ -92,7 +92,7 @@ def test_crashes_outside_the_load_keep_the_checkpoint_and_suggest_an_older_one(i
     assert "--from-step" not in " ".join(job.messages)
     job.crash_until_failed("botocore.exceptions.NoCredentialsError: Unable to locate credentials")
     assert job.restored_steps == [30] * 6
-    assert "`kubectl deepseek restart tiny --from-step STEP`" in job.status.message
+    assert "`kubectl deepseek restart tiny -n team --from-step STEP`" in job.status.message
 
 
 def test_store_outage_never_causes_a_start_without_a_checkpoint() -> None:
