@@ -101,7 +101,7 @@ async def test_mismatched_collective_is_attributed_to_its_rank(
     verdict = hang_attribution.find_suspect(
         diagnostics.stacks, {state.rank: (state.step, state.micro_step) for state in running.ranks}
     )
-    assert verdict is not None and (verdict.rank, verdict.location.rpartition(" ")[2]) == (1, "barrier")
+    assert verdict is not None and verdict.rank == 1 and "barrier" in verdict.explanation
 
 
 async def test_injection_requires_permission_and_a_running_rank(

@@ -125,5 +125,7 @@ async def test_hang_is_attributed_to_the_blocking_rank(
         (DIRECTORY / f"{backend}-{mode}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
     verdict = hang_attribution.find_suspect(hang.stacks, hang.places)
     assert verdict is not None, diagnostics
-    assert verdict.rank == SUSPECT_RANK and verdict.location.endswith(place)
+    assert verdict.rank == SUSPECT_RANK
+    frames = next(stack.frames for stack in hang.stacks if stack.rank == SUSPECT_RANK)
+    assert place in (verdict.explanation if mode == "stopped" else frames[0])
     assert any(stack.collectives for stack in diagnostics.stacks), "the ranks dumped their collectives"

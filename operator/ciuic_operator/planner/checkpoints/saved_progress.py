@@ -65,6 +65,13 @@ def list_failures_without_progress(status: JobStatus) -> list[Failure]:
     return failures
 
 
+def record_restored_step(status: JobStatus) -> JobStatus:
+    """Keep a save that was seen only after the first failure from counting as the progress of the next attempt."""
+    if status.failures_without_progress != 1:
+        return status  # After more failures, it must still reset the count.
+    return update_status(status, saved_step=max(status.saved_step, get_restored_step(status)))
+
+
 def record_training(world: World, status: JobStatus) -> JobStatus:
     """Remember that the job has completed a step or a save. The checkpoints of an earlier job do not count."""
     if status.has_trained:

@@ -26,6 +26,7 @@ from ciuic_operator.model.plan import (
 from ciuic_operator.model.status import append_lineage_link, join_sentences, timestamp, update_status
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.checkpoints.resume import begin_resume
+from ciuic_operator.planner.checkpoints.saved_progress import record_restored_step
 from ciuic_operator.planner.checkpoints.selection import (
     CheckpointSelection,
     StartDecision,
@@ -302,6 +303,7 @@ def start_ranks(world: World) -> Plan:
 
     status = _mark_started(job, status, selection)
     status = update_status(status, last_start_time=timestamp(world.now), next_start_time=None, failed_starts=0)
+    status = record_restored_step(status)
     status = begin_resume(job, status, selection)
     status = choose_start(world, status)
     status = set_warning(world, status, Reason.SETTINGS_CHANGED, _check_changed_settings(world, run, status.restored))

@@ -66,6 +66,8 @@ def _find_doubt(world: World, status: JobStatus) -> str | None:
         return None
     if history[-1].reason == Reason.RESTART_REQUESTED:
         return "A requested restart runs the whole command again."
+    if history[-1].reason == Reason.RESUME_FAILED:
+        return "The last attempt has not resumed."
     if must_start_cold(status):
         return "The job has failed again without a newer checkpoint."
     return None

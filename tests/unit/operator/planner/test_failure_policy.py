@@ -88,6 +88,14 @@ def test_newer_checkpoint_starts_the_count_again(evidence: str) -> None:
     assert (job.status.restarts.total, job.status.failures_without_progress, job.seconds) == (10, 1, 10)
 
 
+def test_save_that_is_seen_after_the_failure_adds_no_restart() -> None:
+    job = FailingJob(with_limit(2)).train(25, 10)
+    job.end_attempt(step=25)
+    job.saved.append(CheckpointId(20, 1))
+    assert job.restart().crash_until_failed(step=25) == (LIMIT, 2)
+    assert [directive.is_warm for directive in job.directives] == [True, False]
+
+
 def test_rising_numbers_of_a_script_that_starts_over_are_no_progress() -> None:
     job = FailingJob(rank={"relative_step": True})
     for attempt in range(1, 8):
