@@ -76,7 +76,7 @@ def handle_failure(world: World) -> Plan | None:
             return keep_state(world)
     fault = find_root_cause(world, detected)
     has_raised = fault.reason is Reason.RANK_FAILED and fault.exit_action is None
-    if has_raised and fault.slot in world.reports and (load_fault := _find_load_fault(world, [fault.slot])):
+    if has_raised and fault.slot is not None and (load_fault := _find_load_fault(world, [fault.slot])):
         fault = replace(load_fault, rank=fault.rank, output=fault.output, seconds_ago=fault.seconds_ago)
     return restart_or_fail(world, status, fault)
 
@@ -99,8 +99,10 @@ def _find_load_fault(world: World, slots: Iterable[int]) -> Fault | None:
     """Return the first exception that one of these pods has seen inside the load of the restored checkpoint."""
     status = world.job.status
     for slot in slots:
-        report = world.reports[slot]
-        evidence = report.checkpoint_use.resume if report.checkpoint_use is not None else None
+        report = world.reports.get(slot)
+        if report is None or report.checkpoint_use is None:
+            continue
+        evidence = report.checkpoint_use.resume
         if evidence is None or evidence.load_failure is None:
             continue
         if (report.attempt, evidence.checkpoint) != (status.attempt, status.restored):

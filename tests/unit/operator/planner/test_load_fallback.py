@@ -20,7 +20,7 @@ def crash_after_three_saves(spec: dict[str, Any] = SCRIPT) -> FailingJob:
 @pytest.mark.parametrize("is_injected", [True, False])
 def test_second_exception_inside_the_load_pins_the_checkpoint_and_restores_the_previous(is_injected: bool) -> None:
     job = crash_after_three_saves().fail_to_load("KeyError: 'a'", is_injected=is_injected)
-    assert job.directives[-1].keep.pins.abandoned == ()
+    assert not job.status.quarantined
     job.fail_to_load("EOFError: b", is_injected=is_injected)
     assert job.restored_steps == [30, 30, 20]
     assert job.directives[-1].keep.pins.abandoned == (checkpoint(30),)
