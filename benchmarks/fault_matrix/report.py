@@ -160,7 +160,7 @@ All injections are counted. With fewer than 20 injections, the p95 is the slowes
 | correct attribution | 90% of injections |
 | wrong actions | none |
 
-A single-pod job has no peer to detect a lost node, so detection takes almost a minute. The hang targets do not apply
+A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes. The hang targets do not apply
 to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count as hangs after
 10 minutes at the earliest. See [the design](design/fault-detection.md#hangs).
 

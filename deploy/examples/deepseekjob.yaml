@@ -10,7 +10,7 @@ metadata:
   name: deepseek-moe-16b
   labels:
     # Resume from the latest checkpoint when a rank crashes, a pod is deleted or a node fails.
-    # Without this label (or a spec.watchdog block) nothing is restarted.
+    # Without this label (or a spec.watchdog block) only crashes and lost pods cause a restart.
     ciuic.io/watchdog: "true"
 spec:
   nodes: 8 # training pods
