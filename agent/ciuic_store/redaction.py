@@ -35,7 +35,7 @@ REPORT_TEXT_FIELDS = frozenset(
         "cause",
         "state_cause",
         "detail",
-        "fingerprint",
+        "output",
         "line",
         "lines",
         "problem",

@@ -110,7 +110,7 @@ def test_every_string_in_a_report_is_redacted_or_a_known_identifier() -> None:
             "name",
             "namespace",
         ),
-        *("answered_id", "run_id", "host", "interface", "key", "signature"),
+        *("answered_id", "run_id", "host", "interface", "key", "signature", "error_type", "unused_ports"),
         *("adapter", "addresses", "peer", "path", "digest", "framework"),
         *("operation", "pattern", "uri", "process_state", "reason", "rendezvous", "uid"),
     }
