@@ -195,7 +195,8 @@ def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tu
     """Discard the work that a custom script repeats. Only its first step shows where it has resumed."""
     if world.counts_steps and (origin := get_counting_origin(after)):
         return goodput.record_restore(record, origin).model_copy(update={"step_offset": 0}), after
-    has_started_over = after.restored is None or (after.resume is not None and after.resume.step == 0)
+    # This pass may have ended the attempt, so only the status before it still names the checkpoint.
+    has_started_over = world.job.status.restored is None or (after.resume is not None and after.resume.step == 0)
     if world.counts_steps and not (has_started_over and world.job.capabilities.has_checkpoint_directory):
         # The script may have resumed at an unknown step, so only the downtime counts as lost.
         return record.model_copy(update={"step_offset": record.marks[-1].step}), after
