@@ -45,6 +45,7 @@ def correct_diverging_batch(job: TrainingJob) -> str:
     jobs.wait_until("the last finite checkpoint is pinned", lambda: len(list_pinned_steps(job)) > 1, job.describe)
     pinned_steps = list_pinned_steps(job)
     job.patch({"command": build_command()})
+    job.kubectl("annotate", "dsj", job.name, "-n", job.namespace, "ciuic.io/restarted-at=corrected")
     jobs.wait_until("the job is retried", lambda: job.status()["attempt"] > failed["attempt"], job.describe)
     training.wait_for_step(job, DIVERGING_STEP + SAVE_STEPS // 2)
     status = job.status()

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.waits import StopCause
@@ -74,12 +75,15 @@ def test_resume_is_judged_although_the_operator_crashes(interruption: str, resum
     INTERRUPTIONS[interruption][1](cluster)
     wait_until(cluster, lambda: cluster.status.resume is not None)
     restored = cluster.status.restored
+    if not resumes:
+        cluster.record_fault(Reason.RESUME_FAILED)  # The warm start is repeated cold.
     cluster.stop_operator()
     cluster.clock.after(3, cluster.start_operator)
+    wait_until(cluster, lambda: resumes or getattr(cluster.status.resume, "attempt", None) == 3)
     wait_until(cluster, lambda: getattr(cluster.status.resume, "outcome", None) is not ResumeOutcome.PENDING)
     wait_until(cluster, lambda: cluster.status.state is not State.RESTARTING)
     status = cluster.status
     expected = ResumeOutcome.LOADED if resumes else ResumeOutcome.FAILED, State.RUNNING
     assert status.resume is not None and (status.resume.outcome, status.state) == expected, cluster.format_log()
     if not resumes:
-        assert cluster.status.attempt == 2 and restored in cluster.store.manifests
+        assert cluster.status.attempt == 3 and restored in cluster.store.manifests

@@ -5,7 +5,7 @@ from msgspec import structs
 from ciuic_api.reasons import Reason
 from ciuic_api.status.resume import ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import CheckpointUse, ResumeEvidence, Transport, TransportUse
+from ciuic_api.wire.messages import CheckpointUse, LoadFailure, ResumeEvidence, Transport, TransportUse
 from ciuic_operator.model import goodput
 from ciuic_operator.model.world import Node
 from tests.support.builders import (
@@ -62,6 +62,10 @@ from tests.unit.operator.planner_cases.fixtures import (
 AT_DIFFERENT_STEPS = CheckpointUse(resume=ResumeEvidence(checkpoint=CheckpointId(9, 1), first_steps={0: 9, 1: 0}))
 READY_NODE = Node(name="node1", ready=True, unreachable=False)
 TAINTED = pod(1, phase="Failed", status_reason="DeletionByTaintManager")
+
+FAILED_INJECTION = CheckpointUse(
+    resume=ResumeEvidence(checkpoint=checkpoint(9), load_failure=LoadFailure(error="KeyError", is_injected=True))
+)
 
 CASES: tuple[Case, ...] = (
     Case(
@@ -509,6 +513,35 @@ CASES: tuple[Case, ...] = (
         ),
         Reason.RESUME_FAILED,
         attempt(2, False, State.RESTARTING),
+    ),
+    Case(
+        "a failed injection restarts a script that has caught the error",
+        world(
+            job(status(restored=checkpoint(9)), command=["python", "x.py"], checkpoint={"path": "s3://ckpt/a"}),
+            PODS,
+            {0: training_report(0), 1: training_report(1, checkpoint_use=FAILED_INJECTION)},
+        ),
+        Reason.LOAD_FAILED,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Case(
+        "a repeated failure waits for its start time",
+        world(
+            job(restarting(failure_history=make_history(17, 17), next_start_time="2026-11-30T12:00:05Z")),
+            PODS,
+            {slot: quiesced_report(slot, 2) for slot in (0, 1)},
+        ),
+        Reason.BACK_OFF,
+        attempt(2, False, State.RESTARTING),
+    ),
+    Case(
+        "a failed init container exceeds the restart limit",
+        world(
+            job(restarting(failures_without_progress=6)),
+            (pod(0), pod(1, phase="Pending", init_error="no data", failed_starts=1, start_failed_at=NOW)),
+            {0: quiesced_report(0, 2)},
+        ),
+        Reason.RESTART_LIMIT_EXCEEDED,
     ),
     Case(
         "a disruption is exempt from the restart limit",
