@@ -18,7 +18,6 @@ from typing import Any
 
 import msgspec
 
-from ciuic_agent.directories.announcements import Announcement
 from ciuic_api import records
 from ciuic_api.schema import Schema
 from ciuic_api.spec.fingerprint import build_fingerprint
@@ -31,8 +30,8 @@ from ciuic_api.verdicts import VerdictRecord
 from ciuic_api.wire import messages
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt
-from ciuic_store.archive import Index
 from ciuic_store.manifest import Manifest, RunMetadata
+from ciuic_store.parts import Part
 from ciuic_store.pins import Pin
 from tools.crd import model_schema
 
@@ -53,10 +52,9 @@ STRUCTS: dict[str, Any] = {
     "record.spec": records.AcceptedSpec,
     "store.manifest": Manifest,
     "store.run": RunMetadata,
-    "store.archive": Index,
+    "store.part": Part,
     "store.attempt": Attempt,
     "store.owner": messages.Owner,
-    "store.announcement": Announcement,
     "store.pin": Pin,
 }
 STRICT_PREFIXES = (

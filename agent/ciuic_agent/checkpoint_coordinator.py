@@ -22,12 +22,13 @@ from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import CheckpointSource, Ending, UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
-from ciuic_agent.directories.requests import SaveRequester
 from ciuic_agent.peers import heartbeat
+from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.handoff import HandoffReceiver
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.pod_state import PodState
+from ciuic_agent.saves.requests import SaveRequester
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
@@ -64,9 +65,15 @@ class CheckpointCoordinator:
         self.requests = SaveRequester(
             Orders(overhead_fraction=pod.config.save_overhead_fraction, runs_user_hooks=pod.config.runs_user_hooks)
         )
+        self._group = PodGroup()
         self.source, layout = self._create_source()
         self.replicator = Replicator(
-            pod.config, layout, is_paused=self.source.is_loading, may_offer=self._needs_replica
+            pod.config,
+            layout,
+            is_paused=self.source.is_loading,
+            may_offer=self._needs_replica,
+            find_saved=self.source.find_saved,
+            group=self._group,
         )
         self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(layout, on_change)
@@ -113,6 +120,7 @@ class CheckpointCoordinator:
             self.store,
             storage,
             self.requests,
+            self._group,
             get_slot=lambda: pod.slot,
             on_saved=handle_saved,
         )
@@ -220,6 +228,8 @@ class CheckpointCoordinator:
         if self.outputs is not None:
             self.outputs.handle_ranks_starting(pod.local.attempt, directive.slot)
         attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
+        restored = self.source.describe_use().newest
+        pod.launcher.has_resume_args = restored is not None and restored.has_resume_args
         pod.launcher.checkpoint_environ = dict(self.source.handle_ranks_starting(attempt_dir))
         if pod.config.capabilities.has_checkpoint_directory:
             self.requests.begin_attempt(attempt_dir)
@@ -248,7 +258,7 @@ class CheckpointCoordinator:
         if self.outputs.is_busy and not self._has_woken_for_outputs:
             self._uploader.wake()
         self._has_woken_for_outputs = self.outputs.is_busy
-        return has_saved_checkpoints and not self.outputs.is_busy
+        return has_saved_checkpoints and not self.outputs.is_busy and not self.source.has_last_update()
 
     def assess_use(self, now: float) -> CheckpointUse | None:
         """Report whether a script saves and loads checkpoints."""

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from ciuic_api.wire.lineage import Attempt
-from ciuic_store.archive import list_saved_files
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.isolation import restore_stderr
 from ciuic_store.local_files import write_files
+from ciuic_store.locations import Location, list_saved_files
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import (
@@ -60,6 +60,8 @@ def verify_checkpoints(options: argparse.Namespace) -> None:
             size_bytes = sum(
                 len(chunk) for shard in manifest.shards for chunk in reader.read_original(shard.rank).chunks
             )
+            if manifest.has_files:
+                size_bytes += _verify_files(reader)
             print(f"{checkpoint}: OK, {size_bytes:,} bytes verified")
         except (DamagedCheckpointError, ObjectNotFoundError) as error:
             if checkpoint in run.list_checkpoints():
@@ -71,6 +73,28 @@ def verify_checkpoints(options: argparse.Namespace) -> None:
                 raise ExportError(f"checkpoint {checkpoint} was deleted during verification; try again") from error
     if damaged:
         raise ExportError(f"damaged checkpoints: {', '.join(damaged)}")
+
+
+def _verify_files(reader: ShardReader) -> int:
+    """Read all files of a script's checkpoint, and return their size in bytes."""
+    size_bytes = 0
+    for slot in range(reader.manifest.world_size):
+        location = Location(reader, slot)
+        for name in location.part.files:
+            size_bytes += sum(map(len, location.read_file(name)))
+    return size_bytes
+
+
+class _ChunkSource(RangeReader):
+    """Reads a stored chunk while it is uploaded elsewhere. Its checksums are in the indexes, which are copied unchanged."""
+
+    def __init__(self, reader: ShardReader, chunk: str, size_bytes: int) -> None:
+        super().__init__(size_bytes)
+        assert reader.chunk_key is not None
+        self._store, self._key = reader.store, reader.chunk_key(chunk)
+
+    def read_range(self, part: range) -> memoryview:
+        return memoryview(b"".join(self._store.read_ranges([(self._key, part)], self.is_needed)))
 
 
 class _ShardSource(RangeReader):
@@ -107,8 +131,13 @@ def _copy_checkpoint(run: CheckpointRepository, manifest: Manifest, options: arg
     target.record_lineage(checkpoint.attempt, lineage)
     run.copy_code(target)  # Pods look for the code that `spec.code` names in their own run.
     reader = run.open_reader(manifest)
+    run.check_present(manifest)
+    copied = target.find_chunks(manifest.chunks)
+    for chunk, size_bytes in manifest.chunks.items():
+        if copied.get(chunk, -1) < size_bytes:
+            target.put_chunk(chunk, _ChunkSource(reader, chunk, size_bytes))
     for shard in manifest.shards:
-        record = replace(shard, best=None, requires=(), block_size_bytes=BLOCK_BYTES)
+        record = replace(shard, best=None, block_size_bytes=BLOCK_BYTES)
         target.put_shard(record, _ShardSource(reader, shard.rank))
         print(f"Copied shard {shard.rank + 1} of {manifest.world_size}.")
     if target.commit(checkpoint, lineage, manifest.world_size):

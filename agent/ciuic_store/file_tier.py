@@ -4,16 +4,13 @@
 <checkpoint>/record.json   their index and checksums. A part exists if and only if this file does.
 <checkpoint>/persist       the part must be uploaded, and `uploaded` follows when that has ended
 
-Peers and the store read a part as the archive of `ciuic_store.archive`, which is only a view of these files.
-
 Nothing is locked. The ranks may delete or reuse any part except the newest, so a reader relies on the checksums.
 """
 
-import os
 import shutil
 import tempfile
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import lru_cache
@@ -21,13 +18,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import RECORD_FILE
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.archive import ArchiveReader, FileChangedError, FileTree, Part, read_index
-from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
-from ciuic_store.shards import ShardReader, Span, list_blocks
+from ciuic_store.locations import Download, Fetcher, Location
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import FileChangedError, FileTree, LocalPart, Part, apply_version
+from ciuic_store.shards import ShardReader, list_blocks
 from ciuic_store.snapshots.checksum import MAX_THREADS
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartSummary, Shard
@@ -44,19 +43,18 @@ class _Header(NamedTuple):
 
 
 class _Record(msgspec.Struct, frozen=True):
-    part: Part
-    crc32s: tuple[int, ...]
+    index: msgspec.Raw
+    crc32: int
 
 
 class FileTier:
     """A `PartTier`. Of its other methods, `add`, `verify`, `move` and `sweep` take time."""
 
-    def __init__(self, directories: Sequence[Path], slot: int, nodes: int, find_room: Callable[[int], Path]) -> None:
+    def __init__(self, directories: Sequence[Path], slot: int, find_room: Callable[[int], Path]) -> None:
         """`find_room` returns the one of `directories` that has room for a number of bytes, or raises MemoryTierFull."""
         self._directories = directories
         self._find_room = find_room
         self.slot = slot
-        self._nodes = nodes
         self.part_bytes: int | None = None
         """The size of the last part that was offered to this tier, even if it did not fit."""
 
@@ -72,47 +70,36 @@ class FileTier:
         return self._locate(checkpoint) / "files"
 
     def summarize(self, checkpoint: CheckpointId) -> PartSummary:
-        record, archive = self._open(checkpoint)
-        shard = ShardRecord(
-            rank=self.slot,
-            world_size=self._nodes,
-            checkpoint=checkpoint,
-            size_bytes=archive.size_bytes,
-            crc32s=record.crc32s,
-            is_automatic=True,
-        )
-        return PartSummary(shard, (self._locate(checkpoint) / "persist").exists())
+        return PartSummary(self.open(checkpoint).shard.record, (self._locate(checkpoint) / "persist").exists())
 
     def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
-        _, archive = self._open(checkpoint)
         try:
-            return archive.read_range(range(archive.size_bytes)[part.start : part.stop])
+            return self.open(checkpoint).read_stream(part)
         except FileChangedError as error:
             raise SnapshotNotFoundError(f"the file {error} of checkpoint {checkpoint} has changed") from error
 
     @contextmanager
     def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Shard]:
         try:
-            shard = self.summarize(checkpoint).record
-            archive = _view_files(self._open(checkpoint)[0].part, self.get_files_dir(checkpoint), is_needed)
+            shard = self.open(checkpoint).shard
         except SnapshotNotFoundError:
             self.finish_upload(checkpoint)  # A part with an unreadable record would stay pending.
             raise
-        archive.crc32 = shard.crc32
-        yield Shard(shard, archive)
+        yield shard
 
-    def verify(self, checkpoint: CheckpointId) -> None:
-        """Raise DamagedCheckpointError unless the files of a part are intact."""
+    def verify(self, checkpoint: CheckpointId, names: Iterable[str]) -> None:
+        """Raise DamagedCheckpointError unless these files of a part are intact."""
         with suppress(FileChangedError):
-            record, archive = self._open(checkpoint)
-            if _compute_checksums(archive) == record.crc32s:
+            local = self.open(checkpoint)
+            expected = {name: local.part.files[name].crc32s for name in names}
+            if _compute_checksums(local, expected) == expected:
                 return
         raise DamagedCheckpointError(f"the part of pod {self.slot} fails its checksum")
 
-    def _open(self, checkpoint: CheckpointId) -> tuple[_Record, ArchiveReader]:
+    def open(self, checkpoint: CheckpointId) -> LocalPart:
         path = self._locate(checkpoint)
         try:
-            return _load_record(path, (path / RECORD_FILE).stat().st_mtime_ns)
+            return _load_part(path, self.slot, (path / RECORD_FILE).stat().st_mtime_ns)
         except (FileNotFoundError, msgspec.DecodeError) as error:
             raise SnapshotNotFoundError(f"the index of checkpoint {checkpoint} cannot be read") from error
 
@@ -140,9 +127,9 @@ class FileTier:
 
     def add(self, part: Part, directory: Path) -> None:
         """Take over the files in `part.root`, which is on the volume of `directory`. Raises FileChangedError or OSError."""
-        archive = _view_files(part, Path(part.root))
-        self.part_bytes = archive.size_bytes
-        record = _Record(part, _compute_checksums(archive))
+        self.part_bytes = part.list_offsets(0)[-1]
+        crc32s = _compute_checksums(_view_files(part, self.slot, Path(part.root)), part.files)
+        part = replace(part, files={name: replace(entry, crc32s=crc32s[name]) for name, entry in part.files.items()})
         # The ranks begin their next save once the directory of this one is empty, and must find this part by then.
         partial = Path(part.root).with_name("partial")
         try:
@@ -150,36 +137,35 @@ class FileTier:
             Path(part.root).rename(partial / "files")
             for header in self.list_snapshots()[MAX_PARTS - 1 :]:
                 self.discard(header.checkpoint)
-            _commit(partial, record, directory)
+            _commit(partial, part, directory)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
 
     def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
-        index, shard = read_index(reader, rank), reader.manifest.shards[rank]
-        tree = FileTree({f"/{name}": version for name, version in index.part.files.items()})
-        has_plain_files = not index.part.carried and not any(tree.is_directory(f"/{name}") for name in index.part.files)
-        if index.references or not has_plain_files or index.part.checkpoint != shard.checkpoint:
+        fetcher = Fetcher(lambda _: Location(reader, rank))
+        part = fetcher.read_part(rank)
+        tree = FileTree({f"/{name}": entry.version for name, entry in part.files.items()})
+        if not part.is_automatic or any(name.startswith("/") or tree.is_directory(f"/{name}") for name in part.files):
             raise DamagedCheckpointError(f"the part of pod {self.slot} is not this automatic save")
-        self.part_bytes = shard.size_bytes
+        self.part_bytes = part.list_offsets(0)[-1]
         self.sweep()
-        directory = self._find_room(shard.size_bytes)
+        directory = self._find_room(self.part_bytes)
         with _preparing(directory) as partial:
-            spans, times_ns = [], {}
-            for name, version in index.part.files.items():
+            downloads = []
+            for name, entry in part.files.items():
                 path = partial / "files" / name
                 path.parent.mkdir(parents=True, exist_ok=True)
-                if version.link:
-                    path.symlink_to(version.link)
+                if entry.version.link:
+                    path.symlink_to(entry.version.link)
                 else:
                     path.touch(exist_ok=False)
-                    spans.append(Span(rank, index.offsets[name], version.size_bytes, path))
-                    times_ns[path] = version.modified_ns
-            reader.copy_spans(spans)
-            for path, time_ns in times_ns.items():
-                os.utime(path, ns=(time_ns, time_ns))
+                    downloads.append(Download(rank, name, range(entry.version.size_bytes), path))
+            fetcher.download(downloads)
+            for download in downloads:
+                apply_version(download.target, part.files[download.name].version)
             if persist:
                 (partial / "persist").touch()
-            _commit(partial, _Record(index.part, shard.crc32s), directory)
+            _commit(partial, part, directory)
 
     def move(self, source: Path, target: Path) -> None:
         """Move the parts from one of the tier's directories to another. Raises OSError."""
@@ -230,22 +216,28 @@ def _preparing(directory: Path) -> Iterator[Path]:
         shutil.rmtree(partial, ignore_errors=True)
 
 
-def _commit(partial: Path, record: _Record, directory: Path) -> None:
-    (partial / RECORD_FILE).write_bytes(msgspec.json.encode(record))
+def _commit(partial: Path, part: Part, directory: Path) -> None:
+    index = msgspec.json.encode(part)
+    (partial / RECORD_FILE).write_bytes(msgspec.json.encode(_Record(msgspec.Raw(index), zlib.crc32(index))))
     directory.mkdir(exist_ok=True)
-    partial.rename(directory / str(record.part.checkpoint))
+    partial.rename(directory / str(part.checkpoint))
 
 
 @lru_cache(2 * MAX_PARTS)
-def _load_record(path: Path, _modified_ns: int) -> tuple[_Record, ArchiveReader]:
+def _load_part(path: Path, slot: int, _modified_ns: int) -> LocalPart:
     record = msgspec.json.decode((path / RECORD_FILE).read_bytes(), type=_Record)
-    return record, _view_files(record.part, path / "files")
+    if zlib.crc32(record.index) != record.crc32:
+        raise SnapshotNotFoundError(f"the index in {path} fails its checksum")
+    return _view_files(msgspec.json.decode(record.index, type=Part), slot, path / "files")
 
 
-def _view_files(part: Part, root: Path, is_needed: Callable[[], bool] = lambda: True) -> ArchiveReader:
-    return ArchiveReader(part, lambda name: (root / name, part.files[name]), is_needed)
+def _view_files(part: Part, slot: int, root: Path) -> LocalPart:
+    return LocalPart(part, slot, lambda name: (root / name, part.files[name].version))
 
 
-def _compute_checksums(archive: ArchiveReader) -> tuple[int, ...]:
+def _compute_checksums(local: LocalPart, names: Iterable[str]) -> dict[str, tuple[int, ...]]:
+    blocks = {name: list_blocks(local.part.files[name].version.size_bytes) for name in names}
+    reads = [(name, block) for name in blocks for block in blocks[name]]
     with ThreadPoolExecutor(min(MAX_THREADS, count_usable_cpus()), "checksum") as threads:
-        return tuple(threads.map(lambda block: zlib.crc32(archive.read_range(block)), list_blocks(archive.size_bytes)))
+        crc32s = threads.map(lambda read: zlib.crc32(local.read_file(*read)), reads)
+        return {name: tuple(next(crc32s) for _ in blocks[name]) for name in blocks}

@@ -19,8 +19,9 @@ from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePath
 
-from ciuic_store.archive import FileTree, FileVersion, StoredFile
 from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_store.locations import StoredFile
+from ciuic_store.parts import FileTree, FileVersion
 from ciuic_store.selection import ExportError
 
 CONCURRENT_FILES = 4

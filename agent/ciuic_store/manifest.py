@@ -9,7 +9,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_store.snapshots.checksum import combine_crc32s
 from ciuic_store.snapshots.shard_format import ShardFormatError, parse_header
 
-MANIFEST_VERSION = 1
+MANIFEST_VERSION = 2
 BLOCK_BYTES = 8 * 1024**2
 """Shards are checksummed in blocks of this size, so that part of a shard can be verified without reading all of it."""
 
@@ -32,8 +32,10 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The CRC-32 checksum of each block of the shard. The upload fills them in."""
     best: CheckpointId | None = None
     """The checkpoint with the lowest validation loss so far, as recorded in the shard by the trainer."""
-    requires: tuple[CheckpointId, ...] = ()
-    """The older checkpoints that must be retained with this one, because its archive refers to their files."""
+    token: str = ""
+    """If the shard is the index of a script's files, this identifies their save. All shards must have the same token."""
+    chunks: dict[str, int] = {}
+    """The chunks that hold those files, each with the size in bytes that it must at least have."""
     is_automatic: bool = False
     """Whether the shard belongs to an automatic save, which the script has not made in its own directory."""
 
@@ -65,11 +67,20 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def size_bytes(self) -> int:
-        return sum(shard.size_bytes for shard in self.shards)
+        return sum(shard.size_bytes for shard in self.shards) + sum(self.chunks.values())
 
     @property
-    def requires(self) -> frozenset[CheckpointId]:
-        return frozenset(checkpoint for shard in self.shards for checkpoint in shard.requires)
+    def has_files(self) -> bool:
+        """Whether a script has saved the checkpoint as files. Otherwise the shards are those of the built-in trainer."""
+        return any(shard.token for shard in self.shards)
+
+    @property
+    def chunks(self) -> dict[str, int]:
+        sizes: dict[str, int] = {}
+        for shard in self.shards:
+            for name, size_bytes in shard.chunks.items():
+                sizes[name] = max(size_bytes, sizes.get(name, 0))
+        return sizes
 
 
 def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
@@ -90,6 +101,8 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
         raise DamagedCheckpointError(f"its manifest cannot be read: {error}") from error
     if manifest.checkpoint != checkpoint or any(shard.checkpoint != checkpoint for shard in manifest.shards):
         raise DamagedCheckpointError("its manifest lists shards of another checkpoint")
+    if len({shard.token for shard in manifest.shards}) > 1:
+        raise DamagedCheckpointError("its parts belong to different saves")
     if [shard.rank for shard in manifest.shards] != list(range(manifest.world_size)):
         raise DamagedCheckpointError("its manifest does not list every rank's shard")
     if any(len(shard.crc32s) != shard.find_blocks(0, shard.size_bytes).stop for shard in manifest.shards):

@@ -34,8 +34,6 @@ class PinKind(enum.StrEnum):
 
 class Pin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     checkpoint: CheckpointId
-    requires: tuple[CheckpointId, ...] = ()
-    """The older checkpoints to whose files this one refers. They are pinned with it."""
     user: str | None = None
     """The name that the creator has given. It is not verified."""
     reason: str | None = None
@@ -78,7 +76,7 @@ class PinSet:
 
     def list_protected(self, now: datetime) -> set[CheckpointId]:
         active = (pin for pin in self.read().values() if pin.is_active(now))
-        return {checkpoint for pin in active for checkpoint in (pin.checkpoint, *pin.requires)}
+        return {pin.checkpoint for pin in active}
 
     def add(self, pin: Pin) -> str:
         """Store a pin and return its key. Only `CheckpointRepository.pin` can tell whether it has come in time."""

@@ -6,11 +6,12 @@ pins/                                         the checkpoints that users, forks,
 code/                                         the code snapshots of jobs with `spec.code`, and their package versions
 fingerprint.json                              the settings of the last job that started its ranks; it can be overwritten
 attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
-steps/<step>.a<attempt>.<uid>/rank-%05d       a shard
+steps/<step>.a<attempt>.<uid>/rank-%05d       a shard, or the index of a pod's files
 steps/<step>.a<attempt>.<uid>/rank-%05d.json  the shard's size and checksums; written after the shard
 manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written after all shard records
-directories/<attempt>.<uid>.json              the checkpoints that slot 0 has found in a script's checkpoint directory
-outputs/a<attempt>.<uid>/                     the other files in that directory, and those written below the working directory
+chunks/<slot>/<step>.a<attempt>.<uid>.<id>    contents of files; written before the first index that refers to them
+mirror/<attempt>.<uid>/<slot>.json            a pod's index of its directory since the last checkpoint; it is overwritten
+outputs/a<attempt>.<uid>/                     the results of a script, as plain objects
 export/                                       the built-in trainer's model, unless `training.export.path` is set
 diagnostics/a<attempt>/                       what the pods collected about a stall or a failure
 logs/                                         the files of experiment trackers
@@ -35,10 +36,11 @@ The order of the requests therefore carries all guarantees:
   after `pin` has returned. The deletion writes nothing, so this also works in a full store.
 """
 
+import dataclasses
 import io
 import re
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
@@ -65,6 +67,7 @@ from ciuic_store.backends.base import (
 )
 from ciuic_store.backends.transfers import FileReader, as_range_reader
 from ciuic_store.claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
+from ciuic_store.locations import Location
 from ciuic_store.manifest import (
     BLOCK_BYTES,
     DamagedCheckpointError,
@@ -74,6 +77,7 @@ from ciuic_store.manifest import (
     merge_attempts,
     read_manifest,
 )
+from ciuic_store.parts import Part, decode_part
 from ciuic_store.pins import Pin, PinKind, PinRefusedError, PinSet
 from ciuic_store.retention import (
     MAX_ATTEMPTS_WITH_OUTPUTS,
@@ -83,6 +87,7 @@ from ciuic_store.retention import (
     Traits,
     find_stale_uploads,
     find_unneeded_attempts,
+    select_unused_chunks,
 )
 from ciuic_store.run_archive import RunArchive
 from ciuic_store.shards import ChecksumReader, ShardReader, ShardStream
@@ -96,6 +101,8 @@ MAX_UPLOAD_AGE = timedelta(hours=24)
 """An unfinished upload of an earlier attempt is aborted at this age, even if its checkpoint is still of use."""
 
 _NAME = re.compile(r"(?:(?P<step>\d{1,18})\.a)?(?P<attempt>\d{1,18})\.(?P<uid>[\w-]+)")
+
+_CHUNK = re.compile(r"\d{1,9}/(?P<step>\d{1,18})\.a(?P<attempt>\d{1,18})\.[\w-]*\.\w+")
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -117,6 +124,7 @@ class CheckpointRepository:
         self._compatibility_key = compatibility_key
         self._traits: dict[CheckpointId, Traits] | None = None
         """The committed checkpoints of the last inventory that have not been deleted since. It is replaced as a whole."""
+        self._stored_bytes = 0
         self._recorded: set[Attempt] = set()
         """These attempt records are known to exist in the store."""
         self._attempts: dict[str, tuple[str, Attempt]] = {}
@@ -132,7 +140,12 @@ class CheckpointRepository:
         traits = self._traits
         if traits is None:
             return None
-        return StoredCheckpoints(count=len(traits), size_bytes=sum(item.size_bytes for item in traits.values()))
+        return StoredCheckpoints(count=len(traits), size_bytes=self._stored_bytes)
+
+    def _set_traits(self, traits: dict[CheckpointId, Traits]) -> None:
+        chunks = {name: size_bytes for item in traits.values() for name, size_bytes in item.chunks.items()}
+        self._stored_bytes = sum(item.size_bytes for item in traits.values()) + sum(chunks.values())
+        self._traits = traits
 
     def _key(self, *parts: str) -> str:
         return "/".join((self._prefix, *parts))
@@ -305,7 +318,9 @@ class CheckpointRepository:
     def measure_directories(self) -> dict[str, int]:
         """Return the size in bytes of the run's large directories. This lists every object in them."""
         names = ("steps", "outputs", "diagnostics", "logs", "archive")
-        return {name: sum(entry.size_bytes for entry in self._store.list(self._key(name, ""))) for name in names}
+        sizes = {name: sum(entry.size_bytes for entry in self._store.list(self._key(name, ""))) for name in names}
+        sizes["steps"] += sum(self.list_chunks().values())
+        return sizes
 
     def _list_committed(self) -> dict[CheckpointId, str]:
         self._committed = committed = self._index_checkpoints(self._list_records("manifests"))
@@ -352,6 +367,54 @@ class CheckpointRepository:
                 raise DamagedCheckpointError(
                     f"rank-{shard.rank:05d} has {listed[key]} bytes instead of {shard.size_bytes}"
                 )
+        if missing := self.find_missing_chunk(manifest.chunks):
+            raise DamagedCheckpointError(f"its chunk {missing} is missing or too short")
+
+    # --- Chunks ---
+
+    def name_chunk(self, checkpoint: CheckpointId, slot: int) -> str:
+        return f"{slot}/{self._name(checkpoint)}.{uuid.uuid4().hex[:12]}"
+
+    def _chunk_key(self, chunk: str) -> str:
+        if not _CHUNK.fullmatch(chunk):  # The name may come from the store.
+            raise DamagedCheckpointError(f"its chunk {chunk!r:.100} has an invalid name")
+        return self._key("chunks", chunk)
+
+    def put_chunk(self, chunk: str, body: io.IOBase) -> None:
+        self._store.upload(self._chunk_key(chunk), body)
+
+    def list_chunks(self, prefix: str = "") -> dict[str, int]:
+        """Return the size in bytes of each chunk."""
+        directory = self._key("chunks/")
+        return {entry.key.removeprefix(directory): entry.size_bytes for entry in self._store.list(directory + prefix)}
+
+    def count_chunks(self, checkpoint: CheckpointId) -> int:
+        return sum(f"/{self._name(checkpoint)}." in chunk for chunk in self.list_chunks())
+
+    def find_chunks(self, chunks: Collection[str]) -> dict[str, int]:
+        """Return the size in bytes of those chunks that exist. Those of one pod are found without listing the others."""
+        prefixes = {f"{chunk.partition('/')[0]}/" for chunk in chunks if _CHUNK.fullmatch(chunk)}
+        if not prefixes:
+            return {}
+        listed = self.list_chunks(prefixes.pop() if len(prefixes) == 1 else "")
+        return {chunk: listed[chunk] for chunk in chunks if chunk in listed}
+
+    def find_missing_chunk(self, sizes: Mapping[str, int]) -> str | None:
+        present = self.find_chunks(sizes)
+        return next((chunk for chunk, size_bytes in sizes.items() if present.get(chunk, -1) < size_bytes), None)
+
+    def delete_chunks(self, chunks: Iterable[str]) -> None:
+        self._map_concurrently(self._store.delete, list(map(self._chunk_key, chunks)))
+
+    def delete_unused_chunks(self, run: Inventory, may_delete: Callable[[], bool]) -> None:
+        """Delete the chunks that nothing needs, after `take_inventory` has returned `run` and checkpoints were deleted."""
+        remaining = self._traits or {}
+        released = {chunk for item in run.committed.keys() - remaining.keys() for chunk in run.committed[item].chunks}
+        matches = filter(None, map(_CHUNK.fullmatch, self.list_chunks()))
+        origins = {match[0]: CheckpointId(int(match["step"]), int(match["attempt"])) for match in matches}
+        unused = select_unused_chunks(dataclasses.replace(run, committed=remaining), origins, released)
+        if unused and may_delete():
+            self.delete_chunks(unused)
 
     # --- Writing ---
 
@@ -393,11 +456,23 @@ class CheckpointRepository:
         """
         return f"outputs/{self._name(f'a{attempt}')}/{name}"
 
-    def put_announcement(self, attempt: int, data: bytes) -> None:
-        self._store.put(self._key("directories", f"{self._name(attempt)}.json"), data)
+    def put_update(self, attempt: int, slot: int, part: Part) -> None:
+        """Store a pod's index of what its directory holds since its last checkpoint."""
+        self._store.put(self._key("mirror", self._name(attempt), f"{slot}.json"), msgspec.json.encode(part))
 
-    def get_announcement(self, attempt: int) -> bytes:
-        return self._store.get(self._key("directories", f"{self._name(attempt)}.json"))[0]
+    def open_update(self, slot: int, run_start: int, is_needed: Callable[[], bool]) -> Location | None:
+        """Return the slot's newest update in this run, or None if there is no intact one."""
+        matches = self._filter_by_owner(self._store.list_directories(self._key("mirror/")))
+        for match in sorted(matches, key=lambda match: int(match["attempt"]), reverse=True):
+            if int(match["attempt"]) < run_start:
+                break
+            with suppress(ObjectNotFoundError, DamagedCheckpointError):
+                part = decode_part(self._store.get(self._key("mirror", match[0], f"{slot}.json"))[0])
+                if self.find_missing_chunk(part.list_chunks()):
+                    return None
+                manifest = Manifest(checkpoint=part.checkpoint, world_size=0, compatibility_key="", shards=())
+                return Location(ShardReader(self._store, manifest, str, is_needed, chunk_key=self._chunk_key), 0, part)
+        return None
 
     def record_lineage(self, attempt: int, lineage: Sequence[Attempt]) -> None:
         """Write the missing records of an attempt and its ancestors.
@@ -445,13 +520,17 @@ class CheckpointRepository:
             return missing
         read_record = partial(self._read_shard_record, checkpoint, world_size=world_size)
         records = self._map_concurrently(read_record, range(world_size))
-        self.record_lineage(checkpoint.attempt, lineage)
         manifest = Manifest(
             checkpoint=checkpoint,
             world_size=world_size,
             compatibility_key=self._compatibility_key,
             shards=tuple(records),
         )
+        if len({record.token for record in records}) > 1:
+            raise WriteConflictError("the pods have uploaded parts of different saves")
+        if chunk := self.find_missing_chunk(manifest.chunks):
+            raise WriteConflictError(f"its chunk {chunk} has been deleted")
+        self.record_lineage(checkpoint.attempt, lineage)
         self._put_once(self._manifest_key(self._name(checkpoint)), manifest)
         return []
 
@@ -478,8 +557,7 @@ class CheckpointRepository:
     ) -> str:
         """Keep a checkpoint from being deleted, and return the key of the pin. Raises PinRefusedError or StoreError."""
         checkpoint, name = manifest.checkpoint, self._locate(manifest.checkpoint)
-        requires = tuple(sorted(manifest.requires))
-        pin = Pin(checkpoint=checkpoint, requires=requires, user=user, reason=reason, kind=kind, expires=expires)
+        pin = Pin(checkpoint=checkpoint, user=user, reason=reason, kind=kind, expires=expires)
         key = self.pins.add(pin)
         try:
             self._store.get(self._first_record_key(name))
@@ -500,7 +578,7 @@ class CheckpointRepository:
             else:
                 with suppress(ObjectNotFoundError):
                     traits[checkpoint] = self.read_traits(checkpoint)
-        self._traits = traits
+        self._set_traits(traits)
         return Inventory(
             tip=tip,
             run_start=self.archive.read_run_start(),
@@ -517,7 +595,8 @@ class CheckpointRepository:
             manifest = self.get_manifest(checkpoint)
         except DamagedCheckpointError:
             return Traits(is_damaged=True)
-        return Traits(manifest.size_bytes, manifest.requires, manifest.is_automatic, manifest.shards[0].best)
+        size_bytes = sum(shard.size_bytes for shard in manifest.shards)
+        return Traits(size_bytes, manifest.chunks, manifest.is_automatic, manifest.shards[0].best)
 
     def delete_checkpoints(
         self, causes: Mapping[CheckpointId, Cause], may_delete: Callable[[], bool]
@@ -544,7 +623,7 @@ class CheckpointRepository:
                 return
             self._store.delete(manifest_key)
             if self._traits is not None:
-                self._traits = {other: traits for other, traits in self._traits.items() if other != checkpoint}
+                self._set_traits({other: traits for other, traits in self._traits.items() if other != checkpoint})
             keys = [entry.key for entry in self._store.list(self._key("steps", name, ""))]
             if not may_delete():
                 return
@@ -557,12 +636,15 @@ class CheckpointRepository:
     def abort_stale_uploads(self, run: Inventory, now: datetime, may_delete: Callable[[], bool]) -> None:
         """Free the space of the uploads that killed pods have left unfinished."""
         uploads = self._store.list_incomplete_uploads(self._key("steps/"))
-        unfinished = self._index_checkpoints(upload.key.split("/")[-2] for upload in uploads)
+        names = {upload: upload.key.split("/")[-2] for upload in uploads}
+        for upload in self._store.list_incomplete_uploads(self._key("chunks/")):
+            names[upload] = _basename(upload.key).rpartition(".")[0]
+        unfinished = self._index_checkpoints(names.values())
         useless = find_stale_uploads(unfinished.keys(), run.committed.keys(), run.tip, run.attempts)
         earlier = {name: checkpoint for checkpoint, name in unfinished.items() if checkpoint.attempt < run.tip}
         stale = []
-        for upload in uploads:
-            checkpoint = earlier.get(upload.key.split("/")[-2])
+        for upload, name in names.items():
+            checkpoint = earlier.get(name)
             if checkpoint is not None and (checkpoint in useless or now - upload.initiated > MAX_UPLOAD_AGE):
                 stale.append(upload)
         for directory in ("outputs/", "diagnostics/"):
@@ -585,9 +667,10 @@ class CheckpointRepository:
             list(outputs.values())[:-MAX_ATTEMPTS_WITH_OUTPUTS],
             [[key] for key, pin in self.pins.read().items() if not pin.is_active(now)],
         ]
-        for directory in ("diagnostics", "directories"):
+        for directory in ("diagnostics", "mirror"):
             records = self._group_by_attempt(directory, r"a?(\d{1,18})[./]")
-            groups.append(list(records.values())[:-MAX_ATTEMPTS_WITH_RECORDS])
+            own = [keys for attempt, keys in records.items() if attempt >= run.run_start]
+            groups.append(own[:-MAX_ATTEMPTS_WITH_RECORDS])
         for group in groups:
             keys = [key for keys in group[:MAX_RECORD_DELETIONS] for key in keys]
             if keys and may_delete():
@@ -628,7 +711,7 @@ class CheckpointRepository:
 
     def open_reader(self, manifest: Manifest, is_needed: Callable[[], bool] = lambda: True) -> ShardReader:
         name = self._locate(manifest.checkpoint)
-        return ShardReader(self._store, manifest, partial(self._shard_key, name), is_needed)
+        return ShardReader(self._store, manifest, partial(self._shard_key, name), is_needed, chunk_key=self._chunk_key)
 
     def _map_concurrently(self, call: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         if len(items) < 2:

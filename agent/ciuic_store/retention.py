@@ -10,9 +10,9 @@ A committed checkpoint is retained for one of these reasons. Only the first thre
 - It is among the newest `keep.last` readable ones on the lineage, or has the lowest evaluation loss.
 - An attempt has restored it, and fewer than `keep.last` checkpoints have been committed on the lineage since.
 - It is on an abandoned branch, and is recent or no later attempt has committed a checkpoint.
-- A checkpoint that is retained for another reason refers to its files.
 
-If the attempt records do not show whether a checkpoint is on the lineage, it is retained.
+If the attempt records do not show whether a checkpoint is on the lineage, it is retained. A chunk is retained as long as a
+committed checkpoint has it, or an upload may still refer to it.
 """
 
 import enum
@@ -29,7 +29,7 @@ MIN_RECENT_CHECKPOINTS = 2
 MIN_ABANDONED_AGE = timedelta(hours=24)
 """A checkpoint on an abandoned branch is retained for this long after its commit, so that a user can pin or fork it."""
 MAX_ATTEMPTS_WITH_RECORDS = 100
-"""Diagnostics, announcements, claims and attempt records are retained for more attempts than a job's status refers to."""
+"""Diagnostics, updates of the mirror, claims and attempt records are retained for more attempts than a job's status refers to."""
 MAX_ATTEMPTS_WITH_OUTPUTS = 3
 """A job completes only once, so the outputs of its earlier attempts are from attempts that failed in another pod."""
 
@@ -38,7 +38,8 @@ class Traits(NamedTuple):
     """The facts from a manifest that retention needs."""
 
     size_bytes: int = 0
-    requires: frozenset[CheckpointId] = frozenset()
+    """The size without the chunks, which other checkpoints may share."""
+    chunks: Mapping[str, int] = {}
     is_automatic: bool = False
     best: CheckpointId | None = None
     is_damaged: bool = False
@@ -88,13 +89,27 @@ def select_deletions(run: Inventory, keep: RetentionPolicy) -> dict[CheckpointId
     causes = dict.fromkeys(_find_incomplete(run, oldest_recent), Cause.INCOMPLETE)
     causes |= dict.fromkeys(sorted(expired), Cause.EXPIRED) | dict.fromkeys(abandoned, Cause.ABANDONED)
     unneeded = causes.keys() - run.protected - _find_restored(intact, attempts, keep)
-    unneeded -= _collect_required(run.committed.keys() - unneeded, run.committed)
+    return {checkpoint: cause for checkpoint, cause in causes.items() if checkpoint in unneeded}
 
-    # A checkpoint goes before those that it requires. A pin that arrives in between then finds all of them or none.
-    required = unneeded & _collect_required(unneeded & run.committed.keys(), run.committed)
-    ordered = [checkpoint for checkpoint in causes if checkpoint in unneeded and checkpoint not in required]
-    ordered += sorted(required, reverse=True)
-    return {checkpoint: causes[checkpoint] for checkpoint in ordered}
+
+def select_unused_chunks(run: Inventory, origins: Mapping[str, CheckpointId], released: Set[str]) -> list[str]:
+    """Return the chunks that can be deleted.
+
+    `origins` has the checkpoint for which each stored chunk was uploaded. `released` are the chunks of the checkpoints that have
+    just been deleted. An upload reuses only the chunks of the script's newest own checkpoint, and later ones.
+    """
+    on_lineage = filter_by_lineage(run.committed, run.tip, run.attempts)
+    newest = next((item for item in on_lineage if not run.committed[item].is_automatic), CheckpointId(0, 0))
+    # Step 0 is the origin of the files that a job has mirrored before its first checkpoint.
+    abandoned = {item for item in find_abandoned(set(origins.values()), run.tip, run.attempts) if item.step}
+    used = {chunk for traits in run.committed.values() for chunk in traits.chunks}
+    unused = []
+    for chunk, origin in origins.items():
+        is_outdated = (origin.attempt, origin.step) < (newest.attempt, newest.step) or origin in abandoned
+        may_be_used = chunk in used or run.committed.get(origin, Traits()).is_damaged
+        if origin.attempt >= run.run_start and not may_be_used and (is_outdated or chunk in released):
+            unused.append(chunk)
+    return unused
 
 
 def _find_incomplete(run: Inventory, oldest_recent: CheckpointId | None) -> list[CheckpointId]:
@@ -184,10 +199,6 @@ def _find_restored(
     count = _count_recent(keep)
     last_released = writers[count - 1] if len(writers) >= count else 0
     return {link.restored for link in attempts if link.restored is not None and link.attempt > last_released}
-
-
-def _collect_required(checkpoints: Iterable[CheckpointId], traits: Mapping[CheckpointId, Traits]) -> set[CheckpointId]:
-    return {required for checkpoint in checkpoints for required in traits[checkpoint].requires}
 
 
 def _count_recent(keep: RetentionPolicy) -> int:

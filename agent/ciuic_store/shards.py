@@ -6,10 +6,8 @@ read, and one block per source shard is cached.
 
 import logging
 import zlib
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ciuic_store.backends.transfers import RangeReader
@@ -18,12 +16,8 @@ from ciuic_store.snapshots.checksum import combine_crc32s
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
 from ciuic_store.snapshots.resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard
 from ciuic_store.snapshots.shard_format import ShardFormatError, ShardHeader, parse_header
-from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
-
-WRITER_THREADS = 4
-BLOCKS_PER_TASK = 64
 
 
 class ShardStream(NamedTuple):
@@ -33,16 +27,6 @@ class ShardStream(NamedTuple):
 
     Raises DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError or TransferCanceledError.
     """
-
-
-class Span(NamedTuple):
-    """Bytes of a shard that belong at `target_offset` in an existing local file."""
-
-    rank: int
-    offset: int
-    size_bytes: int
-    target: Path
-    target_offset: int = 0
 
 
 class _Block(NamedTuple):
@@ -65,6 +49,8 @@ class ShardReader:
     """Returns the object key of a rank's shard."""
     is_needed: Callable[[], bool]
     place: str = "the store"
+    chunk_key: Callable[[str], str] | None = None
+    """Returns the object key of a chunk. A pod has no chunks, and serves the files after their index."""
 
     def read_original(self, rank: int) -> ShardStream:
         """Stream a rank's shard exactly as it was written."""
@@ -81,31 +67,6 @@ class ShardReader:
         for block, data in self._read([_Block(rank, number) for number in record.find_blocks(start, end)]):
             offset = block.number * record.block_size_bytes
             yield data[max(start - offset, 0) : end - offset]
-
-    def copy_spans(self, spans: Iterable[Span]) -> None:
-        """Write spans to their files. Each block is fetched and verified once, however many spans it has."""
-        by_block: dict[_Block, list[Span]] = {}
-        for span in spans:
-            if span.size_bytes <= 0:
-                continue
-            record, end = self.manifest.shards[span.rank], span.offset + span.size_bytes
-            if span.offset < 0 or end > record.size_bytes:
-                raise DamagedCheckpointError(f"rank-{span.rank:05d} in {self.place} is shorter than its files")
-            for number in record.find_blocks(span.offset, end):
-                by_block.setdefault(_Block(span.rank, number), []).append(span)
-        blocks = sorted(by_block)
-
-        def copy_blocks(first: int) -> None:
-            for block, data in self._read(blocks[first : first + BLOCKS_PER_TASK]):
-                block_start = self.manifest.shards[block.source].block_range(block.number).start
-                for span in by_block[block]:
-                    start = max(span.offset, block_start)
-                    with watch_volume(span.target), span.target.open("r+b") as file:
-                        file.seek(span.target_offset + start - span.offset)
-                        file.write(data[start - block_start : span.offset + span.size_bytes - block_start])
-
-        with watch_volume(None), ThreadPoolExecutor(WRITER_THREADS, "writer") as threads:
-            list(threads.map(copy_blocks, range(0, len(blocks), BLOCKS_PER_TASK)))
 
     def read_resharded(self, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ShardStream:
         """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in `kinds`."""

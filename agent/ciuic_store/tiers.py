@@ -43,16 +43,20 @@ class Shard(NamedTuple):
     body: RangeReader
 
 
-class PartTier(Protocol):
-    """Only `receive` and reads take time. Reading a missing part raises SnapshotNotFoundError."""
-
-    def list_snapshots(self) -> Sequence[PartHeader]:
-        """Return the complete parts, newest first, without verifying them."""
+class PartHolder(Protocol):
+    """What a peer can read. Reading a missing part raises SnapshotNotFoundError."""
 
     def summarize(self, checkpoint: CheckpointId) -> PartSummary: ...
 
     def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
         """Return bytes of a part. They never block the writer of a newer part, so the caller must verify them."""
+
+
+class PartTier(PartHolder, Protocol):
+    """Only `receive` and reads take time."""
+
+    def list_snapshots(self) -> Sequence[PartHeader]:
+        """Return the complete parts, newest first, without verifying them."""
 
     def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
         """Copy and verify the part that is shard `rank` of a reader. Raises its errors, MemoryTierError or OSError."""

@@ -1,4 +1,4 @@
-"""Describes the committed checkpoint in golden/checkpoint-v1, which shows whether a change has altered the stored format.
+"""Describes the committed checkpoint in golden/checkpoint-v2, which shows whether a change has altered the stored format.
 
 CONTRIBUTING.md says when and how to write it again.
 
@@ -14,7 +14,7 @@ import pytest
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 
-DIRECTORY = Path(__file__).parents[1] / "golden" / "checkpoint-v1"
+DIRECTORY = Path(__file__).parents[1] / "golden" / "checkpoint-v2"
 RUN_DIRECTORY = DIRECTORY / "run"
 JOB_UID = "golden"
 WRITES_GOLDEN = pytest.mark.skipif(os.environ.get("GOLDEN") != "write", reason="only GOLDEN=write replaces the files")

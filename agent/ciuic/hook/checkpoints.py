@@ -54,7 +54,7 @@ SAVE_TIMEOUT_SECONDS = 10.0
 """The agent secures a save before the next one can overwrite or delete it. Usually it has done so long before."""
 FETCH_TIMEOUT_SECONDS = 6 * 3600.0
 MAX_ENTRIES = 64
-MAX_CLAIMS = 256
+MAX_WRITTEN = 256
 MAX_ERROR_CHARACTERS = 4096
 _LOAD_MARK = "_ciuic_is_load_error"
 """This attribute marks an exception of the script's own load. A reference to it would keep its frames' tensors alive."""
@@ -77,6 +77,11 @@ class CheckpointEvents:
         self._has_unsecured_save = False
         """Whether the agent may have yet to link or copy the files of the last save."""
         self._failed_saves: list[str] = []
+        self._begun: dict[str, Save] = {}
+        """The open saves of the training state, by path."""
+        self._digest: Digest | None = None
+        """The restored digest with which `state` compares."""
+        self._training_thread: int | None = None
         self._job_step = 0
         self._leads = False
         self._is_loading = False
@@ -109,7 +114,7 @@ class CheckpointEvents:
     @cached_property
     def state(self) -> StateTracker:
         """The training state of the running stage. It is created at its first use, when the process knows its rank."""
-        digest = self._find_restored_digest()
+        self._digest = digest = self._find_restored_digest()
         return StateTracker(digest.text if digest else "", has_stage=self.has_stage)
 
     def _forget_state(self) -> None:
@@ -117,10 +122,17 @@ class CheckpointEvents:
 
     def _find_restored_digest(self) -> Digest | None:
         rank, _ = _read_rank()
+        step = next(iter(self._list_loaded_steps()), self._briefing.step)
         for digest in self._briefing.digests:
-            if digest.rank == rank and digest.stage == self.stage_identity:
+            if (digest.rank, digest.stage, digest.step) == (rank, self.stage_identity, step):
                 return digest
         return None
+
+    def _list_loaded_steps(self) -> Sequence[int | None]:
+        """Return the checkpoints that this process has loaded. A plain loop chooses among the files of its directory."""
+        if self.has_stage:
+            return [self._briefing.step]
+        return records.find_loaded_steps(self._observations.loaded, self._briefing.saved_steps)
 
     @property
     def _stage(self) -> TrainingStage | None:
@@ -162,7 +174,7 @@ class CheckpointEvents:
             settings: Values with a stable `repr` that tell this stage from others in the same script. Leave out the total
                 number of steps and the world size, which a user may change between attempts.
             requested: The checkpoint that the script itself has asked for, if any.
-            reports_saves: Pass False if the framework's save function was not found. Saves are then inferred from the files.
+            reports_saves: Pass False if the framework's save function was not found. The directory is then mirrored.
             has_generated_directory: Pass True if the directory has a new name after each start. A resumed stage then keeps
                 its earlier one, and the adapter must direct the saves to `checkpoints.stage_directory`.
             is_trial: Pass True for a trial of a hyperparameter search. Trials always start from the beginning.
@@ -191,7 +203,8 @@ class CheckpointEvents:
         new = NewStage(self._briefing, framework, resolved, settings, requested, has_generated_directory)
 
         stages = (*self._observations.stages, new.stage)[-records.MAX_STAGES :]
-        self._update(stages=stages, stage_is_running=True, reports_saves=reports_saves, save=None)
+        marks = self._add_marks(*new.marks)
+        self._update(stages=stages, stage_is_running=True, reports_saves=reports_saves, save=None, marks=marks)
         self._has_unsecured_save = False
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
 
@@ -306,18 +319,20 @@ class CheckpointEvents:
         training_stages.add_finished_stage(replace(stage, step=max(stage.offset, self._job_step)))
         self._wait_until_save_is_secured()
         self._is_loading = False
-        self._update(stage_is_running=False)
+        self._update(stage_is_running=False, marks=self._add_marks(f"finished/{stage.identity}"))
         self._forget_state()
         Fact.REPORTING_STAGE.clear(get_attempt_dir())
-        training_stages.mark_as_finished(self._briefing, stage)
+
+    def _add_marks(self, *marks: str) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((*self._observations.marks, *marks)))[-2 * records.MAX_STAGES :]
 
     def release_stage(self, framework: str) -> bool:
-        """Let the agent infer the saves of a framework whose adapter has failed. Returns False if another one trains."""
+        """Let the agent mirror the directory of a framework whose adapter has failed. Returns False if another one trains."""
         if self._stage is None:
             return True
         if self._stage.framework != framework:
             return False
-        self._update(reports_saves=False, open_saves=())
+        self._update(reports_saves=False, open_saves=(), is_saving_state=False)
         Fact.REPORTING_STAGE.clear(get_attempt_dir())
         return True
 
@@ -347,7 +362,7 @@ class CheckpointEvents:
         """Remember the last completed step, real or counted. The heartbeats call this, and it does no I/O."""
         self._is_loading = self._is_loading and job_step <= self._job_step
         self._has_stepped = self._has_stepped or job_step > self._job_step
-        self._job_step = job_step
+        self._job_step, self._training_thread = job_step, threading.get_ident()
 
     @guarded
     def report_first_step(self, job_step: int) -> None:
@@ -389,8 +404,8 @@ class CheckpointEvents:
 
     def _expects_saved_state(self) -> bool:
         """Return whether the restored checkpoint was loaded to resume from it, and with the world size of its save."""
-        digest, (_, world_size) = self._find_restored_digest(), _read_rank()
-        if digest is None or digest.world_size != world_size:
+        digest, (_, world_size) = self._digest, _read_rank()
+        if digest is None or digest.world_size != world_size or self._list_loaded_steps() != [digest.step]:
             return False
         has_script_resumed = self.has_loaded and (self._refusal is None or self._is_own_resume)
         return self._is_loading or has_script_resumed
@@ -421,7 +436,7 @@ class CheckpointEvents:
     def begin_save(self, path: PathLike, *, names_directory: bool = True, content: object = None) -> None:
         """Report that a save is about to write its first file. Use this with `finish_save` if `saving` does not fit.
 
-        It claims `path`, and takes the digest of the training state with which a later resume is verified. It waits up to 10
+        It takes the digest of the training state with which a later resume is verified. It waits up to 10
         seconds if the agent has yet to secure the previous save. Unless the job or the stage has a checkpoint directory, one is
         discovered around `path`.
 
@@ -436,22 +451,36 @@ class CheckpointEvents:
         is_other_role = self.is_follower and Fact.REPORTING_STAGE.read(get_attempt_dir())
         is_other_file = not names_directory and self._is_reporting_stage
         if is_other_role or is_other_file:
-            self.claim(path)
+            self.report_written(path)
             return
         self._mark_replaced_stages(path)
+        is_background = self._training_thread not in (None, threading.get_ident()) and not names_directory
         if not self._is_watched(path):
             if names_directory:
                 self._name_directory(_choose_directory(Path(path)))
             if not self._is_watched(path):
                 return
-        elif not self._observations.open_saves and self._has_previous_save_ended():
+        elif not self._observations.open_saves and self._has_previous_save_ended() and not is_background:
             self._wait_until_save_is_secured()
         pending_files.wait_for_own_save()  # This save may have to carry it, as the best one.
         self.read_state(content)
+        is_state = names_directory or self.state.is_training_state(content)
         with self._lock:
             open_saves = (*self._observations.open_saves, path)[-MAX_ENTRIES:]
-            self._update(open_saves=open_saves, claims=self._add_claims([path]))
+            if is_state or self._is_in_saved_step():
+                step = self._job_step or None
+                self._begun[path] = Save(path, Scope.FILES, None, (), step, names_directory, (path,), is_background)
+            self._update(
+                open_saves=open_saves,
+                is_saving_state=is_state or self._observations.is_saving_state,
+                written=self._add_written([path]),
+            )
             self._step_at_last_save = self._job_step
+
+    def _is_in_saved_step(self) -> bool:
+        """Return whether a plain loop has saved its state since its last step, so that further files belong to that save."""
+        save = self._observations.save
+        return save is not None and save.scope is Scope.FILES and save.observed_step == self._job_step
 
     def _mark_replaced_stages(self, path: str) -> None:
         for restored in self._briefing.stages:
@@ -476,10 +505,10 @@ class CheckpointEvents:
         return save is not None and save.scope is not Scope.FILES and save.step == job_step
 
     @guarded
-    def claim(self, *paths: PathLike) -> None:
+    def report_written(self, *paths: PathLike) -> None:
         """Declare that the job also writes these paths, such as a pointer file or an exported model.
 
-        Unless the job sets `checkpoint.directory`, only saves and claimed paths are uploaded and restored. Claim a file that
+        Unless the job sets `checkpoint.directory`, only saves and these paths are uploaded and restored. Report a file that
         belongs to a save before that save finishes.
 
         Args:
@@ -488,30 +517,30 @@ class CheckpointEvents:
         # A path may itself be a link, so only its directory is resolved.
         absolute = (str(path.absolute().parent.resolve() / path.name) for path in map(Path, paths))
         with self._lock:
-            claims = self._add_claims(list(filter(self._is_watched, absolute)))
-            if self._is_enabled and claims != self._observations.claims:
-                self._update(claims=claims)
+            written = self._add_written(list(filter(self._is_watched, absolute)))
+            if self._is_enabled and written != self._observations.written:
+                self._update(written=written)
 
-    def _add_claims(self, paths: Sequence[str]) -> tuple[str, ...]:
-        return tuple(dict.fromkeys((*self._observations.claims, *paths)))[-MAX_CLAIMS:]
+    def _add_written(self, paths: Sequence[str]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((*self._observations.written, *paths)))[-MAX_WRITTEN:]
 
     @contextmanager
-    def claiming(self, directory: object) -> Iterator[None]:
-        """Claim the files that a block changes. Use this for an export whose file names are unknown.
+    def writing(self, directory: object) -> Iterator[None]:
+        """Report the files that a block changes. Use this for an export whose file names are unknown.
 
         Args:
-            directory: The directory of the export. Files in its subdirectories are not claimed.
+            directory: The directory of the export. Files in its subdirectories are left out.
         """
         before = self._list_times(directory) or {}
         yield
         after = self._list_times(directory) or {}
-        self.claim(*(path for path, modified_ns in after.items() if before.get(path) != modified_ns))
+        self.report_written(*(path for path, modified_ns in after.items() if before.get(path) != modified_ns))
 
-    def claim_exports(self, owner: object, method: str, position: int, argument: str) -> None:
-        """Wrap a method with `claiming`. The argument with this name, or position after `self`, is the directory."""
+    def report_exports(self, owner: object, method: str, position: int, argument: str) -> None:
+        """Wrap a method with `writing`. The argument with this name, or position after `self`, is the directory."""
 
         def export(original: Callable[..., Any], instance: object, /, *args: Any, **kwargs: Any) -> Any:
-            with self.claiming(get_argument(args, kwargs, position, argument)):
+            with self.writing(get_argument(args, kwargs, position, argument)):
                 return original(instance, *args, **kwargs)
 
         wrap(owner, method, export)
@@ -570,15 +599,20 @@ class CheckpointEvents:
         with self._lock:
             if path not in self._observations.open_saves:
                 return
-            open_saves = self._close_save(path)
-            if scope is Scope.FILES and self._is_reporting_stage:
-                self._update(open_saves=open_saves)  # The framework reports its checkpoints, so these are other files.
+            begun, open_saves = self._begun.get(path), self._close_save(path)
+            self._begun = {other: save for other, save in self._begun.items() if other in open_saves}
+            # If the framework reports its checkpoints, anything else is another file.
+            if begun is None or (scope is Scope.FILES and self._is_reporting_stage):
+                self._update(open_saves=open_saves, is_saving_state=bool(self._begun))
                 return
             job_step = None if step is None else self.to_job_step(step)
-            save = Save(path, scope, job_step, tuple(map(_resolve, companions)), self._step_at_last_save or None)
+            save = replace(begun, scope=scope, step=job_step, companions=tuple(map(_resolve, companions)))
+            if scope is Scope.FILES and self.last_save is not None and self._is_in_saved_step():
+                save = _combine_saves(self.last_save, save)
+            save = replace(save, finished_at=time.monotonic())
             # If another save is open, the state has been read again for that one.
             digest = None if open_saves else self.describe_state()
-            self._update(open_saves=open_saves, save=save, digest=digest)
+            self._update(open_saves=open_saves, is_saving_state=bool(self._begun), save=save, digest=digest)
             self._has_unsecured_save = True
         if open_saves and scope is not Scope.FILES:
             # A later asynchronous save is already running, and it will replace the pointer files of this one.
@@ -618,7 +652,7 @@ class CheckpointEvents:
         Example:
             def save(original, trainer, path):
                 with checkpoints.saving(path, Scope.RANK, step=trainer.step):
-                    checkpoints.claim(trainer.directory / "latest")
+                    checkpoints.report_written(trainer.directory / "latest")
                     return original(trainer, path)
         """
         if getattr(self._thread, "is_saving", False):
@@ -663,7 +697,7 @@ class CheckpointEvents:
             path: The file or directory that was loaded. One outside the job's checkpoints is ignored.
         """
         loaded = self._observations.loaded
-        if not self._restored_path or len(loaded) >= MAX_ENTRIES:
+        if self._briefing.step is None or len(loaded) >= MAX_ENTRIES:
             return
         path = _resolve(path)
         if path not in loaded and (self._is_watched(path) or self.is_restored(path)):
@@ -676,7 +710,9 @@ class CheckpointEvents:
 
     def is_restored(self, path: PathLike) -> bool:
         """Return whether a path is the restored checkpoint or a part of it."""
-        restored = self._restored_path
+        restored, briefing = self._restored_path, self._briefing
+        if not restored and briefing.step is not None:  # No save was declared.
+            return briefing.saved_steps.get(_resolve(path)) == briefing.step
         return bool(restored) and Path(path).resolve().is_relative_to(Path(restored).resolve())
 
     @property
@@ -725,7 +761,7 @@ class CheckpointEvents:
             return True
         self.warn(
             f"This version of {framework} has no function {getattr(owner, '__name__', owner)}.{name}, so its saves or"
-            " steps are inferred instead of observed.",
+            " steps are not observed.",
             "Set checkpoint.directory, and checkpoint.completionMarker to the file that is written last, or use another version.",
         )
         return False
@@ -747,8 +783,14 @@ class CheckpointEvents:
             processes.ask(get_attempt_dir(), timeout_seconds)
 
 
+def _combine_saves(first: Save, second: Save) -> Save:
+    """Return the save that two calls in one step make. The first declared path names it."""
+    save = second if second.is_declared and not first.is_declared else first
+    return replace(save, paths=tuple(dict.fromkeys((*first.paths, *second.paths)))[:MAX_ENTRIES])
+
+
 def _choose_directory(save: Path) -> Path:
-    """Return the directory in which the later saves are expected too. The job owns only what it claims there."""
+    """Return the directory in which the later saves are expected too. The job owns only what it writes there."""
     directory = save
     # The number in a directory's name may be a step, as in step-100/model.
     for parent in list(save.parents)[:2]:

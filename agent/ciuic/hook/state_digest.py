@@ -430,6 +430,12 @@ class StateTracker:
 
     # --- At a save ---
 
+    def is_training_state(self, content: object) -> bool:
+        """Return whether an object is large enough to hold the weights that this process trains."""
+        size = sum(tensor.numel() for optimizer in list(self._runs) for tensor in self._list_weights(optimizer))
+        saved_size = sum(math.prod(tensor.shape) for tensor in _list_tensors(content))
+        return bool(0 < MIN_SAVED_FRACTION * size <= saved_size)
+
     def begin_save(self, content: object = None) -> None:
         """Read the state, unless `content` is known and too small to be a checkpoint."""
         if self._has_updated:
@@ -437,10 +443,8 @@ class StateTracker:
             self._holds_weights = self._holds_copy = self._has_updated = False
         if threading.get_ident() != self._thread or self._optimizer_count > MAX_OPTIMIZERS:
             return  # Another thread saves an older copy, while the training continues.
-        if content is not None:
-            size = sum(tensor.numel() for optimizer in self._runs for tensor in self._list_weights(optimizer))
-            if sum(math.prod(tensor.shape) for tensor in _list_tensors(content)) < MIN_SAVED_FRACTION * size:
-                return
+        if content is not None and not self.is_training_state(content):
+            return
         self._saved = []
         earlier, taken = dict(self._taken), {}
         self._taken.clear()

@@ -4,11 +4,11 @@ A stage is one training loop. Its identity is a checksum of its framework, direc
 *twins*: earlier stages of this attempt with the same checksum. The agent stores the identities with each checkpoint, and hands
 them back in the `Briefing`. A stage that finds its identity there continues that stage.
 
-Three kinds of files complete the picture:
+Three kinds of records complete the picture:
 
 - The attempt's directory lists the stages that each rank has finished, because a command may run several programs.
 - The attempt's directory also marks a restored stage whose checkpoint another stage has overwritten.
-- Markers beside the checkpoints outlive the attempt. They say that a stage has `finished`, or was `repeated` by a twin.
+- The agent keeps marks beyond the attempt. They say that a stage has `finished`, or was `repeated` by a twin.
 
 All ranks reach the same decision without communicating, because they have the same briefing.
 """
@@ -19,7 +19,6 @@ import os
 import traceback
 import zlib
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -85,9 +84,7 @@ class NewStage:
         self._location = None if has_generated_directory else records.mask_timestamps(directory or "")
         stem = str(zlib.crc32(repr((framework, self._location, settings)).encode()))
         twins = [earlier for earlier in self._finished if earlier.identity.startswith(f"{stem}-")]
-        if twins:
-            with suppress(OSError):
-                _set_marker(briefing, twins[0], "repeated")
+        self.marks = tuple(f"repeated/{twin.identity}" for twin in twins[:1])
         # A restarted script may skip the folds that it has finished, so their order does not identify them.
         self._has_twin = bool(twins) or any(earlier.identity == f"{stem}-1" for earlier in briefing.stages)
 
@@ -98,7 +95,7 @@ class NewStage:
             offset = max((earlier.step for earlier in (*briefing.stages, *self._finished)), default=0)
             self.stage = replace(self.stage, offset=offset)
             return
-        self._has_twin = self._has_twin or _has_marker(briefing, previous, "repeated")
+        self._has_twin = self._has_twin or f"repeated/{previous.identity}" in briefing.marks
         if has_generated_directory and previous.directory and not self._has_twin:
             directory = previous.directory
         self.stage = replace(self.stage, identity=previous.identity, offset=previous.offset, directory=directory)
@@ -108,8 +105,12 @@ class NewStage:
         for earlier in restored:
             if earlier.identity == self.stage.identity and earlier.identity not in taken:
                 return earlier
-        # The user may have changed a setting. A script that skips a finished stage looks the same, except for the marker.
-        if not restored or restored[-1].identity in taken or _has_marker(self._briefing, restored[-1], "finished"):
+        # The user may have changed a setting. A script that skips a finished stage looks the same, except for the mark.
+        if (
+            not restored
+            or restored[-1].identity in taken
+            or f"finished/{restored[-1].identity}" in self._briefing.marks
+        ):
             return None
         last = restored[-1]
         # In a directory that stages share, such as those of a sweep, another setting means another stage.
@@ -155,13 +156,6 @@ def add_finished_stage(stage: TrainingStage) -> None:
     write_json(get_stages_file(), [*_list_finished_stages(), stage][-records.MAX_STAGES :])
 
 
-def mark_as_finished(briefing: Briefing, stage: TrainingStage) -> None:
-    """Tell later attempts that a stage has finished. Its restored checkpoint may be in another directory than its own."""
-    for version in (stage, *briefing.stages):
-        if version.identity == stage.identity:
-            _set_marker(briefing, version, "finished")
-
-
 def _list_finished_stages() -> tuple[TrainingStage, ...]:
     return read_json(get_stages_file(), tuple[TrainingStage, ...]) or ()
 
@@ -173,23 +167,6 @@ def get_stages_file() -> Path:
 def get_replaced_marker(stage: TrainingStage) -> Path:
     """Return the file that exists once another stage of this attempt has saved at the path of a stage's checkpoint."""
     return get_attempt_dir() / f"replaced-{zlib.crc32(stage.identity.encode())}"
-
-
-def _get_marker(briefing: Briefing, stage: TrainingStage, kind: str) -> Path | None:
-    if briefing is NO_BRIEFING or stage.directory is None:
-        return None
-    return records.find_state_dir(Path(stage.directory), briefing.job_uid) / kind / stage.identity
-
-
-def _has_marker(briefing: Briefing, stage: TrainingStage, kind: str) -> bool:
-    marker = _get_marker(briefing, stage, kind)
-    return marker is not None and marker.exists()
-
-
-def _set_marker(briefing: Briefing, stage: TrainingStage, kind: str) -> None:
-    if marker := _get_marker(briefing, stage, kind):
-        marker.parent.mkdir(parents=True, exist_ok=True)
-        marker.touch()
 
 
 def read_local_rank() -> int | None:

@@ -9,10 +9,9 @@ Steps in these records are the job's steps: a framework's own step plus the offs
 from __future__ import annotations
 
 import enum
-import os
 import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from ciuic.protocol.records import Finding, StateVerdict
 from ciuic.protocol.variables import DIRECTORY_ENV as DIRECTORY_ENV
@@ -71,6 +70,14 @@ class Save:
     """Older checkpoints that a resume also needs, such as the best one."""
     observed_step: int | None = None
     """The last step that the hook had seen when the save began. It may be counted from the start of the attempt."""
+    is_declared: bool = True
+    """False if the script has merely written its training state with a function such as `torch.save`."""
+    paths: tuple[str, ...] = ()
+    """All paths that the process has saved to in the same step."""
+    is_background: bool = False
+    """Whether another thread trains meanwhile, so that the next step does not end the save."""
+    finished_at: float = 0.0
+    """The monotonic time, which tells two saves of one path and step apart."""
 
     @property
     def known_step(self) -> int:
@@ -87,6 +94,8 @@ class Digest:
     world_size: int
     stage: str
     text: str
+    step: int = 0
+    """The step of the checkpoint. Only the agent sets this."""
 
 
 @dataclass(frozen=True)
@@ -123,10 +132,14 @@ class Observations:
     """Whether an adapter reports each save of the running stage, so that no other change of files is a save."""
     directories: tuple[str, ...] = ()
     """The directories in which the process has saved without a stage directory."""
-    claims: tuple[str, ...] = ()
+    written: tuple[str, ...] = ()
     """The latest paths that the process has written. In a discovered directory, the job owns nothing else."""
     open_saves: tuple[str, ...] = ()
     """The paths of the saves that have begun and have not finished. A save that failed stays open."""
+    is_saving_state: bool = False
+    """Whether one of them is a checkpoint, as opposed to a file such as a cache of features."""
+    marks: tuple[str, ...] = ()
+    """Facts about stages that later attempts need: `finished/<identity>`, or `repeated/<identity>` after a twin."""
     save: Save | None = None
     """The save that finished last."""
     digest: Digest | None = None
@@ -155,21 +168,26 @@ class Briefing:
     injects_resume: bool = True
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
+    marks: tuple[str, ...] = ()
+    step: int | None = None
+    """The step of the restored checkpoint, if there is one."""
+    saved_steps: dict[str, int] = field(default_factory=dict)
+    """The step of the checkpoint with which each file in the directory was saved. The script may load an older one."""
     digests: tuple[Digest, ...] = ()
     pending_directories: tuple[str, ...] = ()
     """The script's own checkpoints whose large files arrive in the background."""
 
 
+def find_loaded_steps(loaded: Iterable[str], saved_steps: Mapping[str, int]) -> list[int]:
+    """Return the steps of the saves that were loaded from these files or directories, the last loaded one first."""
+    steps: list[int] = []
+    for path in loaded:
+        inside = [step for file, step in saved_steps.items() if f"{file}/".startswith(f"{path}/")]
+        if inside and max(inside) not in steps:
+            steps.insert(0, max(inside))
+    return steps
+
+
 def mask_timestamps(path: str) -> str:
     """Replace the timestamps in a path, because a script that names its directory after the time gets a new one each start."""
     return _TIMESTAMP.sub("#", path)
-
-
-def find_state_dir(root: Path, job_uid: str) -> Path:
-    """Return the directory for a job's records about a checkpoint directory. `root` must be a resolved path."""
-    # Scripts expect only their own files in the directory, but hard links cannot leave the volume.
-    parent = next(path for path in root.parents if path.exists())
-    fits_beside = not root.is_mount() and os.access(parent, os.W_OK)
-    if fits_beside:
-        return root.with_name(f"{STATE_PREFIX}-{root.name}") / job_uid
-    return root / STATE_PREFIX / job_uid

@@ -42,24 +42,28 @@ from ciuic_agent.checkpoints.source import (
     Upload,
     UploadContext,
 )
-from ciuic_agent.directories.confinement import PathSigner
-from ciuic_agent.directories.processes import ProcessObserver
-from ciuic_agent.directories.requests import SaveRequester, read_savers
-from ciuic_agent.directories.restore_plan import Downloader, RestoredAutomaticSave
-from ciuic_agent.directories.resume import limit_digests
-from ciuic_agent.directories.source import DirectoryCheckpoints
+from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.ranks.ray_cluster import has_ray_node
+from ciuic_agent.saves.confinement import PathSigner
+from ciuic_agent.saves.plan import RestoredAutomaticSave
+from ciuic_agent.saves.preparation import Preparation
+from ciuic_agent.saves.processes import ProcessObserver
+from ciuic_agent.saves.requests import SaveRequester, read_savers
+from ciuic_agent.saves.resume import limit_digests
+from ciuic_agent.saves.source import DirectorySaves
 from ciuic_agent.threads import Worker
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
-from ciuic_store.archive import FileChangedError, Part, list_versions
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
+from ciuic_store.chunks import ChunkWriter
+from ciuic_store.file_tier import FileTier
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import FileChangedError, FileEntry, Part, Role, SaveKind, list_versions
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import MemoryTierError
-from ciuic_store.tiers import Shard, Tiers, discard_parts, list_snapshots
+from ciuic_store.tiers import PartHolder, Shard, Tiers, discard_parts, list_snapshots
 
 logger = logging.getLogger(__name__)
 
@@ -103,7 +107,7 @@ class _Attempt:
 
 
 class ScriptSource(CheckpointSource):
-    """Combines the automatic saves, which are in the tiers of the base class, with the script's own `DirectoryCheckpoints`."""
+    """Combines the automatic saves, which are in the tiers of the base class, with the script's own `DirectorySaves`."""
 
     has_bounded_backlog = False
 
@@ -113,6 +117,7 @@ class ScriptSource(CheckpointSource):
         repository: CheckpointRepository | None,
         storage: AutomaticSaveStorage,
         requester: SaveRequester,
+        group: PodGroup,
         *,
         get_slot: Callable[[], int],
         on_saved: Callable[[], None],
@@ -125,18 +130,19 @@ class ScriptSource(CheckpointSource):
         self._requester = requester
         self._get_slot = get_slot
         self._on_saved = on_saved
-        self._own = DirectoryCheckpoints(config, repository, has_automatic_save=self._has_automatic_save)
+        self._own = DirectorySaves(config, repository, group, self._has_automatic_save)
         self._lock = threading.Lock()
         """Guards the files that the ranks have written. The event loop never takes it."""
         self._attempt: _Attempt | None = None
         self._restored: tuple[int, RestoredAutomaticSave] | None = None
         """The attempt and the result of the last restore, which a repeated `prepare` reuses."""
         self._uploading: CheckpointId | None = None
+        self._writers: dict[Upload, ChunkWriter] = {}
         self._deferred_upload: tuple[CheckpointId, float] | None = None
         self._worker = Worker("automatic saves", self._poll_forever)
 
     def start(self, on_work: Callable[[], None]) -> None:
-        self._own.start(on_work)
+        self._own.on_work = on_work
         self._worker.start()
 
     def _find_tiers(self) -> Tiers:
@@ -235,13 +241,16 @@ class ScriptSource(CheckpointSource):
             root=str(root),
             name=str(name),
             slots=(attempt.slot,),
-            files=list_versions(root),
+            token=f"automatic-{save.step}",
+            kind=SaveKind.FRAMEWORK,
+            nodes=self._config.nodes,
+            files={file: FileEntry(version, Role.SAVE, save.step) for file, version in list_versions(root).items()},
             world_size=self._config.nodes * self._config.ranks_per_node,
-            has_moving_workers=processes.uses_ray,
+            prefers_newest=processes.uses_ray,
             stages=_list_stages([*restored_stages, *processes.list_stages()], save, str(root / name)),
             is_confirmed=True,
             saved_step=save.step,
-            digests=limit_digests(digests),
+            digests=limit_digests(replace(digest, step=save.step) for digest in digests),
             is_automatic=True,
             base=next(iter(self._own.list_local()), attempt.base),
         )
@@ -295,21 +304,30 @@ class ScriptSource(CheckpointSource):
         self._finish_attempt()
         self._storage.delete_incoming()
         self._storage.sweep()
-        wanted = directive.restore
+        preparation, wanted = self._own.begin_preparation(directive, is_needed), directive.restore
         if wanted is not None and wanted.is_automatic:
-            self._attempt = self._prepare_automatic_save(directive, wanted.checkpoint, wanted.base, is_needed)
+            self._attempt = self._prepare_automatic_save(
+                preparation, directive, wanted.checkpoint, wanted.base, is_needed
+            )
             return
         self._storage.delete_restored()
         checkpoint = wanted.checkpoint if wanted else None
-        self._own.prepare(directive, checkpoint, is_needed)
+        self._own.prepare(preparation, checkpoint)
         self._attempt = _Attempt(directive.attempt, directive.slot, -1, checkpoint, PathSigner(directive.path_key))
 
     def _prepare_automatic_save(
-        self, directive: Directive, checkpoint: CheckpointId, base: CheckpointId | None, is_needed: Callable[[], bool]
+        self,
+        preparation: Preparation,
+        directive: Directive,
+        checkpoint: CheckpointId,
+        base: CheckpointId | None,
+        is_needed: Callable[[], bool],
     ) -> _Attempt:
         """Plan the restore of an automatic save, and restore its base. Only an earlier stage makes the base indispensable."""
         if self._restored is None or self._restored[0] != directive.attempt:
-            self._restored = directive.attempt, self._restore(directive, is_needed)
+            confine = partial(preparation.confine, is_automatic=True)
+            restored = plan_restore(self._config, self._storage, directive, self._repository, is_needed, confine)
+            self._restored = directive.attempt, restored
         automatic = self._restored[1]
         part = automatic.plan.part
         attempt = _Attempt(
@@ -324,7 +342,7 @@ class ScriptSource(CheckpointSource):
         try:
             if base is None and part.base is not None:
                 raise DamagedCheckpointError("it is neither in the store nor in every pod")
-            self._own.prepare(directive, base, is_needed, automatic)
+            self._own.prepare(preparation, base, automatic)
         except (DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError) as error:
             if needs_base:
                 raise
@@ -336,13 +354,8 @@ class ScriptSource(CheckpointSource):
             attempt.finding = Finding(
                 cause=cause, remedy="If the script needs them, restart the job once they are available."
             )
-            self._own.prepare(directive, None, is_needed, replace(automatic, keeps_directories=True))
+            self._own.prepare(preparation, None, replace(automatic, keeps_directories=True))
         return attempt
-
-    def _restore(self, directive: Directive, is_needed: Callable[[], bool]) -> RestoredAutomaticSave:
-        downloader = Downloader(self._repository, is_needed)
-        confine = partial(self._own.confine, directive=directive, is_automatic=True)
-        return plan_restore(self._config, self._storage, directive, downloader, confine)
 
     def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
         """Fetch the files of an automatic save while the ranks initialize. They wait for the fact to be cleared."""
@@ -350,20 +363,20 @@ class ScriptSource(CheckpointSource):
         if current is None or not current.is_fetching or self._restored is None:
             return
         self._restored[1].fetch()
-        self._own.observe_resume()
         current.is_fetching, current.has_restored_files = False, True
         if current.directory is not None:
             Fact.PENDING_AUTOMATIC_SAVE.clear(current.directory)
 
     def is_loading(self) -> bool:
-        return self._own.is_loading()
+        return (own := self._own.attempt) is not None and own.is_loading
 
     def is_prepared(self, attempt: int) -> bool:
-        return self._own.is_prepared(attempt) and self._attempt is not None and self._attempt.number == attempt
+        return self._own.attempt is not None and self._attempt is not None and self._attempt.number == attempt
 
     def handle_ranks_starting(self, attempt_dir: Path) -> Mapping[str, str]:
-        assert self._attempt is not None
-        environ = self._own.handle_ranks_starting(attempt_dir)
+        assert self._attempt is not None and self._own.attempt is not None
+        environ = self._own.attempt.start(attempt_dir)
+        self._own.last_started = self._own.attempt
         # In this order, either this thread or the one of `complete_restore` clears the fact.
         Fact.PENDING_AUTOMATIC_SAVE.record(attempt_dir)
         self._attempt.directory = attempt_dir
@@ -372,10 +385,12 @@ class ScriptSource(CheckpointSource):
         return environ
 
     def handle_rank_failed(self) -> None:
-        self._own.handle_rank_failed()
+        if (own := self._own.attempt) is not None:
+            own.watcher.has_failed_rank = True
 
     def handle_ranks_exited(self, ending: Ending) -> None:
-        self._own.handle_ranks_exited(ending)
+        if (own := self._own.attempt) is not None:
+            own.handle_ranks_exited(ending)
         if (attempt := self._attempt) is not None and not attempt.has_exited:
             attempt.has_exited = True
             self._worker.wake()
@@ -395,7 +410,7 @@ class ScriptSource(CheckpointSource):
         return 1
 
     def follow(self, context: UploadContext) -> set[CheckpointId]:
-        return super().follow(context) | self._own.list_uploaded()
+        return super().follow(context) | self._own.holdings.stored.keys()
 
     def list_pending(self) -> list[Upload]:
         own = [Upload(checkpoint, OWN_SAVE) for checkpoint in self._own.list_pending()]
@@ -413,7 +428,7 @@ class ScriptSource(CheckpointSource):
         return super().request_upload(checkpoint)
 
     def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
-        """Slot 0 may also be about to announce a checkpoint that this pod cannot recognize by itself."""
+        """Slot 0 may also be about to find a checkpoint that needs this pod."""
         return context.slot > 0 or super().may_have_unsaved_checkpoint(context)
 
     def is_settled(self) -> bool:
@@ -425,21 +440,41 @@ class ScriptSource(CheckpointSource):
         self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
     ) -> Iterator[Sequence[Shard]]:
         if upload.number == OWN_SAVE:
-            with self._own.open_upload(upload.checkpoint, context, is_needed) as shards:
+            with self._own.open_upload(upload.checkpoint, is_needed) as shards:
                 yield shards
             return
         self._uploading = upload.checkpoint
         try:
             with super().open_upload(upload, context, is_needed) as shards:
-                yield shards
+                yield [self._upload_files(upload, is_needed)] if shards else ()
         finally:
             self._uploading = None
+
+    def _upload_files(self, upload: Upload, is_needed: Callable[[], bool]) -> Shard:
+        """Upload the files of an automatic save, and return its index. A retry continues with the same writer."""
+        tier = self._upload_tiers[upload.number]
+        assert self._repository is not None and isinstance(tier, FileTier)
+        self._writers = {
+            key: writer for key, writer in self._writers.copy().items() if key.checkpoint == upload.checkpoint
+        }
+        writer = self._writers.setdefault(upload, ChunkWriter(self._repository))
+        return writer.upload(tier.open(upload.checkpoint), is_needed).build_shard(upload.number)
+
+    def has_last_update(self) -> bool:
+        return (own := self._own.last_started) is not None and own.has_last_update
+
+    def upload_update(self, is_needed: Callable[[], bool]) -> bool:
+        return self._own.upload_update(is_needed)
+
+    def find_saved(self, checkpoint: CheckpointId) -> PartHolder | None:
+        return self._own.holdings if checkpoint in self._own.holdings.parts else None
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         self._own.abandon(checkpoint)
 
     def get_outputs(self) -> SourceOutputs:
-        return self._own.get_outputs()
+        own = self._own.last_started
+        return own.outputs if own else super().get_outputs()
 
 
 def _read_reported(attempt_dir: Path) -> list[AutomaticSave]:

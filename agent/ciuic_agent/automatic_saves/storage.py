@@ -23,8 +23,8 @@ from ciuic.protocol.units import format_bytes
 from ciuic_agent.automatic_saves.space import Gauge, Medium, count_needed_bytes, count_used_bytes, explain_obstacle
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Finding
-from ciuic_store.archive import Part
 from ciuic_store.file_tier import PARTIAL_PREFIX, FileTier
+from ciuic_store.parts import Part
 from ciuic_store.snapshots.memory_tier import MemoryTierFull
 
 logger = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class AutomaticSaveStorage:
         name = f"{prefix}{slot}"
         if name not in self._tiers:
             directories = [root / name for root in self._roots.values()]
-            self._tiers.setdefault(name, FileTier(directories, slot, self.nodes, partial(self._find_room, name)))
+            self._tiers.setdefault(name, FileTier(directories, slot, partial(self._find_room, name)))
         return self._tiers[name]
 
     def delete_other_tiers(self, slot: int) -> None:

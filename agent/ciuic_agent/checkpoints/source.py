@@ -35,10 +35,10 @@ from typing import NamedTuple
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import CheckpointUse, Directive, RetentionPolicy
-from ciuic_store.archive import FileChangedError
 from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.parts import FileChangedError
 from ciuic_store.snapshots.memory_tier import ShardCorrupt, SnapshotNotFoundError
-from ciuic_store.tiers import PartHeader, Shard, Tiers, discard_parts, list_snapshots
+from ciuic_store.tiers import PartHeader, PartHolder, Shard, Tiers, discard_parts, list_snapshots
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class Upload(NamedTuple):
 
 
 class SourceOutputs(NamedTuple):
-    """The files in the checkpoint directories that are not part of a numbered checkpoint."""
+    """The files in the checkpoint directories other than declared saves."""
 
     files: Mapping[str, Path]
     """The keys are paths relative to the common parent of the directories."""
@@ -269,6 +269,10 @@ class CheckpointSource(ABC):
         """Return whether `list_pending` covers everything that the ranks have written."""
         return True
 
+    def has_last_update(self) -> bool:
+        """Return whether a terminating pod should stay for `upload_update`."""
+        return False
+
     # --- Uploads: blocking methods ---
 
     @contextmanager
@@ -299,6 +303,14 @@ class CheckpointSource(ABC):
                 tier.finish_upload(checkpoint)
                 raise SourceDamagedError(f"its part {number} was replaced or fails its checksum") from error
             tier.finish_upload(checkpoint)
+
+    def upload_update(self, is_needed: Callable[[], bool]) -> bool:
+        """Store what has changed between two checkpoints, and return False if there was nothing. Raises StoreError."""
+        return False
+
+    def find_saved(self, checkpoint: CheckpointId) -> PartHolder | None:
+        """Return what holds this pod's part of a checkpoint outside the tiers, for a peer that asks for it."""
+        return None
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         """Note that a checkpoint will never be committed."""

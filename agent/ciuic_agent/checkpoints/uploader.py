@@ -44,7 +44,7 @@ from ciuic_store.backends.base import StoreError, StoreFullError, WriteConflictE
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, Inventory, select_deletions
+from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, Inventory, Traits, select_deletions
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 
 logger = logging.getLogger(__name__)
@@ -71,6 +71,7 @@ class _PendingCommit:
     """The monotonic time at which the last shard arrived or the last store outage ended."""
     missing: int | None = None
     """The number of shards still missing, or None before the first check."""
+    chunks: int = 0
 
 
 class Uploader:
@@ -263,6 +264,7 @@ class Uploader:
             self._upload_next()
             or self._commit_next()
             or self._upload_outputs(self._has_checkpoint_work)
+            or self._source.upload_update(lambda: not self.has_pending_shards())
             or self._delete_next()
             or self._begin_due_retention()
         )
@@ -384,7 +386,7 @@ class Uploader:
                 if shards:
                     self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
                     self._queue_commit(checkpoint, context)
-                return sum(shard.record.size_bytes for shard in shards)
+                return sum(shard.record.size_bytes + sum(shard.record.chunks.values()) for shard in shards)
         except TransferCanceledError:
             logger.info("canceled the upload of checkpoint %s, which is not on the current lineage", checkpoint)
         except SourceDamagedError as error:
@@ -432,7 +434,7 @@ class Uploader:
                 self._deletions = self._apply_retention(context, has_committed=True)
                 self._delete_next()  # free space now, or a bucket with a quota may reject the next upload
                 return True
-            if self._has_commit_timed_out(checkpoint, len(missing)):
+            if self._has_commit_timed_out(checkpoint, len(missing)) and not self._has_new_chunks(checkpoint):
                 logger.warning(
                     "checkpoint %s cannot be committed: timed out waiting for the shards of ranks %s",
                     checkpoint,
@@ -457,6 +459,16 @@ class Uploader:
             self._uncommitted[checkpoint] = pending
             timeout_seconds = max(SHARD_TIMEOUT_SECONDS, SHARD_TIMEOUT_FACTOR * self._slowest_shard_seconds)
             return self._failing_since is None and self._clock() - pending.since > timeout_seconds
+
+    def _has_new_chunks(self, checkpoint: CheckpointId) -> bool:
+        """Return whether other pods are still uploading files, and restart the timeout if so. Slot 0 may have few itself."""
+        count = self._repository.count_chunks(checkpoint)
+        with self._lock:
+            pending = self._uncommitted.get(checkpoint)
+            if pending is None or count <= pending.chunks:
+                return False
+            self._uncommitted[checkpoint] = replace(pending, since=self._clock(), chunks=count)
+            return True
 
     def _record_commit(self, checkpoint: CheckpointId) -> None:
         """Report a commit, and stop waiting for the older checkpoints that it supersedes."""
@@ -564,7 +576,11 @@ class Uploader:
         deleted = 0
         for checkpoint in self._repository.delete_checkpoints(causes, may_delete):
             deleted += 1
+            if run.committed.get(checkpoint, Traits()).chunks:  # The next upload may leave no time for the rest.
+                self._repository.delete_unused_chunks(run, may_delete)
             yield checkpoint
+        if needs_space or (not deleted and any(traits.chunks for traits in run.committed.values())):
+            self._repository.delete_unused_chunks(run, may_delete)
         if applies_policy and deleted == len(causes):
             self._applied_policy = context.attempt, keep
 

@@ -13,17 +13,21 @@ from ciuic_agent.peers import transfer
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
-from ciuic_store.archive import INDEX_PREFIX_BYTES
-from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError, TransferPool
+from ciuic_store.locations import Location
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
-from ciuic_store.tiers import PartSummary, PartTier, Tiers, list_missing
+from ciuic_store.tiers import PartHolder, PartSummary, PartTier, Tiers, list_missing
 
 CONNECTIONS = 4
+INDEX_PREFIX_BYTES = 64 * 1024
+"""Most indexes fit into one request of this size."""
+BUSY_PEER_SECONDS = 20.0
+"""All pods may need the files of one, which refuses connections beyond a limit. A restore repeats a read for this long."""
 
-Holders = Mapping[int, PartTier | Listener | None]
+Holders = Mapping[int, PartHolder | Listener | None]
 """The local tier or the pod that has each part. None stands for a pod whose address is not known yet."""
 
 
@@ -58,6 +62,12 @@ class PartReader:
         manifest = Manifest(checkpoint=checkpoint, world_size=len(keys), compatibility_key="", shards=shards)
         return ShardReader(self, manifest, lambda rank: str(keys[rank]), self._is_needed, place="the pods")
 
+    def locate(self, slot: int) -> Location:
+        """Open a pod's part of a script's checkpoint. This is an `Opener`."""
+        if slot not in self._holders:
+            raise ObjectNotFoundError(f"no pod has part {slot}")
+        return Location(self.open([slot]), 0)
+
     def copy(self, number: int, tier: PartTier, before_write: Callable[[], None] = lambda: None) -> None:
         """Copy a part into a tier. `before_write` is called once its holder has answered. See `PartTier.receive`."""
         reader = self.open([number])
@@ -76,7 +86,7 @@ class PartReader:
         try:
             if holder is not None and not isinstance(holder, Listener):
                 return holder.summarize(self._checkpoint)
-            # The index of an archive is needed next, and this saves a second connection to each pod.
+            # The index of a script's files is needed next, and this saves a second connection to each pod.
             summary, self._index_prefixes[number] = self._request(holder, number, [None, range(INDEX_PREFIX_BYTES)])
             return msgspec.json.decode(summary, type=PartSummary)
         except (SnapshotNotFoundError, msgspec.DecodeError) as error:

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
+from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.transfer import AUTH_SCHEME
 from ciuic_agent.threads import run_in_thread
@@ -29,7 +30,7 @@ from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.buffer_tier import BuffersBusyError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import MemoryTierError
-from ciuic_store.tiers import PartTier, TierLayout, Tiers, discard_parts, list_snapshots
+from ciuic_store.tiers import PartHolder, TierLayout, Tiers, discard_parts, list_snapshots
 
 logger = logging.getLogger(__name__)
 
@@ -43,8 +44,11 @@ class Replicator:
         layout: TierLayout,
         is_paused: Callable[[], bool] = lambda: False,
         may_offer: Callable[[], bool] = lambda: True,
+        find_saved: Callable[[CheckpointId], PartHolder | None] = lambda checkpoint: None,
+        group: PodGroup | None = None,
     ) -> None:
         """It begins no copy while `is_paused` returns True, and announces its snapshots only while `may_offer` does."""
+        self._find_saved, self._group = find_saved, group or PodGroup()
         self._is_paused = is_paused
         self._may_offer = may_offer
         self._enabled = config.memory_peers > 0
@@ -69,6 +73,7 @@ class Replicator:
             return
         # Even without replication, the pod serves its final snapshot to its replacement.
         self._token = directive.token
+        self._group.apply_directive(directive)
         self._local_tiers = self._layout.get_tiers(directive.slot)
         if self._enabled:
             self.replica_tiers = self._layout.get_replica_tiers(self._get_source_slot(directive))
@@ -117,9 +122,13 @@ class Replicator:
             return b"[]"
         return msgspec.json.encode(list_snapshots(self._local_tiers)[:1])
 
-    def find_tier(self, rank: int) -> PartTier | None:
-        """Return the memory tier with a rank's snapshots or replicas, or None if this pod has neither."""
-        return self._local_tiers.get(rank) or self.replica_tiers.get(rank)
+    def find_part(self, rank: int, checkpoint: CheckpointId) -> PartHolder | None:
+        """Return what holds a rank's part: the script's directory, or the tier with its snapshots or replicas."""
+        saved = self._find_saved(checkpoint) if rank in self._local_tiers else None
+        return saved or self._local_tiers.get(rank) or self.replica_tiers.get(rank)
+
+    def answer(self, name: str, body: bytes) -> bytes:
+        return self._group.answer(name, body)
 
     # --- Storing replicas ---
 

@@ -1,4 +1,4 @@
-"""The blocking HTTPS client and server through which a pod reads the parts of checkpoints in another."""
+"""The blocking HTTPS client and server through which a pod reads the parts of checkpoints in another, and calls its agent."""
 
 import hashlib
 import io
@@ -19,12 +19,14 @@ from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
-from ciuic_store.tiers import PartTier
+from ciuic_store.tiers import PartHolder
 
 PATH = "/v1/peer"
 AUTH_SCHEME = "Bearer"
 SLICE_HEADER = "X-Ciuic-Slice"
 TIMEOUT_SECONDS = 10.0
+MAX_CALL_BYTES = 128 * 1024**2
+"""A call can carry the listing of a whole directory."""
 
 
 def connect(listener: Listener | None) -> HTTPSConnection:
@@ -79,6 +81,21 @@ def request(
     return response
 
 
+def post(connection: HTTPSConnection, token: str, name: str, body: bytes, timeout_seconds: float) -> bytes:
+    """Call a function of the peer's `PodGroup`. An error closes the connection, and is raised as StoreUnreachableError."""
+    try:
+        connection.sock.settimeout(timeout_seconds)
+        connection.request("POST", f"{PATH}/{name}", body, {"Authorization": f"{AUTH_SCHEME} {token}"})
+        response = connection.getresponse()
+        if response.status == HTTPStatus.OK:
+            return response.read()
+        cause = f"HTTP {response.status}"
+    except (OSError, HTTPException) as error:
+        cause = str(error)
+    connection.close()
+    raise StoreUnreachableError(f"the peer is not responding: {cause}")
+
+
 def _create_unverified_context() -> ssl.SSLContext:
     """Return a TLS context without CA verification. The caller must check the certificate's fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -97,7 +114,9 @@ LIMITS = Limits(connections=64, connections_per_source=48, request_bytes=8 * 102
 class ShardHolder(Protocol):
     def is_authorized(self, authorization: str) -> bool: ...
 
-    def find_tier(self, rank: int) -> PartTier | None: ...
+    def find_part(self, rank: int, checkpoint: CheckpointId) -> PartHolder | None: ...
+
+    def answer(self, name: str, body: bytes) -> bytes: ...
 
 
 class ShardServer(ThreadedListener):
@@ -145,15 +164,29 @@ class _Handler(BaseHTTPRequestHandler):
         self.rfile.remaining_bytes = LIMITS.request_bytes
         super().handle_one_request()
 
-    def do_GET(self) -> None:
+    def _admit(self) -> bool:
         if not self._holder.is_authorized(self.headers.get("Authorization", "")):
             self.send_error(HTTPStatus.FORBIDDEN)
-            return
+            return False
         if not self._trust():
             raise ConnectionError("too many peers are being served")  # The peer tries again.
+        return True
+
+    def do_POST(self) -> None:
+        if not self._admit():
+            return
+        length = self.headers.get("Content-Length", "")
+        if not length.isdecimal() or int(length) > MAX_CALL_BYTES:
+            self.send_error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+            return
+        self._send(self._holder.answer(self.path.removeprefix(f"{PATH}/"), self.rfile.read(int(length))))
+
+    def do_GET(self) -> None:
+        if not self._admit():
+            return
         rank, _, name = self.path.removeprefix(f"{PATH}/").partition("/")
-        tier = self._holder.find_tier(int(rank)) if rank.isdecimal() else None
         checkpoint = CheckpointId.parse(name)
+        tier = self._holder.find_part(int(rank), checkpoint) if rank.isdecimal() and checkpoint else None
         if tier is None or checkpoint is None:
             self.send_error(HTTPStatus.NOT_FOUND)
             return
@@ -162,11 +195,14 @@ class _Handler(BaseHTTPRequestHandler):
         except SnapshotNotFoundError:
             self.send_error(HTTPStatus.NOT_FOUND)
 
-    def _send_part(self, tier: PartTier, checkpoint: CheckpointId) -> None:
+    def _send_part(self, tier: PartHolder, checkpoint: CheckpointId) -> None:
         if SLICE_HEADER in self.headers:
             body = tier.read_range(checkpoint, range(*json.loads(self.headers[SLICE_HEADER])))
         else:
             body = memoryview(msgspec.json.encode(tier.summarize(checkpoint)))
+        self._send(body)
+
+    def _send(self, body: bytes | memoryview) -> None:
         self.send_response(HTTPStatus.OK)
         self.send_header("Content-Length", str(len(body)))
         if len(self.server.trusted) > MAX_CONNECTIONS // 2:

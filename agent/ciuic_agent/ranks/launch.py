@@ -19,7 +19,7 @@ import psutil
 
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, RESUME_ENV
+from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
@@ -117,6 +117,8 @@ class Launcher:
         self.log_dir = scratch_dir / "logs"
         self.trackers = [kind for kind in (config.training or {}).get("trackers", []) if kind != "JsonStdout"]
         """The trackers that write files to `log_dir`."""
+        self.has_resume_args = False
+        """Whether a save was restored to which `checkpoint.resumeArgs` apply."""
         self.checkpoint_environ: dict[str, str] = {}
         """The variables that name the checkpoint directory and the checkpoint restored in it."""
         self.preflight_variables: tuple[Variable, ...] = ()
@@ -397,7 +399,7 @@ class Launcher:
         return (find_trainer_python(self._environ), "-u", "-m", "ciuic_trainer")
 
     def expand_resume_args(self, environ: Mapping[str, str]) -> tuple[str, ...]:
-        if not environ.get(RESUME_ENV):
+        if not self.has_resume_args:
             return ()
         return expand_command(self._config.resume_args, environ)
 

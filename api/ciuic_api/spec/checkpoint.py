@@ -138,13 +138,13 @@ class Checkpoint(Schema):
             max_length=1024,
         ),
     ] = None
-    """The directory in which a `command` saves its checkpoints, on each pod's own disk or on a shared volume. Complete
-    checkpoints are uploaded to `path`, and the newest one is restored before the command starts. Any layout works.
+    """The directory in which a `command` saves its checkpoints, on each pod's own disk or on a shared volume. What the job
+    writes there is mirrored to `path`, and a new pod gets it back before the command starts. Any layout works.
     Defaults to the directory that a supported training framework saves to."""
     pattern: _PathPattern | None = None
     """The files or directories in `directory` that are checkpoints: a glob pattern for a name, such as `last.pt`, or for a
-    relative path, such as `*/step-*`. Other files then never make a checkpoint. By default, checkpoints are recognized by
-    comparing the script's saves. Saves that a supported framework reports always count."""
+    relative path, such as `*/step-*`. Other files then never make a checkpoint. The match that was written last
+    becomes `CIUIC_RESUME_FROM`. Saves that a supported framework reports always count."""
     exclude: Annotated[tuple[_PathPattern, ...] | None, Field(min_length=1, max_length=32)] = None
     """Glob patterns for files and directories that are never uploaded, restored or moved, such as `cache` or `data/*.bin`. A
     pattern with a slash is matched against the path relative to the checkpoint directory, and any other against each name."""
@@ -159,13 +159,14 @@ class Checkpoint(Schema):
         ),
     ] = None
     """The file that the script writes last in each save: a name or a glob pattern, such as `DONE` or `step-*/meta.json`. It is
-    matched against the file's name and against its path relative to `directory`. By default, the end of a save is reported
-    by the framework or inferred from the files."""
+    matched against the file's name and against its path relative to `directory`. Without `pattern`, the marker's directory
+    becomes `CIUIC_RESUME_FROM`. A file named `.complete` is a marker by default."""
     resume_args: Annotated[
         tuple[Annotated[str, Field(max_length=4096)], ...] | None, Field(min_length=1, max_length=64)
     ] = None
     """Arguments that are appended to the command only when a checkpoint was restored, such as
-    `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. A script given
+    `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. Both need a supported framework, `pattern`
+    or `completionMarker`. A script given
     to `sh -c` receives them as `"$@"`."""
     automatic_resume: bool = True
     """Whether a supported framework is made to load the restored checkpoint. If false, checkpoints are still uploaded and

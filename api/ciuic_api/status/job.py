@@ -456,6 +456,8 @@ class InternalState(Schema):
     goodput: Goodput | None = None
     """The timing data from which the effective training time ratio is computed."""
     save_request: SaveRequest | None = None
+    discovered_directory: str | None = None
+    """The first checkpoint directory that the script has named."""
     counts_saves: bool | None = None
     """If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no step."""
     wait_series_since: str | None = None

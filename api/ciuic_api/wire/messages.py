@@ -418,7 +418,7 @@ class ResumeEvidence(Message, frozen=True, kw_only=True):
     is_confirmed: bool = False
     """Whether the save was seen to finish. Otherwise its files had merely stopped changing."""
     was_read: bool | None = None
-    """Whether a process in this pod has read the checkpoint before it trained, or None if that cannot be observed."""
+    """Whether the hook has seen a process in this pod load the checkpoint, or None if a load may have gone unnoticed."""
     unloaded_ranks: Annotated[tuple[Int64, ...], limit(MAX_RANKS)] = ()
     """The ranks of this pod that were not seen to load the checkpoint, although another one was."""
     saved_step: Int64 | None = None
@@ -442,6 +442,9 @@ class ScriptCheckpoint(Message, frozen=True, kw_only=True):
     """A checkpoint in a script's directory, as the script would be told about it after a restart."""
 
     path: Text
+    """This is empty unless the save was declared."""
+    has_resume_args: bool = True
+    """Whether `checkpoint.resumeArgs` apply to it."""
     step: Int64 | None = None
     framework: Name = ""
     """The framework whose training loop has saved it, if an adapter can pass it to that loop."""
@@ -460,6 +463,10 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """This is None unless the attempt has restored a checkpoint."""
     newest: ScriptCheckpoint | None = None
     """The last one that this attempt has saved, or else the restored one."""
+    directory: Text = ""
+    """The first directory that the script has named. The pod's successor looks there for the checkpoints on its volume."""
+    excess_steps: Int64 = 0
+    """How far the newest checkpoint's number is ahead of its real step. Numbers rise even if a script repeats its saves."""
     step_is_known: bool = True
     """False if the newest checkpoint's number only counts saves, because neither the script nor a name shows a step."""
     stage: Int64 = 0
@@ -902,6 +909,10 @@ class Directive(Message, frozen=True, kw_only=True):
     """Whether the built-in trainer requests a rollback when skipping steps does not help."""
     handoff: Handoff | None = None
     peers: tuple[Peer, ...] = ()
+    listeners: tuple[Listener | None, ...] = ()
+    """The endpoints of all pods of a script, in slot order. Only slot 0 still gets them once its ranks have started."""
+    directory: str = ""
+    """The last `CheckpointUse.directory` of slot 0."""
     token: str = ""
     """The token with which the agents of an attempt authenticate to each other, and from which Ray's token is derived."""
     path_key: str = ""

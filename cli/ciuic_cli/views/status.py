@@ -292,8 +292,10 @@ def _describe_risk(job: JobSummary, unsaved_steps: int, now: datetime) -> str:
 def _describe_restart(checkpoint: ObservedCheckpoint, preview: RestartPreview | None) -> str:
     if preview is None:
         return f"restores checkpoint {checkpoint.step}"
-    if checkpoint.tier is Tier.AUTOMATIC or preview.path is None:
+    if checkpoint.tier is Tier.AUTOMATIC or (preview.path is None and preview.adapter is not None):
         load = f"the framework loads the automatic save {checkpoint.step}"
+    elif preview.path is None:
+        load = "the script must find its files in the directory; CIUIC_RESUME_FROM needs checkpoint.pattern"
     elif preview.adapter is not None:
         load = f"{preview.adapter} is made to load {preview.path}"
     else:

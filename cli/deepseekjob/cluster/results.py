@@ -20,10 +20,10 @@ from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import INACTIVE_STATES
 from ciuic_api.training.spec import EXPORT_DIRECTORY
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
-from ciuic_store.archive import StoredFile, is_archive, list_saved_files
 from ciuic_store.backends.base import PART_BYTES, ObjectInfo, Store, StoreError, StoreUnreachableError
 from ciuic_store.backends.remote import RemoteStore
 from ciuic_store.local_files import is_selected, write_files
+from ciuic_store.locations import StoredFile, list_saved_files
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunArchive
 from ciuic_store.selection import CheckpointSelector, ExportError, hold_checkpoint
@@ -243,7 +243,7 @@ def download_checkpoint(
         raise ClientError(f"{location.uri} has no checkpoint; without --checkpoint, the outputs are downloaded")
     with hold_checkpoint(run, requested, "download") as manifest:
         reader, subject = run.open_reader(manifest), f"the checkpoint of step {manifest.checkpoint.step}"
-        if is_archive(reader):
+        if manifest.has_files:
             return _download(subject, list_saved_files(reader), target)
         download = _download(subject, _list_shards(reader, run.find_writer(manifest.checkpoint)), target)
     report_hint("These are the shards of all ranks. `kubectl deepseek checkpoints export` writes a Hugging Face model.")

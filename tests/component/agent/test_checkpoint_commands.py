@@ -6,12 +6,12 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.__main__ import main
-from ciuic_store.archive import ArchiveReader, Part, read_version
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link
-from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, owner, put_data, read, save
+from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, owner, read, save
 from tests.support.processes.s3_server import S3Server
+from tests.support.stored_files import describe_part, upload_part, view_part
 
 
 def open_run(directory: Path, uid: str = "mine") -> CheckpointRepository:
@@ -69,12 +69,6 @@ def test_failed_fork_commits_nothing_and_can_be_repeated(source: Path, tmp_path:
     assert fork.list_checkpoints() == [CheckpointId(20, 2)]
 
 
-def build_archive(root: Path, checkpoint: CheckpointId, slot: int) -> bytes:
-    files = {str(path.relative_to(root)): version for path in root.rglob("*") if (version := read_version(path))}
-    part = Part(world_size=1, checkpoint=checkpoint, root=str(root), name="step-10", slots=(slot,), files=files)
-    return bytes(ArchiveReader(part, lambda name: (root / name, files[name]), lambda: True).read())
-
-
 def test_export_merges_the_files_of_all_pods(tmp_path: Path, s3: S3Server, credentials: None) -> None:
     run, checkpoint = open_run(tmp_path / "run"), CheckpointId(10, 1)
     for slot in range(WORLD):
@@ -82,7 +76,7 @@ def test_export_merges_the_files_of_all_pods(tmp_path: Path, s3: S3Server, crede
         (root / "step-10/state").mkdir(parents=True)
         for name in ("config", f"state/{slot}"):
             (root / "step-10" / name).write_text(f"pod {slot}")
-        put_data(run, checkpoint, slot, build_archive(root, checkpoint, slot))
+        upload_part(run, view_part(describe_part(root, checkpoint, slot, WORLD, name="step-10")))
     run.commit(checkpoint, (FIRST,), WORLD)
     arguments = ["export", str(tmp_path / "run"), f"s3://{s3.bucket}/model", f"--endpoint={s3.endpoint}"]
     main(arguments)

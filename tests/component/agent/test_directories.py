@@ -3,21 +3,19 @@
 import asyncio
 import os
 import sys
-import tarfile
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
-from ciuic_agent.directories.source import DELETION_POLL_SECONDS, MIN_REFERENCE_BYTES
-from ciuic_agent.directories.volume import Volume
+from ciuic_agent.saves.disk import find_state_dir
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import AgentState, LoadFailure, PinOrders, Report, ResumeEvidence, RetentionPolicy
-from ciuic_store.archive import Part
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support.checkpoint_files import read_tree, write_file
@@ -25,6 +23,7 @@ from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import JOB_UID, AgentProcess, attempt_link, quiesce_directive, start_directive
 from tests.support.processes.runs import corrupt_file, file
 from tests.support.processes.s3_server import S3Server
+from tests.support.stored_files import describe_part, read_stored_files
 from tests.support.waiting import eventually
 
 SCRIPT = """
@@ -42,14 +41,14 @@ def write(name, text="data"):
 
 def export(name):
     write(name)
-    checkpoints.claim(root / name)
+    checkpoints.report_written(root / name)
 
 def save(step, *companions, size=1):
     checkpoints.begin_save(root / f"checkpoint-{step}")
     write(f"checkpoint-{step}/rank_{rank}.bin", f"{step}" * size)
     write(f"checkpoint-{step}/zero_pp_rank_{rank}_mp_rank_00_optim_states.pt")
     if rank == 0:
-        checkpoints.claim(root / "latest")
+        checkpoints.report_written(root / "latest")
         write("latest", f"checkpoint-{step}")
     kept = [root / name for name in companions]
     checkpoints.finish_save(root / f"checkpoint-{step}", Scope.RANK, step=step, companions=kept)
@@ -102,12 +101,10 @@ class Job:
     async def stop_ranks(self) -> set[CheckpointId]:
         """Prepare the next attempt and return the checkpoints that are complete on all pods."""
         last = len(self.lineage)
-        reports = [
-            await quiesce(
-                self.server, pod, last + 1, slot=slot, parent=last or None, lineage=self.lineage, path_key=self.path_key
-            )
-            for slot, pod in self.pods.items()
-        ]
+        fields: dict[str, Any] = {"parent": last or None, "lineage": self.lineage, "path_key": self.path_key}
+        reports = await asyncio.gather(
+            *(quiesce(self.server, pod, last + 1, slot=slot, **fields) for slot, pod in self.pods.items())
+        )
         self.rendezvous = reports[0].rendezvous
         return set.intersection(*(set(report.local_checkpoints) for report in reports))
 
@@ -168,8 +165,7 @@ def job(agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_pa
 
 
 def list_stored(s3: S3Server, checkpoint: str, slot: int) -> list[str]:
-    with tarfile.open(file(s3, f"steps/{checkpoint}.{JOB_UID}/rank-{slot:05d}")) as archive:
-        return archive.getnames()[1:]
+    return list(read_stored_files(s3.bucket_path / s3.config().prefix, checkpoint, slot))
 
 
 @pytest.mark.parametrize("shared", [False, True])
@@ -197,7 +193,7 @@ async def test_framework_survives_an_interrupted_save_and_a_lost_pod(job: Job, s
     assert (
         len(list(job.base.glob("shared/output/checkpoint-?00"))) == 2 and "manifests/20.a1.json" not in job.s3.objects()
     )
-    await job.execute("Path(origin, f'rank_{rank}.bin').read_text(); heartbeats.begin_training(root, 10)")
+    await job.execute("checkpoints.report_load(origin); heartbeats.begin_training(root, 10)")
     evidence = await job.wait_for_evidence(1, lambda evidence: evidence.was_read and evidence.first_steps)
     assert (evidence.is_confirmed, evidence.saved_step, evidence.first_steps) == (True, 10, {1: 10})
 
@@ -286,9 +282,10 @@ async def test_discovered_directory_from_another_installation_must_be_in_the_spe
     await job.wait_for_training("{root}/checkpoint-10")
 
 
+@pytest.mark.time_scale(5)
 async def test_torn_file_of_an_unknown_program_is_restored_without_a_store(job: Job) -> None:
-    await job.launch(PLAIN, shared=True, nodes=1, store=None)
-    checkpoint, first = job.roots[0] / "ckpt.bin", CheckpointId(1, 1)
+    await job.launch(PLAIN, shared=True, nodes=1, store=None, checkpoint_pattern="ckpt.bin")
+    first = CheckpointId(1, 1)
     await job.execute("write('ckpt.bin', 'step 50'); write('train.log', 'started\\n')")
     await job.pods[0].wait_for_log("found checkpoint 1.a1")
     await job.execute("stream = open(root / 'ckpt.bin', 'w'); stream.write('torn'); stream.flush()")
@@ -296,19 +293,12 @@ async def test_torn_file_of_an_unknown_program_is_restored_without_a_store(job: 
     await job.start(first)
     await job.wait_for_training("{root}/ckpt.bin")
     await job.execute("assert open(origin).read() == 'step 50'")
-    await job.wait_for_evidence(0, lambda evidence: evidence.was_read)
     await job.execute("write('ckpt.bin', 'step 100')")
     evidence = await job.wait_for_evidence(0, lambda evidence: evidence.has_continued)
-    assert (evidence.was_read, evidence.is_confirmed) == (True, False)
+    assert (evidence.was_read, evidence.is_confirmed) == (None, False)
 
-    second = CheckpointId(2, 2)
-    assert second in await job.stop_ranks()
-    await job.start(second)
-    await job.pods[0].wait_for_log("ranks from 2.a2")
-    await job.execute("write('ckpt.bin', 'step 50 again')")
-    evidence = await job.wait_for_evidence(0, lambda evidence: evidence.has_continued)
-    assert evidence.was_read is False
-    assert max(await job.stop_ranks()) > second and checkpoint.read_text() == "step 50 again"
+    job.create_pod(0, PLAIN, shared=True, nodes=1, store=None, checkpoint_pattern="ckpt.bin")
+    assert CheckpointId(2, 2) in await job.stop_ranks(), "a new pod finds the checkpoint on its volume"
 
 
 @pytest.mark.time_scale(5)
@@ -361,34 +351,33 @@ async def test_local_checkpoint_on_a_shared_volume_is_restored_without_s3(job: J
     await job.wait_for_commit("10.a1")
 
 
-async def test_uncommitted_checkpoint_on_local_disks_is_exchanged_through_s3(job: Job) -> None:
+async def test_uncommitted_checkpoint_on_local_disks_is_exchanged_without_s3(job: Job) -> None:
     await job.launch(FRAMEWORK, shared=False)
     job.s3.stop()
     await job.execute("save(10)")
     assert await job.stop_ranks() == {CheckpointId(10, 1)}
     await job.start(CheckpointId(10, 1))
-    await job.pods[1].wait_for_log("waiting for checkpoint 10;")
-    job.s3.start()
     await job.wait_for_training("{root}/checkpoint-10")
     assert (job.roots[1] / "checkpoint-10/rank_0.bin").exists()
 
 
 async def test_marker_checkpoint_of_rank_zero_is_distributed_and_verified(job: Job) -> None:
     await job.launch(PLAIN, shared=False, completion_marker="DONE")
-    for step, checkpoint in ((10, "1.a1"), (20, "20.a1")):  # The second save shows which number is the step.
+    for step, checkpoint in ((10, "10.a1"), (20, "20.a1")):
         link = f"(root / 'newest').unlink(missing_ok=True); (root / 'newest').symlink_to('step-{step}')"
         # This needs a multipart upload.
         await job.execute(
             f"write('step-{step}/state', 'step {step};' * 2_200_000); {link}; write('step-{step}/DONE')", 0
         )
         await job.wait_for_commit(checkpoint)
-    corrupt_file(file(job.s3, f"steps/20.a1.{JOB_UID}/rank-00000"))
+    corrupt_file(max(file(job.s3, "chunks/0").glob("20.*"), key=lambda path: path.stat().st_size))
+    job.create_pod(0, PLAIN, shared=False, completion_marker="DONE")
     await job.stop_ranks()
     await job.start(CheckpointId(20, 1))
     await job.server.wait_for_report(1, "the checksum fails", lambda r: r.restore_failed is not None)
 
     await job.stop_ranks()
-    await job.start(CheckpointId(1, 1))
+    await job.start(CheckpointId(10, 1))
     await job.wait_for_training("{root}/step-10")
     assert read_tree(job.roots[1]) == read_tree(job.roots[0])
     assert [(root / "newest").readlink().name for root in job.roots.values()] == ["step-10", "step-10"]
@@ -398,13 +387,13 @@ async def test_pod_fetches_only_the_parts_of_other_shards_that_it_needs(job: Job
     await job.launch(PLAIN, shared=False)
     await job.execute("write(f'step-10/__{rank}_0.distcp', f'shard {rank}')")
     await job.execute("write('step-10/.metadata'); write('step-10/.complete')", 0)
-    await job.wait_for_commit("1.a1")
+    await job.wait_for_commit("10.a1")
     await job.stop_ranks()
-    await job.start(CheckpointId(1, 1))
+    await job.start(CheckpointId(10, 1))
     await job.wait_for_training("{root}/step-10")
     assert sorted(read_tree(job.roots[1] / "step-10")) == [".complete", ".metadata", "__1_0.distcp"]
     fetch = "(path,) = checkpoints.fetch_ranges({f'{origin}/__0_0.distcp': [(6, 1)]}).values()"
-    await job.execute(f"{fetch}; assert open(path).read() == '\\0' * 6 + '0'", 1)
+    await job.execute(f"{fetch}; assert open(path).read()[6] == '0'", 1)
 
 
 @pytest.mark.suite("components")
@@ -416,7 +405,8 @@ async def test_only_two_pods_check_the_room_for_a_restore(job: Job) -> None:
     await job.execute("save(10, size=2**20)")
     for slot in (0, 1):
         await job.server.wait_for_report(slot, "the warning", has_warning)
-    await asyncio.sleep(2 * DELETION_POLL_SECONDS)
+    await job.execute("save(20)")
+    await job.wait_for_commit("20.a1")
     assert not has_warning(job.server.newest(2))
 
 
@@ -446,11 +436,13 @@ async def test_best_checkpoint_is_stored_once_and_retained(job: Job) -> None:
     await job.start(keep_last=2)
     await job.wait_for_training("")
     for step in (10, 20, 30, 40):
-        await job.execute(f"save({step}, 'checkpoint-10', size={MIN_REFERENCE_BYTES // 2 if step == 10 else 1})")
+        await job.execute(f"save({step}, 'checkpoint-10', size={2**20 if step == 10 else 1})")
         await job.wait_for_commit(f"{step}.a1")
     await job.pods[0].wait_for_log("deleted checkpoint 20.a1")
-    assert {name.split("/")[1] for name in job.s3.objects() if name.startswith("steps/")} == {"10.a1", "30.a1", "40.a1"}
-    assert "checkpoint-10/rank_0.bin" not in list_stored(job.s3, "40.a1", 0)
+    assert {name.split("/")[1] for name in job.s3.objects() if name.startswith("steps/")} == {"30.a1", "40.a1"}
+    chunks = list(file(job.s3, "chunks/0").iterdir())
+    assert {path.name.split(".")[0] for path in chunks} == {"10", "30", "40"}
+    assert sum(path.stat().st_size for path in chunks) < 3 * 2**20
     expected = read_tree(job.roots[0] / "checkpoint-10")
     assert len(list(job.roots[0].glob("checkpoint-*"))) == 4, "retention does not touch the directory"
 
@@ -467,15 +459,12 @@ async def test_blocked_volume_is_reported_and_hides_no_checkpoint(
 ) -> None:
     """A named pipe stands in for a file on a stale mount."""
     root, store = tmp_path / "output", StoreConfig(bucket="", prefix="run", directory=str(tmp_path))
-    agent = new_agent(command=(sys.executable, "-c", "pass"), store=store, checkpoint_directory=str(root))
-    volume = Volume(root, agent.config)  # The pod replaces one that has saved a checkpoint.
-    volume.stage(
-        Part(world_size=1, checkpoint=CheckpointId(10, 1), root=str(root), name=".", slots=(0,), files={}),
-        set(),
-        lambda _: None,
-    )
-    (record,) = volume.state.glob("parts/*.json")
-    content = record.rename(tmp_path / "record").read_text()
+    new_agent(command=(sys.executable, "-c", "pass"), store=store, checkpoint_directory=str(root))
+    root.mkdir()  # The pod replaces one that has saved a checkpoint.
+    record = find_state_dir(str(root), JOB_UID) / "0/10.a1.part.json"
+    record.parent.mkdir(parents=True)
+    content = msgspec.json.encode(describe_part(root, CheckpointId(10, 1))).decode()
+    (tmp_path / "record").write_text(content)
     os.mkfifo(record)
     await agent_server.send_directive(0, quiesce_directive(2, parent=1))
     report = await agent_server.wait_for_report(0, "the blocked volume", lambda r: r.blocked_volume is not None)

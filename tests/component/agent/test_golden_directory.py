@@ -1,4 +1,4 @@
-"""Restores the committed run in golden/directory-checkpoint-v1. CONTRIBUTING.md says when and how to write it again.
+"""Restores the committed run in golden/directory-checkpoint-v2. CONTRIBUTING.md says when and how to write it again.
 
 Two pods with one rank each wrote it, in the layout of the Hugging Face Trainer with ZeRO-3 and to pod-local directories.
 Attempt 2 resumed from step 10 and saved step 20, which keeps step 10 as the best checkpoint.
@@ -6,7 +6,6 @@ Attempt 2 resumed from step 10 and saved step 20, which keeps step 10 as the bes
 
 import shutil
 import sys
-import tarfile
 from pathlib import Path
 
 from ciuic_api.wire.agent_config import StoreConfig
@@ -18,8 +17,9 @@ from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.golden_checkpoint import WRITES_GOLDEN
 from tests.support.processes.agents import JOB_UID, attempt_link, quiesce_directive, start_directive
 from tests.support.processes.s3_server import S3Server
+from tests.support.stored_files import read_stored_files
 
-GOLDEN = Path(__file__).parents[2] / "golden" / "directory-checkpoint-v1"
+GOLDEN = Path(__file__).parents[2] / "golden" / "directory-checkpoint-v2"
 SCRIPT = "import os, time; print(f\"training from {os.environ['CIUIC_RESUME_FROM']};\"); time.sleep(600)"
 
 
@@ -40,25 +40,14 @@ async def test_write_golden_run(
     shutil.copytree(s3.bucket_path / s3.config().prefix, GOLDEN / "trainer")
 
 
-def read_saved_files(run: str, *checkpoints: str) -> dict[str, bytes]:
-    """Read the stored archives with the standard library, so that the expectation does not depend on the code under test."""
-    files: dict[str, bytes] = {}
-    for checkpoint in checkpoints:
-        for shard in GOLDEN.glob(f"{run}/steps/{checkpoint}.*/rank-?????"):
-            with tarfile.open(shard) as archive:
-                files |= {name: file.read() for name in archive.getnames()[1:] if (file := archive.extractfile(name))}
-    assert files
-    return files
-
-
 async def resume_in_new_job(
     server: FakeAgentServer, new_agent: NewAgent, base: Path, run: str, expected: CheckpointId, entry: str
 ) -> dict[str, bytes]:
-    """Take over a run in slot 0 of a new job, and return the files that the script finds when it starts."""
+    """Take over a run in a new job with one pod, and return the files that the script finds when it starts."""
     shutil.copytree(GOLDEN / run, base / "store" / run)
     agent = new_agent(
         job_uid="another-job",
-        nodes=2,
+        nodes=1,
         command=(sys.executable, "-c", SCRIPT),
         store=StoreConfig(bucket="shared", prefix=run, directory=str(base / "store")),
         checkpoint_directory=str(base / "output"),
@@ -76,5 +65,6 @@ async def test_trainer_checkpoint_restores_with_the_best_one(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     found = await resume_in_new_job(agent_server, new_agent, tmp_path, "trainer", CheckpointId(20, 2), "checkpoint-20")
-    saved = read_saved_files("trainer", "10.a1", "20.a2")
-    assert found == {name: data for name, data in saved.items() if "rank_1_mp_rank_00_optim" not in name}
+    saved = read_stored_files(GOLDEN / "trainer", "20.a2")
+    assert "checkpoint-10/rank_0.bin" in saved
+    assert found == saved

@@ -16,16 +16,18 @@ from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.directories.restore_plan import Downloader, RestoredAutomaticSave
 from ciuic_agent.peers import heartbeat, parts, transfer
+from ciuic_agent.saves.plan import RestoredAutomaticSave
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Holder, Listener, Restore, Tier
-from ciuic_store.archive import INDEX_PREFIX_BYTES, Part, list_versions
+from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.shards import ChecksumReader
+from ciuic_store.parts import list_versions
+from ciuic_store.repository import CheckpointRepository
 from ciuic_store.tiers import PartTier, Tiers, list_snapshots
 from tests.support.builders import agent_config
+from tests.support.stored_files import describe_part, upload_part
 
 SAVE = CheckpointId(10, 1)
 PART_BYTES, OTHER_PART_BYTES = 6 * BLOCK_BYTES, 2**18
@@ -48,7 +50,10 @@ class Pod:
         self.storage = AutomaticSaveStorage(self.config, directory / "memory", directory / "disk")
         self.tiers: Tiers = self.storage.get_tiers(slot) | self.storage.get_replica_tiers((slot - 1) % nodes)
 
-    def find_tier(self, rank: int) -> PartTier | None:
+    def answer(self, name: str, body: bytes) -> bytes:
+        return b"null"
+
+    def find_part(self, rank: int, checkpoint: CheckpointId) -> PartTier | None:
         return self.tiers.get(rank)
 
     def is_authorized(self, authorization: str) -> bool:
@@ -60,15 +65,9 @@ class Pod:
             path = root / "checkpoint-10" / name.format(rank=self.slot)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(os.urandom(size_bytes // len(names)))
-        part = Part(
-            checkpoint=SAVE,
-            root=str(root),
-            name="checkpoint-10",
-            slots=(self.slot,),
-            files=list_versions(root),
-            world_size=self.config.nodes,
-            stages=(TrainingStage("stage", "Test", checkpoint=str(root / "checkpoint-10")),),
-            is_automatic=True,
+        stages = (TrainingStage("stage", "Test", checkpoint=str(root / "checkpoint-10")),)
+        part = describe_part(
+            root, SAVE, self.slot, self.config.nodes, name="checkpoint-10", stages=stages, is_automatic=True
         )
         self.storage.add_part(part)
 
@@ -76,7 +75,7 @@ class Pod:
         holders = tuple(Holder(tier=Tier.MEMORY, listener=listener) for listener in listeners)
         wanted = Restore(checkpoint=SAVE, tier=Tier.MEMORY, holders=holders)
         directive = Directive(attempt=2, run=True, slot=self.slot, restore=wanted)
-        return plan_restore(self.config, self.storage, directive, Downloader(None, lambda: True), lambda plan: plan)
+        return plan_restore(self.config, self.storage, directive, None, lambda: True, lambda plan: plan)
 
     def restore(self, listeners: list[Listener]) -> list[Path]:
         return fetch(self.plan(listeners))
@@ -95,7 +94,7 @@ class Job:
 
     def check(self, *, fetched_parts: int, checksummed_parts: int, connections: int, indexes: int = 0) -> None:
         """Check the counts since the last call."""
-        allowance_bytes = (indexes + 2) * INDEX_PREFIX_BYTES
+        allowance_bytes = (indexes + 2) * parts.INDEX_PREFIX_BYTES
         assert 0 <= self.counts["fetched"] - fetched_parts * PART_BYTES <= allowance_bytes
         assert 0 <= self.counts["checksummed"] - checksummed_parts * PART_BYTES <= allowance_bytes
         assert self.counts["connections"] <= connections
@@ -180,8 +179,9 @@ def test_drain_moves_a_part_once_to_the_spare_and_once_to_the_store(job: Job, no
         parts.copy_parts(spare.storage.get_tiers(1), job.listeners[1], "", SAVE, lambda: True)
     job.check(fetched_parts=1, checksummed_parts=1, connections=parts.CONNECTIONS, indexes=1)
 
-    with leaving.tiers[1].open_shard(SAVE, lambda: True) as shard:
-        assert ChecksumReader(shard.body).finish() == shard.record.crc32s
+    store = parse_url(str(tmp_path / "run"))
+    run = CheckpointRepository(open_store(store), store.prefix, compatibility_key="", job_uid="job")
+    upload_part(run, leaving.storage.get_tiers(1)[1].open(SAVE))
     job.check(fetched_parts=0, checksummed_parts=1, connections=0)
 
     leaving.tiers = {}

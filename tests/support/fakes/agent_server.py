@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 import aiohttp
 from aiohttp import web
+from msgspec.structs import replace
 
 from ciuic_api.wire import messages
 from ciuic_api.wire.messages import Directive, Report
@@ -53,7 +54,12 @@ class FakeAgentServer:
         self._sockets.clear()
 
     async def send_directive(self, incarnation: int, directive: Directive) -> None:
-        self.directives[incarnation] = directive
+        self.directives[incarnation] = directive = replace(directive, token=directive.token or "token")
+        if directive.run:  # Like the operator, tell the pod where the newest pod of each slot listens.
+            reports = {other.slot: self.newest(number) for number, other in sorted(self.directives.items())}
+            by_slot = (reports.get(slot) for slot in range(max(reports) + 1))
+            listeners = tuple(report.listener if report else None for report in by_slot)
+            self.directives[incarnation] = directive = replace(directive, listeners=listeners)
         socket = self._sockets.get(incarnation)
         if socket is not None and not socket.closed:
             await socket.send_bytes(messages.encode(directive))

@@ -74,6 +74,7 @@ def apply_retention(
     inventory = run.take_inventory(tip, lineage, now - timedelta(days=1))
     causes = select_deletions(inventory, RetentionPolicy(last=2, every_steps=every_steps))
     deleted = list(run.delete_checkpoints(causes, may_delete))
+    run.delete_unused_chunks(inventory, may_delete)
     run.abort_stale_uploads(inventory, now, may_delete)
     return deleted
 

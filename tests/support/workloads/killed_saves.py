@@ -16,8 +16,8 @@ from ciuic.hook.saves.meetings import Meetings
 from ciuic.ipc.save_requests import Orders
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.archive import Part, list_versions
 from tests.support.builders import agent_config
+from tests.support.stored_files import describe_part
 
 CONFIG = agent_config(nodes=1, ranks_per_node=1)
 TRACED_FILES = (save_requests.__file__, staging.__file__)
@@ -54,10 +54,7 @@ def train(root: Path, line_count: int) -> None:
     for step in (1, 2):
         assert loop._save_automatically(step)
         directory = incoming / str(step)
-        files = list_versions(directory)
-        storage.add_part(
-            Part(checkpoint=CheckpointId(step, 1), root=str(directory), name="", slots=(0,), world_size=1, files=files)
-        )
+        storage.add_part(describe_part(directory, CheckpointId(step, 1)))
     reused, step = (root / "automatic-saves/own-0/1.a1/files/state.pt").stat().st_ino, 3
     kill_at_line(line_count)
     assert loop._save_automatically(step)
@@ -70,7 +67,7 @@ def check_saves(root: Path) -> None:
     checkpoints = [header.checkpoint for header in tier.list_snapshots()]
     assert checkpoints[0].step == 2
     for checkpoint in checkpoints:
-        tier.verify(checkpoint)
+        tier.verify(checkpoint, ("state.pt", "model.safetensors"))
         files = tier.get_files_dir(checkpoint)
         for loaded in (torch.load(files / "state.pt"), load_file(files / "model.safetensors")):
             assert [tensor.tolist() for tensor in loaded.values()] == [[checkpoint.step] * 1000] * 2

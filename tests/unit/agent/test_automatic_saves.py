@@ -11,14 +11,13 @@ from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage, record_ordered_restart
-from ciuic_agent.directories import restore_plan
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Finding, Holder, Restore, RetentionPolicy, Tier
-from ciuic_store.archive import Part, list_versions
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.retention import find_expired
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import write_file
+from tests.support.stored_files import describe_part
 
 KIB = 1024
 LIMIT = 10_000 * KIB
@@ -56,23 +55,14 @@ class Pod:
     def save(self, step: int, estimated_bytes: int = 1000 * KIB) -> None:
         root = Path(str(self.storage.choose_incoming_dir(estimated_bytes)), str(step))
         write_file(root / "save/model.bin", str(step) * 1000 * KIB)
-        part = Part(
-            world_size=2,
-            checkpoint=CheckpointId(step, 1),
-            root=str(root),
-            name="save",
-            slots=(0,),
-            files=list_versions(root),
-            stages=(TrainingStage("stage", "Test"),),
-            is_automatic=True,
-        )
+        stages = (TrainingStage("stage", "Test"),)
+        part = describe_part(root, CheckpointId(step, 1), name="save", stages=stages, is_automatic=True)
         self.storage.add_part(part)
 
     def load(self, step: int) -> str:
         wanted = Restore(checkpoint=CheckpointId(step, 1), tier=Tier.MEMORY, holders=(Holder(tier=Tier.MEMORY),))
         directive = Directive(attempt=2, run=True, slot=0, restore=wanted)
-        downloader = restore_plan.Downloader(None, lambda: True)
-        save = plan_restore(self.config, self.storage, directive, downloader, lambda plan: plan)
+        save = plan_restore(self.config, self.storage, directive, None, lambda: True, lambda plan: plan)
         save.fetch()
         content = "".join(set(Path(save.plan.name, "model.bin").read_text()))
         self.storage.delete_restored()

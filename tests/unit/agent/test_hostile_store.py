@@ -15,22 +15,24 @@ from hypothesis import strategies as st
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.checkpoints.source import RestoreRefusedError
-from ciuic_agent.directories import restore_plan
-from ciuic_agent.directories.announcements import Announcement
-from ciuic_agent.directories.confinement import PathSigner
-from ciuic_agent.directories.source import DirectoryCheckpoints
+from ciuic_agent.peers.group import PodGroup
+from ciuic_agent.saves.confinement import PathSigner
+from ciuic_agent.saves.plan import build_plan, open_stored, place_files
+from ciuic_agent.saves.source import DirectorySaves
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_store.archive import ArchiveReader, FileVersion, Part, list_saved_files, read_version
 from ciuic_store.backends.base import StoreError, StoreRejectedError
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.local_files import write_files
-from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
+from ciuic_store.locations import Fetcher, list_saved_files
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import FileEntry, FileVersion, LocalPart, Role, read_version
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import ExportError
 from tests.support.checkpoint_files import write_file
 from tests.support.processes.runs import apply_retention
+from tests.support.stored_files import describe_part, upload_part
 
 CHECKPOINT, LINEAGE = CheckpointId(10, 1), (Attempt(attempt=1),)
 DIRECTIVE = Directive(attempt=2, run=True, slot=0, path_key="key")
@@ -54,24 +56,12 @@ def commit(
     write_file(base / "volume/content", "planted")
     content = read_version(base / "volume/content")
     assert content is not None
-    versions = {name: FileVersion(0, 0, link) if link else content for name, link in files.items()}
-    carried = frozenset(name for name in files if name.startswith("/"))
-    part = Part(
-        checkpoint=CHECKPOINT,
-        root=root,
-        name=".",
-        slots=(0,),
-        files=versions,
-        carried=carried,
-        **{"world_size": 1} | fields,
-    )
+    entries = {name: FileEntry(FileVersion(0, 0, link) if link else content, Role.SAVE) for name, link in files.items()}
+    part = describe_part(root, CHECKPOINT, files=entries, **fields)
     if key is not None:
         part = PathSigner(key).sign_part(part, [root])
-    archive = ArchiveReader(part, lambda _: (base / "volume/content", content), lambda: True)
     run = CheckpointRepository(open_volume(base), "run", compatibility_key="", job_uid="job")
-    run.put_shard(
-        ShardRecord(rank=0, world_size=1, checkpoint=CHECKPOINT, size_bytes=archive.size_bytes, crc32s=()), archive
-    )
+    upload_part(run, LocalPart(part, 0, lambda _: (base / "volume/content", content)))
     run.commit(CHECKPOINT, LINEAGE, 1)
     return run
 
@@ -89,11 +79,13 @@ def configure(directory: Path | str) -> AgentConfig:
         store=store,
         checkpoint_directory=str(directory),
         completion_marker=None,
+        resume_args=(),
     )
 
 
 def restore_in_new_pod(run: CheckpointRepository, directory: Path | str = "") -> None:
-    DirectoryCheckpoints(configure(directory), run).prepare(DIRECTIVE, CHECKPOINT, lambda: True)
+    saves = DirectorySaves(configure(directory), run, PodGroup())
+    saves.prepare(saves.begin_preparation(DIRECTIVE, lambda: True), CHECKPOINT)
 
 
 @contextmanager
@@ -180,7 +172,7 @@ def test_linked_run_does_not_look_empty(tmp_path: Path) -> None:
         store.list("run/manifests/")
 
 
-# --- Paths in an archive ---
+# --- Paths in an index ---
 
 WORDS = st.lists(st.sampled_from(("a", "b", "a", "b", ".", "..", "victim", ".ciuic")), min_size=1, max_size=3).map(
     "/".join
@@ -220,16 +212,17 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
         stages = (TrainingStage("1", "Test", expand(stage) if stage else None),)
         files = {expand(name): expand(link) for name, link in files.items()}
         run = commit(base, expand(root), files, "a guessed key", stages=stages, has_discovered_root=True)
-        source, downloader = DirectoryCheckpoints(configure(output), run), restore_plan.Downloader(run, lambda: True)
         with suppress(RestoreRefusedError, DamagedCheckpointError, ExportError, OSError):
             if use == "own":
-                source.prepare(DIRECTIVE, CHECKPOINT, lambda: True)
+                restore_in_new_pod(run, output)
             elif use == "export":
-                write_files(list_saved_files(downloader.open(CHECKPOINT)), unpacked)
+                write_files(list_saved_files(run.open_reader(run.get_manifest(CHECKPOINT))), unpacked)
             else:
                 unpacked.mkdir()
-                plan = restore_plan.plan_automatic_save(configure(output), downloader, CHECKPOINT, 0, str(unpacked))
-                restore_plan.place_files(source.confine(plan, DIRECTIVE, is_automatic=True), downloader)
+                fetcher = Fetcher(*open_stored(run, CHECKPOINT, lambda: True))
+                plan = build_plan(configure(output), fetcher, {0: fetcher.read_part(0)}, 0, root=str(unpacked))
+                saves = DirectorySaves(configure(output), run, PodGroup())
+                place_files(saves.begin_preparation(DIRECTIVE, lambda: True).confine(plan, is_automatic=True))
         assert set(list_escaping_links(output)) <= {output / "old"}
         assert not list_escaping_links(unpacked)
 
@@ -254,10 +247,3 @@ def test_unsigned_checkpoint_is_restored_to_the_directory_of_the_spec_with_its_i
     restore_in_new_pod(commit(tmp_path, "/elsewhere", files), tmp_path / "output")
     assert (tmp_path / "output/latest/model").read_text() == "planted"
     assert not (tmp_path / "output/token").is_symlink()
-
-
-def test_announced_directory_needs_a_signature() -> None:
-    signer = PathSigner("key")
-    signature = signer.sign("/output")
-    assert Announcement(discovered_root="/output", root_signature=signature).verify_root(signer) == "/output"
-    assert Announcement(discovered_root="/etc", root_signature=signature).verify_root(signer) is None

@@ -13,7 +13,7 @@ from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.checkpoint_directory import Observations, Scope, TrainingStage
-from ciuic_agent.directories.names import is_read_by_range
+from ciuic_agent.saves.patterns import is_read_by_range
 from tests.support.processes.hooked import HookedAttempt
 
 GLOBAL_VARS = """
@@ -137,26 +137,6 @@ def test_a_program_with_its_own_setup_may_add_files_to_a_save(tmp_path: Path) ->
     seen, _ = Fork(tmp_path).train("OWN_LOOP")
     assert seen.directories == (str(tmp_path / "out"),)
     assert seen.save is not None and seen.save.scope is Scope.FILES
-
-
-@pytest.mark.parametrize(
-    ("paths", "is_unfinished"),
-    [
-        ("step-3/__0_0.distcp", True),
-        ("step-3/__0_0.distcp step-3/.metadata.tmp step-2/.metadata", True),
-        ("step-3/__0_0.distcp step-3/.metadata", False),
-        ("__1_0.distcp __1.metadata", False),
-        ("iter_0000003/__0_0.distcp iter_0000003/.metadata", True),
-        ("iter_0000003/__0_0.distcp iter_0000003/.metadata latest_checkpointed_iteration.txt", False),
-        ("a/iter_0000003/mp_rank_00/model_optim_rng.pt latest_checkpointed_iteration.txt", True),
-        ("a/iter_0000003/mp_rank_00/model_optim_rng.pt a/latest_checkpointed_iteration.txt", False),
-        ("checkpoint-3/iter_0000003/__0_0.distcp checkpoint-3/latest_checkpointed_iteration.txt", True),
-        ("iter_0000003/weights.bin", False),
-    ],
-)
-def test_the_files_show_an_unfinished_save(paths: str, is_unfinished: bool) -> None:
-    adapters = (megatron.ADAPTER, distributed_checkpoint.ADAPTER)
-    assert any(adapter.is_unfinished(paths.split()) for adapter in adapters) == is_unfinished
 
 
 def test_only_shards_are_fetched_in_ranges() -> None:

@@ -18,9 +18,17 @@ from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.claims import find_attempt_owner
 from ciuic_store.pins import PinRefusedError, PinSet
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.retention import Cause, Inventory, Traits, find_unneeded_attempts, select_deletions
+from ciuic_store.retention import (
+    Cause,
+    Inventory,
+    Traits,
+    find_unneeded_attempts,
+    select_deletions,
+    select_unused_chunks,
+)
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, apply_retention, content, owner, read, save
+from tests.support.stored_files import describe_part
 
 KEEP = RetentionPolicy(last=2)
 OLDEST = CheckpointId(10, 1)
@@ -80,11 +88,16 @@ def test_any_history_keeps_the_newest_checkpoints_and_a_bounded_rest(
             assert set(committed) == set(saved[-keep.last :])
 
 
-def test_a_checkpoint_is_deleted_before_those_that_it_requires_and_its_pin_keeps_them() -> None:
-    base, dependent, *recent = (CheckpointId(step, 1) for step in (10, 20, 30, 40))
-    committed = dict.fromkeys((base, *recent), Traits()) | {dependent: Traits(requires=frozenset({base}))}
-    assert list(select_deletions(Inventory(tip=1, attempts=[FIRST], committed=committed), KEEP)) == [dependent, base]
-    assert not select_deletions(Inventory(tip=1, attempts=[FIRST], committed=committed, protected={dependent}), KEEP)
+def test_chunk_stays_while_a_checkpoint_an_upload_or_an_earlier_run_may_need_it() -> None:
+    origins = {"unused": 10, "shared": 10, "of a damaged one": 20, "of an update": 30, "uploading": 40, "released": 35}
+    chunks = {name: CheckpointId(step, 2) for name, step in origins.items()} | {"earlier run": CheckpointId(5, 1)}
+    committed = {
+        CheckpointId(20, 2): Traits(is_damaged=True),
+        CheckpointId(30, 2): Traits(chunks={"shared": 1}),
+        CheckpointId(50, 2): Traits(is_automatic=True),
+    }
+    run = Inventory(tip=2, run_start=2, attempts=[attempt_link(2)], committed=committed)
+    assert select_unused_chunks(run, chunks, {"released", "shared"}) == ["unused", "released"]
 
 
 def test_abandoned_checkpoints_stay_until_a_later_attempt_has_committed() -> None:
@@ -206,14 +219,18 @@ def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monk
         assert run.claim(owner(attempt), "earlier") is None
         newest = save(run, attempt, attempt_link(attempt, newest.attempt, newest))
         run.put_file(f"diagnostics/a{attempt}/slot-00000.json", b"{}")
-        run.put_announcement(attempt, b"{}")
+        run.put_update(attempt, 0, describe_part("/output", newest, files={}))
         run.put_file(run.name_output(attempt, "model"), b"model")
         apply_retention(run, attempt, ())
         run.delete_old_records(run.take_inventory(attempt, (), now), now, lambda: True)
         counts.append(len(list(path.rglob("*"))))
     assert len(set(counts[-5:])) == 1, counts
     assert list_steps(path) == [10, 11] and result.exists() and profile.exists()
-    assert run.get_announcement(11) and (path / "outputs/a11.mine/model").exists() and run.read_owner() == owner(11)
+    assert (
+        run.open_update(0, 0, lambda: True)
+        and (path / "outputs/a11.mine/model").exists()
+        and run.read_owner() == owner(11)
+    )
     claims = run._claims.list_claims()
     assert [find_attempt_owner(claims, attempt) for attempt in (1, 2, 5)] == ["earlier", "mine", "mine"]
 

@@ -11,9 +11,10 @@ import pytest
 from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.archive import ArchiveReader, FileChangedError, FileVersion, Part
 from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.parts import FileChangedError, FileEntry, FileVersion
 from ciuic_store.volume_watch import DEADLINE_SECONDS, MIN_CPU_SECONDS, find_blocked_volume, watch_volume
+from tests.support.stored_files import describe_part, view_part
 from tests.support.waiting import eventually
 
 
@@ -26,10 +27,9 @@ def read_from_store(root: Path) -> None:
 
 
 def read_for_upload(root: Path) -> None:
-    files = {"file": FileVersion(1, 0)}
-    part = Part(world_size=1, checkpoint=CheckpointId(1, 1), root=str(root), name="file", slots=(0,), files=files)
+    part = describe_part(root, CheckpointId(1, 1), files={"file": FileEntry(FileVersion(1, 0))})
     with pytest.raises((OSError, FileChangedError)):
-        ArchiveReader(part, lambda name: (root / name, files[name]), lambda: True).read()
+        view_part(part).read_file("file", range(1))
 
 
 @pytest.mark.parametrize("access", [read_from_store, read_for_upload])

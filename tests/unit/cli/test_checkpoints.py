@@ -160,7 +160,7 @@ def test_prune_spares_what_a_job_may_need_however_its_run_is_named(
 
 def test_model_is_exported_in_the_operators_image(checkpoints: Checkpoints, api: FakeApi, path: Path) -> None:
     shutil.rmtree(path)
-    shutil.copytree(ROOT / "tests/golden/checkpoint-v1/run", path)
+    shutil.copytree(ROOT / "tests/golden/checkpoint-v2/run", path)
     add_job(api)
     result = checkpoints("export", "tiny", "pvc://shared/model", "--dtype=fp32")
     assert (result.exit_code, result.stdout) == (0, "output\n")

@@ -15,9 +15,9 @@ from ciuic_agent.interpreter import get_ready_marker
 from ciuic_api.names import LABEL_SLOT
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.__main__ import main as run_store_command
-from ciuic_store.archive import StoredFile
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.local_files import write_files
+from ciuic_store.locations import StoredFile
 from ciuic_store.run_archive import RunArchive, RunSummary
 from ciuic_store.selection import ExportError
 from deepseekjob.cluster import results
@@ -55,7 +55,7 @@ def test_outputs_of_the_last_attempt_replace_nothing_without_force(download: Dow
 
 
 def test_checkpoint_of_a_script_equals_its_export(download: Download, tmp_path: Path) -> None:
-    source = shutil.copytree(GOLDEN / "directory-checkpoint-v1/trainer", tmp_path / "store/x/tiny")
+    source = shutil.copytree(GOLDEN / "directory-checkpoint-v2/trainer", tmp_path / "store/x/tiny")
     assert "the checkpoint of step 20" in download("model", "--checkpoint=latest").stdout
     run_store_command(["export", str(source), str(tmp_path / "export")])
     assert read_tree(tmp_path / "model") == read_tree(tmp_path / "export") != {}
@@ -65,7 +65,7 @@ def test_checkpoint_of_a_script_equals_its_export(download: Download, tmp_path: 
 def test_checkpoint_of_the_trainer_is_a_readable_run(
     download: Download, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shutil.copytree(GOLDEN / "checkpoint-v1/run", tmp_path / "store/x/tiny")
+    shutil.copytree(GOLDEN / "checkpoint-v2/run", tmp_path / "store/x/tiny")
     assert download("--checkpoint=best").exit_code == 0
     run_store_command(["verify", str(tmp_path / "tiny")])
     assert ": OK" in capsys.readouterr().out

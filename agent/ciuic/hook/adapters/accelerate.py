@@ -46,26 +46,26 @@ def _save_state(original: Callable[..., Any], accelerator: Any, /, *args: Any, *
     with checkpoints.saving(path, Scope.FILES):
         result = original(accelerator, *args, **kwargs)
     if not checkpoints.has_stage:
-        _claim_companions(path.absolute().parent)
+        _report_companions(path.absolute().parent)
     return result
 
 
 @guarded
-def _claim_companions(directory: Path) -> None:
-    """Claim the files that the script writes directly in `directory` before it trains on, such as one with its step."""
+def _report_companions(directory: Path) -> None:
+    """Report the files that the script writes directly in `directory` before it trains on, such as one with its step."""
 
     @guarded
-    def claim(path: object) -> None:
+    def report(path: object) -> None:
         if isinstance(path, (str, Path)) and Path(path).absolute().parent == directory:
-            checkpoints.claim(path)
+            checkpoints.report_written(path)
 
     def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if "w" in mode:
-            claim(file)
+            report(file)
         return original_open(file, mode, *args, **kwargs)
 
     def move_file(original: Callable[..., None], src: Any, dst: Any, **kwargs: Any) -> None:
-        claim(dst)
+        report(dst)
         original(src, dst, **kwargs)
 
     original_open = builtins.open
@@ -96,7 +96,7 @@ def _attach(module: Any) -> None:
     accelerator = module.Accelerator
     checkpoints.require(NAME, accelerator, "save_state")
     wrap(accelerator, "save_state", _save_state)
-    checkpoints.claim_exports(accelerator, "save_model", 1, "save_directory")
+    checkpoints.report_exports(accelerator, "save_model", 1, "save_directory")
     # Unlike `load_state`, this function also receives the path when Accelerate has chosen it.
     wrap(module, "load_accelerator_state", _load_state)
     wrap(accelerator, "backward", _backward)

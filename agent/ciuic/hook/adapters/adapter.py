@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,10 +26,6 @@ class Adapter:
     """The tested versions of each distribution. `2.6` includes `2.6.1`. Any other version runs too, and is reported."""
 
 
-def _is_never_unfinished(_paths: Collection[str]) -> bool:
-    return False
-
-
 @dataclass(frozen=True)
 class BuiltInAdapter(Adapter):
     """An adapter with rules about files. The agent applies them itself, even if the adapter or the hook is disabled."""
@@ -41,9 +37,4 @@ class BuiltInAdapter(Adapter):
     on_demand_files: str | None = None
     """A regular expression for paths that only some ranks read, with `torch.load`. See `remote_files`."""
     pointer_files: str | None = None
-    """A regular expression for paths that only name the newest checkpoint. Reading one is not loading a checkpoint."""
-    is_unfinished: Callable[[Collection[str]], bool] = _is_never_unfinished
-    """Returns whether the relative paths that a save has changed show that the framework has yet to write its last file.
-
-    It is only asked if no adapter has reported the save, and only about the files that rank 0 can see.
-    """
+    """A regular expression for paths that only name the newest checkpoint. They follow the restored one."""

@@ -7,7 +7,7 @@ the job's steps.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -107,18 +107,18 @@ def _save_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, *
     checkpoints.state.saves_exactly |= not checkpoints.has_stage
     if not is_decoupled(engine):
         with checkpoints.saving(path, Scope.FILES, step=step):
-            _claim_companions(path)
+            _report_companions(path)
             return original(engine, *args, **kwargs)
     checkpoints.begin_save(path)
-    _claim_companions(path)
+    _report_companions(path)
     with checkpoints.hiding_saves():
         result = original(engine, *args, **kwargs)
     _uncommitted[id(engine)] = path, step
     return result
 
 
-def _claim_companions(save: Path) -> None:
-    checkpoints.claim(save.with_name(POINTER_FILE), save.with_name("zero_to_fp32.py"))
+def _report_companions(save: Path) -> None:
+    checkpoints.report_written(save.with_name(POINTER_FILE), save.with_name("zero_to_fp32.py"))
 
 
 def _finish_decoupled_save(engine: Any, /, *_args: Any, **_kwargs: Any) -> None:
@@ -165,7 +165,7 @@ def _attach(module: Any) -> None:
         wrap(engine, method, around)
     after_call(engine, "_commit_decoupled_checkpoint", _finish_decoupled_save)
     wrap(engine, "load_checkpoint", _load_checkpoint)
-    checkpoints.claim_exports(engine, "save_16bit_model", 0, "save_dir")
+    checkpoints.report_exports(engine, "save_16bit_model", 0, "save_dir")
     wrap(engine, "backward", _backward)
     for method in ("save_checkpoint", "save_16bit_model"):
         heartbeats.report_as_phase(engine, method, Phase.CHECKPOINT)
@@ -175,11 +175,6 @@ def _attach_pipeline(module: Any) -> None:
     wrap(module.PipelineEngine, "train_batch", _train_pipeline_batch)
 
 
-def _is_unfinished(paths: Collection[str]) -> bool:
-    names = {path.rpartition("/")[2] for path in paths}
-    return POINTER_FILE not in names and any(name.endswith("_model_states.pt") for name in names)
-
-
 ADAPTER = BuiltInAdapter(
     "deepspeed",
     {"deepspeed.runtime.engine": _attach, "deepspeed.runtime.pipe.engine": _attach_pipeline},
@@ -187,5 +182,4 @@ ADAPTER = BuiltInAdapter(
     private_files=r"zero_pp_rank_\d+_mp_rank_\d+_optim_states\.pt$",
     on_demand_files=r"(expert|expp_rank|zero_pp_rank)_\d+_mp_rank_\d+_(model|optim)_states\.pt$",
     pointer_files=rf"(^|/){POINTER_FILE}(_universal)?$",
-    is_unfinished=_is_unfinished,
 )

@@ -17,11 +17,10 @@ from __future__ import annotations
 
 import copy
 import os
-import posixpath
 import re
 import sys
 from collections import ChainMap
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -49,13 +48,6 @@ _NO_SAVES = (
 
 _asynchronous_saves: set[str] = set()
 """The directories that `async_save` is writing. Its thread makes a synchronous save, which is not a second one."""
-
-
-def is_unfinished(paths: Collection[str]) -> bool:
-    """Return whether a folder has shards but no metadata. A save without collectives names it `__<rank>.metadata`."""
-    with_shards = {posixpath.dirname(path) for path in paths if path.endswith(".distcp")}
-    with_metadata = {posixpath.dirname(path) for path in paths if path.endswith(".metadata")}
-    return not with_shards <= with_metadata
 
 
 # --- Saves ---
@@ -420,7 +412,6 @@ ADAPTER = BuiltInAdapter(
     },
     pytorch.TESTED_VERSIONS,
     ranged_files=r"(^|/)__\d+_\d+\.distcp$",
-    is_unfinished=is_unfinished,
 )
 TORCHTITAN_ADAPTER = BuiltInAdapter(
     TORCHTITAN,

@@ -19,7 +19,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -49,7 +49,6 @@ _SAVE_METHODS = (
     *("_save_checkpoint", "save_model", "_save", "_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state"),
     *("_get_output_dir", "_rotate_checkpoints", "store_flos"),
 )
-_CHECKPOINT_FILE = re.compile(r"(^|/)checkpoint-\d+/(rng_state(_\d+)?\.pth|training_args\.bin)$")
 
 
 class _Session:
@@ -525,17 +524,17 @@ def _attach(module: Any) -> None:
 def _save_model(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Claim the files of an exported model. They are no save, because no training can resume from them."""
     directory = get_argument(args, kwargs, 0, "output_dir") or getattr(trainer.args, "output_dir", None)
-    with checkpoints.claiming(directory), checkpoints.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
+    with checkpoints.writing(directory), checkpoints.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
         return original(trainer, *args, **kwargs)
 
 
 def _save_results(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    with checkpoints.claiming(getattr(trainer.args, "output_dir", None)):
+    with checkpoints.writing(getattr(trainer.args, "output_dir", None)):
         return original(trainer, *args, **kwargs)
 
 
 def _attach_exporter(class_name: str, module: Any) -> None:
-    checkpoints.claim_exports(getattr(module, class_name, None), "save_pretrained", 0, "save_directory")
+    checkpoints.report_exports(getattr(module, class_name, None), "save_pretrained", 0, "save_directory")
 
 
 def _report_load(_trainer: Any, /, *args: Any, **_kwargs: Any) -> None:
@@ -584,11 +583,6 @@ def _load_converted(model: Any, path: str, result: Any) -> Any:
     return type(result)(sorted(missing.keys() - found), sorted(report["unexpected_keys"]))
 
 
-def _is_unfinished(paths: Collection[str]) -> bool:
-    begun = {Path(path).parent for path in paths if _CHECKPOINT_FILE.search(path)}
-    return any(str(directory / STATE_FILE) not in paths for directory in begun)
-
-
 ADAPTER = BuiltInAdapter(
     "transformers",
     {
@@ -601,5 +595,4 @@ ADAPTER = BuiltInAdapter(
     {"transformers": ("4.57", "5.6", "5.19", "5.24")},
     private_files=r"(^|/)checkpoint-\d+/rng_state_\d+\.pth$",
     on_demand_files=rf"(^|/)checkpoint-\d+/{re.escape(FSDP_OPTIMIZER_FILE)}$",
-    is_unfinished=_is_unfinished,
 )

@@ -152,7 +152,7 @@ class _Session:
         # The file that was written last has the newest state of the callbacks.
         resumable = [file for file in files if file.is_resumable and _is_in_stage_directory(file.path)][-1:]
         last_paths = (getattr(callback, "last_model_path", "") for callback in trainer.checkpoint_callbacks)
-        checkpoints.claim(*filter(None, last_paths))  # With save_last="link", nothing saves to this path.
+        checkpoints.report_written(*filter(None, last_paths))  # With save_last="link", nothing saves to this path.
         plugin = trainer.strategy.checkpoint_io
 
         def report() -> None:

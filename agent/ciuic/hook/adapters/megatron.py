@@ -34,7 +34,7 @@ import inspect
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -66,13 +66,6 @@ _UNKNOWN_LOOP = (
     "Use a version whose loop calls checkpoint_and_decide_exit, or save often.",
 )
 _SWIFT_TRAINERS = "swift.megatron.trainers.base"
-
-
-def is_unfinished(paths: Collection[str]) -> bool:
-    """Return whether an iteration was written but no pointer beside it."""
-    with_iteration = {match[1] or "" for match in map(_SAVED_FILE.fullmatch, paths) if match}
-    with_pointer = {path[: path.rfind("/") + 1] for path in paths if re.search(POINTER_FILES, path)}
-    return not with_iteration <= with_pointer
 
 
 def _name_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -182,7 +175,7 @@ class PendingSave:
 
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         checkpoints.begin_save(self._path)
-        checkpoints.claim(*map(self._path.with_name, (*_POINTER_NAMES, "args.json", "energon")))
+        checkpoints.report_written(*map(self._path.with_name, (*_POINTER_NAMES, "args.json", "energon")))
         PendingSave.current = self
         try:
             with checkpoints.hiding_saves():
@@ -710,7 +703,6 @@ ADAPTER = BuiltInAdapter(
     # Every rank looks for the first rank's file, to learn the format.
     on_demand_files=r"(^|/)iter_\d+/(?!mp_rank[0_]+/model)mp_rank[\d_]+/(model_optim_rng|distrib_optim)\.pt$",
     pointer_files=POINTER_FILES,
-    is_unfinished=is_unfinished,
 )
 BRIDGE_ADAPTER = BuiltInAdapter(
     "megatron.bridge",

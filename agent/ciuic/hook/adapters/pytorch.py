@@ -172,12 +172,16 @@ def _save_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any
     tensors, path = get_argument(args, kwargs, 0, "tensors"), get_argument(args, kwargs, 1, "filename")
     if stager.save_tensors(tensors, path, get_argument(args, kwargs, 2, "metadata")):
         return None
-    return original(*args, **kwargs)
+    with checkpoints.saving(path, Scope.FILES, names_directory=False, content=tensors):
+        return original(*args, **kwargs)
 
 
 def _load_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with checkpoints.reading(get_argument(args, kwargs, 0, "filename")):
-        return original(*args, **kwargs)
+    path = get_argument(args, kwargs, 0, "filename")
+    with checkpoints.reading(path):
+        tensors = original(*args, **kwargs)
+    checkpoints.report_load(path)
+    return tensors
 
 
 def _attach_safetensors(module: Any) -> None:

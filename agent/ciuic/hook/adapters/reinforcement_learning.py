@@ -59,9 +59,9 @@ def _begin_stage(framework: str, directory: str, reports_saves: bool, is_whole: 
     restored = checkpoints.begin_stage(
         framework, directory, reports_saves=reports_saves, has_whole_state=lambda _: is_whole
     )
-    checkpoints.claim(*(f"{directory}/{name}" for name in _SHARED_FILES))
+    checkpoints.report_written(*(f"{directory}/{name}" for name in _SHARED_FILES))
     if not reports_saves:  # The framework resumes from whatever is in the directory, so no other run can share it.
-        checkpoints.claim(directory)
+        checkpoints.report_written(directory)
     return restored
 
 

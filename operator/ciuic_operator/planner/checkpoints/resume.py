@@ -99,13 +99,13 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
     if not has_step_proof:
         if all(pod.was_read is False for pod in evidence):
             return doubt(f"The script has continued without being seen to read checkpoint {checkpoint.step}.", remedy)
+        if step == 0:
+            return doubt(f"Checkpoint {checkpoint.step} was restored, but the script counts its steps from 0.", remedy)
         if unread and evidence[unread[0]].was_read is None:
-            cause = f"Reads of checkpoint {checkpoint.step} cannot be observed in pod {unread[0]}, and no step number confirms it."
-            return doubt(cause, "Check in the script's log that it has loaded the checkpoint.")
+            cause = f"The hook cannot see whether pod {unread[0]} has loaded checkpoint {checkpoint.step}."
+            return doubt(cause, None)
         if unread:
             return doubt(f"No process in pod {unread[0]} was seen to read checkpoint {checkpoint.step}.", every_rank)
-        if step == 0:
-            return doubt(f"The script has read checkpoint {checkpoint.step}, but it counts its steps from 0.", remedy)
     return _judge_state(evidence, step, saved_step)
 
 
@@ -149,10 +149,11 @@ def _get_saved_step(evidence: Sequence[ResumeEvidence]) -> int | None:
 
 def _describe_remedy(job: Job) -> str:
     if job.spec.checkpoint is not None and job.spec.checkpoint.resume_args:
-        return "Check that checkpoint.resumeArgs make the script load the path in CIUIC_RESUME_FROM."
+        return "Check that checkpoint.resumeArgs make the script load its newest checkpoint."
     return (
         'Pass the script\'s resume option in checkpoint.resumeArgs, such as ["--resume", "$(CIUIC_RESUME_FROM)"], or make'
-        " it load the path in the environment variable CIUIC_RESUME_FROM."
+        " it load the path in the environment variable CIUIC_RESUME_FROM. Without a supported framework, that variable"
+        " needs checkpoint.pattern."
     )
 
 

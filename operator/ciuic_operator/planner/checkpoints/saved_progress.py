@@ -30,6 +30,8 @@ def measure_progress(world: World, status: JobStatus) -> Progress:
     # A save in the pods counts too, because a store that is full or unreachable commits nothing.
     known = (status.last_checkpoint, status.last_committed)
     saved_step = max([start_step, *(save.step for save in known if save and save.attempt == status.attempt)])
+    if excess_steps := max((use.excess_steps for use in world.checkpoint_uses), default=0):
+        saved_step = max(saved_step - excess_steps, min(first_steps, default=0))
     target_step = status.saved_step
     if status.ranks_started and _was_set_back(status):
         target_step = min(target_step, start_step)

@@ -110,6 +110,11 @@ def _build_slot_directives(world: World, common: Directive) -> dict[int, Directi
     by_slot = {
         slot: replace(common, slot=slot, restore=restores.get(slot), peers=peers.get(slot, ())) for slot in slots
     }
+    if status.ranks_started and world.job.nodes > 1 and world.job.capabilities.has_checkpoint_directory:
+        listeners = tuple(reports[slot].listener if slot in reports else None for slot in range(world.job.nodes))
+        for slot in by_slot:
+            if slot == 0 or _is_restoring(world, slot):
+                by_slot[slot] = replace(by_slot[slot], listeners=listeners)
     for slot, boot in find_containers_to_restart(world).items():
         by_slot[slot] = replace(by_slot[slot], restart_boot=boot)
     if 0 in by_slot:
@@ -132,6 +137,7 @@ def _build_spare_directives(world: World, common: Directive) -> dict[str, Direct
         parent=common.parent,
         run_start=common.run_start,
         path_key=common.path_key,
+        directory=common.directory,
         finish=common.finish,
         per_node=common.per_node,
         keeps_warm=common.keeps_warm,
@@ -160,10 +166,14 @@ def _assign_restores(world: World, slots: list[int]) -> dict[int, Restore]:
     for slot in slots:
         restores[slot] = replace(restores[slot], is_automatic=True, base=resume.base)
         # The list of holders is long, so only the pods that still need it get it.
-        if slot in reports and reports[slot].state in (AgentState.QUIESCED, AgentState.RESTORING):
+        if _is_restoring(world, slot):
             holders = holders or list_holders(checkpoint, reports, nodes)
             restores[slot] = replace(restores[slot], holders=holders)
     return restores
+
+
+def _is_restoring(world: World, slot: int) -> bool:
+    return slot in world.reports and world.reports[slot].state in (AgentState.QUIESCED, AgentState.RESTORING)
 
 
 def _is_saving(status: JobStatus) -> bool:
@@ -289,7 +299,8 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
         directive = replace(directive, keep=keep)
     if job.capabilities.has_checkpoint_directory:
         # Stored checkpoints are signed with the namespace's key, so this formula must never change.
-        directive = replace(directive, path_key=_sign(world.path_secret, f"paths/{job.namespace}")[:32])
+        path_key = _sign(world.path_secret, f"paths/{job.namespace}")[:32]
+        directive = replace(directive, path_key=path_key, directory=job.status.discovered_directory or "")
     if job.makes_automatic_saves:
         directive = replace(directive, failure_interval_seconds=estimate_failure_interval_seconds(world))
 

@@ -152,6 +152,8 @@ def _update_resume(world: World) -> JobStatus:
     leader = world.get_leader_report(status.attempt)
     if leader is None or leader.checkpoint_use is None or not status.ranks_started:
         return status
+    if leader.checkpoint_use.directory:
+        status = update_status(status, discovered_directory=leader.checkpoint_use.directory)
     if not leader.checkpoint_use.step_is_known:
         return update_status(status, counts_saves=True, step=None, approximate_step=None)
     newest = status.last_checkpoint
@@ -361,8 +363,9 @@ def _preview_restart(job: Job, status: JobStatus, leader: Report | None) -> Rest
     newest, words = leader.checkpoint_use.newest, job.spec.full_command
     variables, path, adapter = build_resume_variables("", None), None, None
     if newest is not None:
-        variables, path = build_resume_variables(newest.path, newest.step), newest.path[:COMMAND_MAX]
-        words = (*words, *build_resume_args(job.spec))
+        variables, path = build_resume_variables(newest.path, newest.step), newest.path[:COMMAND_MAX] or None
+        if newest.has_resume_args:
+            words = (*words, *build_resume_args(job.spec))
         is_doubted = any(finding.affects_resume for finding in leader.checkpoint_use.findings)
         if settings.automatic_resume and not is_doubted:
             adapter = newest.framework or None

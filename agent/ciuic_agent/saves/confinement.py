@@ -24,10 +24,10 @@ from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.checkpoints.source import RestoreRefusedError
-from ciuic_agent.directories.names import is_within_any
-from ciuic_agent.directories.restore_plan import RestorePlan
-from ciuic_store.archive import FileTree, Part
+from ciuic_agent.saves.patterns import is_within_any
+from ciuic_agent.saves.plan import RestorePlan
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import FileTree, Part
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class PathSigner:
         return replace(
             part,
             signed_directories={directory: self.sign(directory) for directory in sorted(directories)},
-            signed_links={name: self.sign(name, version.link) for name, version in part.files.items() if version.link},
+            signed_links={name: self.sign(name, link) for name, link in _list_links(part)},
         )
 
 
@@ -63,7 +63,7 @@ def confine_plan(
     The files of an automatic save must be below its root, which the agent has chosen. Raises RestoreRefusedError for an
     unknown directory, and DamagedCheckpointError for a name that no agent writes.
     """
-    signed = {item for part in plan.parts for item in part.signed_directories.items()}
+    signed = {item for part in plan.parts.values() for item in part.signed_directories.items()}
     trusted = [*known, *(directory for directory, signature in signed if signer.verify(signature, directory))]
     directories = plan.list_stage_directories()
     if not is_automatic:
@@ -76,16 +76,20 @@ def confine_plan(
                 " saves there, create the job again with a checkpoint.directory that contains this directory"
             )
     roots = [plan.root] if is_automatic else directories
-    for path in (plan.name, *plan.files):
+    for path in (plan.name or plan.root, *plan.files):
         if not is_within_any(path, roots):
             raise DamagedCheckpointError(f"its file {path} is outside the checkpoint")
     for path, file in plan.files.items():
-        way = path if file.version.link else path.rpartition("/")[0]  # A link can take the place of a directory.
+        way = path if file.entry.version.link else path.rpartition("/")[0]  # A link can take the place of a directory.
         if f"/{STATE_PREFIX}" in way:
             raise DamagedCheckpointError(f"its file {path} is in the agent's own directory")
-    if any(file.version.link for file in plan.files.values()):
+    if any(file.entry.version.link for file in plan.files.values()):
         return _drop_unsafe_links(plan, signer, roots)
     return plan
+
+
+def _list_links(part: Part) -> list[tuple[str, str]]:
+    return [(name, entry.version.link) for name, entry in part.files.items() if entry.version.link]
 
 
 def _is_trusted(directory: str, trusted: Sequence[str]) -> bool:
@@ -98,17 +102,17 @@ def _is_trusted(directory: str, trusted: Sequence[str]) -> bool:
 def _drop_unsafe_links(plan: RestorePlan, signer: PathSigner, roots: Sequence[str]) -> RestorePlan:
     """Leave out the links that lead out of the checkpoint, unless the script had created them."""
     signed = set()
-    for part in plan.parts:
-        for name, version in part.files.items():
-            if version.link and signer.verify(part.signed_links.get(name, ""), name, version.link):
-                signed.add((str(Path(plan.root, name)), version.link))
+    for part in plan.parts.values():
+        for name, link in _list_links(part):
+            if signer.verify(part.signed_links.get(name, ""), name, link):
+                signed.add((str(Path(plan.root, name)), link))
     files = dict(plan.files)
     # A directory that held only unsafe links is not created, so the links that lead to it must be checked again.
     while True:
-        tree = FileTree({path: file.version for path, file in files.items()})
+        tree = FileTree({path: file.entry.version for path, file in files.items()})
         unsafe = []
         for path, file in files.items():
-            link = file.version.link
+            link = file.entry.version.link
             if not link or tree.is_inner_link(path, roots):
                 continue
             if (path, link) not in signed or tree.is_directory(path):

@@ -1,10 +1,12 @@
-"""Matches paths against the patterns of the user and the adapters. It guesses nothing; see `series.py` and `contents.py`."""
+"""Matches paths against the patterns of the user and the adapters. No other name has a meaning."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from fnmatch import fnmatchcase
 
 from ciuic.hook.adapters import ADAPTERS, pytorch
+
+DEFAULT_MARKER = ".complete"
 
 
 def find_match(relative_path: str, patterns: Iterable[str]) -> str | None:
@@ -52,6 +54,35 @@ def is_read_on_demand(path: str, disabled_adapters: tuple[str, ...]) -> bool:
     return any(adapter.on_demand_files and re.search(adapter.on_demand_files, path) for adapter in enabled)
 
 
-def is_unfinished(paths: list[str]) -> bool:
-    """Return whether the files of a save show that a known framework has yet to write its last file."""
-    return any(adapter.is_unfinished(paths) for adapter in ADAPTERS)
+def find_container(path: str, candidates: Container[str]) -> str | None:
+    """Return the one of many candidates that is an absolute path itself, or the innermost directory above it."""
+    while path and path not in candidates:
+        path = path.rpartition("/")[0]
+    return path or None
+
+
+class Declarations:
+    """The saves that `checkpoint.pattern` and `checkpoint.completionMarker` declare. Paths are absolute."""
+
+    def __init__(self, pattern: str | None, marker: str | None, roots: Container[str]) -> None:
+        self.roots, self._marker = roots, marker or DEFAULT_MARKER
+        self.pattern = pattern or self._marker.rpartition("/")[0]
+        """A marker such as `step-*/DONE` also names the directories of the saves."""
+
+    def _split(self, path: str) -> tuple[str, str]:
+        root = find_container(path, self.roots) or ""
+        return root, path.removeprefix(f"{root}/")
+
+    def find_entry(self, path: str) -> str | None:
+        """Return the file or directory around a path that the pattern matches."""
+        if not self.pattern:
+            return None
+        root, relative = self._split(path)
+        match = find_match(relative, [self.pattern])
+        return f"{root}/{match}" if match else None
+
+    def is_marker(self, path: str) -> bool:
+        return fnmatchcase(self._split(path)[1] if "/" in self._marker else path.rpartition("/")[2], self._marker)
+
+    def declares(self, path: str) -> bool:
+        return self.is_marker(path) or self.find_entry(path) is not None

@@ -1,0 +1,15 @@
+"""Protects what a script writes to its directories. docs/design/saves.md explains the rules on one page.
+
+A save is declared by an adapter, a marker or `checkpoint.pattern`. Otherwise the directory is mirrored. `source.py` is the
+entry point, and a save passes through the other modules in this order:
+
+1. In each pod, `watcher.py` lists the `disk.py`, reads what `processes.py` reports, and gives both to `tracker.py`.
+2. In slot 0, `coordinator.py` collects the views of all pods, and `rules.py` decides that a save is complete.
+3. Each pod keeps its part in `holdings.py` until it is uploaded.
+
+After a restart:
+
+4. `plan.py` finds each file of the selected checkpoint, and `confinement.py` checks where it may be written.
+5. `restore.py` undoes unfinished saves and writes what is missing.
+6. `resume.py` reports whether the script has loaded it.
+"""

@@ -1,0 +1,400 @@
+"""Runs the watcher and the coordinator of one attempt in threads, and describes their results to the operator."""
+
+import logging
+import math
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from ciuic.ipc.attempt_directory import Fact, write_instruction
+from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, STATE_PREFIX, Briefing
+from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_declared_save
+from ciuic_agent.checkpoints.source import Ending, SourceOutputs
+from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
+from ciuic_agent.saves.coordinator import Assignment, Coordinator, Orders, Pod, Proposal
+from ciuic_agent.saves.disk import Disk, move_file
+from ciuic_agent.saves.holdings import Holdings
+from ciuic_agent.saves.plan import RangeServer, RestoredAutomaticSave
+from ciuic_agent.saves.preparation import Preparation
+from ciuic_agent.saves.processes import ProcessObserver
+from ciuic_agent.saves.resume import ResumeObserver
+from ciuic_agent.saves.rules import UNKNOWN_VOLUME, Offer, View
+from ciuic_agent.saves.watcher import Watcher
+from ciuic_agent.threads import Worker
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.messages import CheckpointUse, Finding, ScriptCheckpoint
+from ciuic_store.backends.base import StoreError, StoreUnreachableError
+from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import Part, SaveKind, read_version
+
+logger = logging.getLogger(__name__)
+
+POLL_SECONDS = (0.25, 5.0)
+"""The range of the pause between scans. A directory that is slow to list is scanned less often."""
+REQUEST_POLL_SECONDS = 0.05
+RETRY_SECONDS = 1.0
+PEER_WAIT_SECONDS = 3.0
+"""After a kill, the pods wait this long for each other's last save."""
+SILENCE_SECONDS = 30.0
+"""After this time without an answer, a pod warns, and no longer waits for the others."""
+HOLD_SECONDS = 3600.0
+UPDATE_SECONDS = 20.0
+MAX_NAMED_FILES = 3
+
+UNSHARED_VOLUME = Finding(
+    "Checkpoints are lost with any pod, because the pods do not share their directory and there is no checkpoint.path.",
+    "Set checkpoint.path, or put the directory on a volume that all pods mount.",
+)
+UNKNOWN_SHARING = Finding(
+    "A restart cannot undo an unfinished save, because the pods cannot find out whether they share their directory. Each pod"
+    " uploads all files that it sees.",
+    "Make the mount show the files of other nodes at once, and let the job create a directory beside its own.",
+)
+UNREACHABLE_PODS = Finding(
+    "No checkpoint is taken or uploaded, because pod 0 cannot reach the agents of all other pods.",
+    "Allow connections on all ports between the pods of the job.",
+)
+UNDECLARED_SAVE = Finding(
+    f"A restart would leave {RESUME_ENV} empty and omit checkpoint.resumeArgs, because no save is declared. The directory"
+    " is mirrored.",
+    "Set checkpoint.pattern to the name of the checkpoints, such as last.pt or step-*.",
+)
+
+
+@dataclass(frozen=True)
+class _RemotePod:
+    group: PodGroup
+    slot: int
+    attempt: int
+
+    def look(self, orders: Orders) -> View | None:
+        return self.group.call(self.slot, self.attempt, "look", orders, View)
+
+    def offer(self, proposal: Proposal) -> Offer | None:
+        return self.group.call(self.slot, self.attempt, "offer", proposal, Offer, HOLD_SECONDS)
+
+    def hold(self, assignment: Assignment) -> bool | None:
+        return self.group.call(self.slot, self.attempt, "hold", assignment, bool, HOLD_SECONDS)
+
+
+class Attempt:
+    """The event loop may read the attributes and call `start` and `handle_ranks_exited`. They touch no volume."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        preparation: Preparation,
+        automatic: RestoredAutomaticSave | None,
+        disk: Disk,
+        holdings: Holdings,
+        group: PodGroup,
+        *,
+        has_automatic_save: Callable[[int], bool],
+        on_work: Callable[[], None],
+    ) -> None:
+        directive, plan = preparation.directive, preparation.plan
+        self._config, self._preparation, self._disk, self._on_work = config, preparation, disk, on_work
+        self.watcher = watcher = Watcher(config, directive, disk, holdings, plan)
+        self._is_withdrawn = preparation.outcome is not None and preparation.outcome.is_withdrawn
+        self._own = plan if plan and plan.checkpoint else None
+        self._loaded = automatic.build_on(self._own) if automatic else self._own
+        self._resume = ResumeObserver(self._loaded, directive.slot * config.ranks_per_node) if self._loaded else None
+        self.ranges: RangeServer | None = None
+        plans = [item for item in (self._own, automatic.plan if automatic else None) if item is not None]
+        if any(item.list_remote() for item in plans):
+            parent = Path(automatic.plan.root) / STATE_PREFIX if automatic else disk.get_own_dir(disk.root)
+            self.ranges = RangeServer(plans, parent / "ranges")
+        self._coordinator = None
+        if directive.slot == 0:
+            pods: list[Pod] = [
+                watcher,
+                *(_RemotePod(group, slot, directive.attempt) for slot in range(1, config.nodes)),
+            ]
+            self._coordinator = Coordinator(config, directive.attempt, pods, watcher.newest, has_automatic_save)
+        group.register("look", watcher.look, Orders)
+        group.register("offer", watcher.offer, Proposal)
+        group.register("hold", watcher.hold, Assignment)
+        self._round_seconds = config.nodes / MAX_REQUESTS_PER_SECOND
+        self._watching = Worker("directory", self._watch)
+        self._coordinating = Worker("coordinator", self._coordinate)
+        self._directory: Path | None = None
+        self._exited_at = self._answered_at = math.inf
+        self._is_abandoned = self._is_deferring = False
+        self._problem = ""
+        self.update: Part | None = None
+        """The update of the mirror that waits for its upload."""
+        self.update_at = time.monotonic() + UPDATE_SECONDS
+        self.use = CheckpointUse(newest=self._describe_newest())
+        self.outputs = SourceOutputs({}, frozenset())
+        self.is_final = False
+        """Whether the ranks have exited and this pod will find no further checkpoint."""
+
+    # --- Methods for the event loop ---
+
+    @property
+    def has_started(self) -> bool:
+        return self._directory is not None
+
+    @property
+    def is_loading(self) -> bool:
+        has_continued = self.use.resume is not None and self.use.resume.has_continued
+        return self._loaded is not None and self.watcher.ending is None and not has_continued
+
+    @property
+    def has_last_update(self) -> bool:
+        """Whether the pod should stay for the upload of the logs and results of its last ranks."""
+        return self.update is not None and time.monotonic() - self._exited_at < SILENCE_SECONDS
+
+    def start(self, directory: Path) -> dict[str, str]:
+        """Tell the startup hook what was restored, begin to watch, and return the environment variables of the ranks."""
+        directory.mkdir(parents=True, exist_ok=True)
+        write_instruction(directory, self._build_briefing())
+        newest = self.use.newest or ScriptCheckpoint(path="")
+        if self._directory is None:
+            self._directory, self._is_deferring = directory, bool(self._preparation.deferred)
+            origin = self._loaded.part.checkpoint.step if self._loaded else 0
+            self.watcher.processes = ProcessObserver(directory, self._config.ranks_per_node, origin)
+            self.watcher.heard_at = time.monotonic()
+            self._watching.start()
+            if self._coordinator is not None:
+                self._coordinating.start()
+            if self.ranges is not None:
+                Worker("restored files", lambda: self._serve_ranges(directory)).start()
+            if self._is_deferring:
+                Fact.PENDING_OWN_SAVE.record(directory)
+                Worker("own checkpoint", lambda: self._fetch_deferred(directory)).start()
+        return {
+            DIRECTORY_ENV: self._config.checkpoint_directory or "",
+            **build_resume_variables(newest.path, newest.step),
+        }
+
+    def _build_briefing(self) -> Briefing:
+        config, own, loaded, resume = self._config, self._own, self._loaded, self._resume
+        return Briefing(
+            config.job_uid,
+            injects_resume=self._preparation.directive.injects_resume,
+            program_checksum=config.program_checksum,
+            marks=self._preparation.marks,
+            step=loaded.part.checkpoint.step if loaded else None,
+            stages=loaded.stages if loaded else (),
+            digests=resume.digests if resume else (),
+            saved_steps=resume.saved_steps if resume else {},
+            remote_files=tuple(self.ranges.files) if self.ranges else (),
+            automatic_directory=loaded.root if loaded and loaded.part.is_automatic else None,
+            pending_directories=own.list_checkpoint_paths() if own and self._preparation.deferred else (),
+        )
+
+    def handle_ranks_exited(self, ending: Ending) -> None:
+        if self.watcher.ending is None:
+            self._exited_at, self.watcher.ending = time.monotonic(), ending
+            self._watching.wake()
+
+    # --- Threads ---
+
+    def finish(self) -> None:
+        """Wait for the last save, because the next attempt is about to begin. That takes at most SILENCE_SECONDS."""
+        self.handle_ranks_exited(Ending.KILLED)
+        self._is_abandoned = True
+        if self.has_started:
+            self._watching.join(SILENCE_SECONDS + POLL_SECONDS[1])
+        self._watching.stop()
+        self._coordinating.stop()
+        self.watcher.close()
+        self.is_final = True
+
+    def _watch(self) -> None:
+        watcher, errors = self.watcher, OnceLogger(logger)
+        while not self.is_final and (processes := watcher.processes) is not None:
+            started_at, orders, is_last = time.monotonic(), watcher.orders, self._is_over()
+            before = watcher.view
+            try:
+                self._poll(processes, is_last=is_last)
+                self._problem = ""
+            except Exception as error:  # noqa: BLE001 - it is reported, and the scan is repeated
+                errors.log(
+                    "scanning the checkpoint directory failed and will be retried", key=repr(type(error)), bug=error
+                )
+                self._problem = f"The checkpoint directory cannot be used: {error}."
+            self.use = self._describe_use(processes)
+            is_alone = self._problem or self._measure_silence() > SILENCE_SECONDS
+            processes.acknowledge(watcher.activity, except_savers=watcher.holds_next_save and not is_alone)
+            self.is_final = is_last
+            if is_last or self.update is not None or watcher.view.pending:
+                self._on_work()
+            if self._config.nodes == 1 or (watcher.view.report, watcher.view.ending) != (before.report, before.ending):
+                self._coordinating.wake()
+            self._pause(processes, orders, scan_seconds=time.monotonic() - started_at)
+
+    def _poll(self, processes: ProcessObserver, *, is_last: bool) -> None:
+        watcher = self.watcher
+        watcher.poll()
+        if self._resume is not None:
+            watcher.repeated_steps = self._resume.count_repeated_steps(processes)
+        has_succeeded = watcher.ending is Ending.SUCCEEDED
+        is_due = is_last or (self.update is None and time.monotonic() >= self.update_at)
+        if is_due and self._config.store is not None and not has_succeeded and not self._is_deferring:
+            self.update, self.update_at = watcher.describe_update() or self.update, time.monotonic() + UPDATE_SECONDS
+        if is_last and (has_succeeded or self._config.working_directory is not None):
+            with self._disk.access():
+                self.outputs = watcher.list_outputs()
+
+    def _pause(self, processes: ProcessObserver, orders: Orders, *, scan_seconds: float) -> None:
+        """Wait until the next scan is due, or until the coordinator or a process waits for one."""
+        shortest, longest = POLL_SECONDS
+        watcher, next_at = self.watcher, time.monotonic() + min(longest, shortest + 5 * scan_seconds)
+        while time.monotonic() < next_at and not self.is_final:
+            self._watching.sleep(REQUEST_POLL_SECONDS if watcher.ending is None else REQUEST_POLL_SECONDS / 5)
+            is_stale = watcher.view.ending != watcher.ending and not self._problem
+            if watcher.orders != orders or is_stale or processes.has_new_request(watcher.activity):
+                return
+
+    def _measure_silence(self) -> float:
+        """Return the seconds since this pod has heard from slot 0, or since slot 0 has heard from all pods."""
+        silent_seconds = time.monotonic() - min(self.watcher.heard_at, self._answered_at) - self._round_seconds
+        is_being_taken = self.watcher.candidate is not None and silent_seconds < HOLD_SECONDS
+        return 0.0 if is_being_taken and not self._is_abandoned else silent_seconds
+
+    def _is_over(self) -> bool:
+        """Return whether the ranks have exited, and no checkpoint can follow. A lost pod is never waited for twice."""
+        watcher = self.watcher
+        if watcher.ending is None:
+            return False
+        if watcher.orders.is_final or self._problem:
+            return True
+        if watcher.ending is not Ending.KILLED and not self._is_abandoned:
+            return self._measure_silence() > SILENCE_SECONDS
+        is_busy = watcher.candidate is not None or self._config.nodes == 1
+        waited_seconds = time.monotonic() - self._exited_at - 2 * self._round_seconds
+        return max(waited_seconds, self._measure_silence()) > (SILENCE_SECONDS if is_busy else PEER_WAIT_SECONDS)
+
+    def _coordinate(self) -> None:
+        coordinator, watcher = self._coordinator, self.watcher
+        assert coordinator is not None
+        self._answered_at = time.monotonic()
+        while not coordinator.orders.is_final:
+            if self.is_final or self._coordinating.stopping:
+                coordinator.give_up()
+                return
+            if coordinator.poll():
+                self._answered_at = time.monotonic()
+            is_awaited = watcher.view.report is not None or 0 <= time.monotonic() - self._exited_at < PEER_WAIT_SECONDS
+            self._coordinating.sleep(self._round_seconds + (REQUEST_POLL_SECONDS if is_awaited else POLL_SECONDS[0]))
+        self._answered_at = math.inf
+
+    def _serve_ranges(self, directory: Path) -> None:
+        assert self.ranges is not None
+        errors = OnceLogger(logger)
+        with suppress(TransferCanceledError):
+            while not self.is_final:
+                try:
+                    self.ranges.serve(directory)
+                    time.sleep(REQUEST_POLL_SECONDS)
+                except StoreError as error:
+                    errors.log(f"a rank waits for a part of its checkpoint: {error}", key=type(error).__name__)
+                    time.sleep(RETRY_SECONDS)
+
+    def _fetch_deferred(self, directory: Path) -> None:
+        """Download the large files of the script's own checkpoint, once the ranks train or wait for them."""
+        while self.is_loading and not Fact.NEEDS_OWN_SAVE.read(directory):
+            time.sleep(REQUEST_POLL_SECONDS)
+        try:
+            while not self.is_final:
+                with suppress(StoreUnreachableError):  # The uploader reports outages.
+                    self._add_deferred(self._preparation.preparer.fetch(self._preparation.deferred))
+                    return
+                if Fact.NEEDS_OWN_SAVE.read(directory):  # Training must not wait for the end of an outage.
+                    Fact.PENDING_OWN_SAVE.clear(directory)
+                time.sleep(RETRY_SECONDS)
+        except TransferCanceledError:
+            return
+        except (StoreError, DamagedCheckpointError, OSError) as error:
+            logger.warning("the script's last checkpoint lacks its large files in this pod: %s", error)
+        finally:
+            Fact.PENDING_OWN_SAVE.clear(directory)
+
+    def _add_deferred(self, fetched: dict[str, Path]) -> None:
+        """Move files into place, unless the script has written them or deleted their directory."""
+        with self._disk.access():
+            for path, temporary in fetched.items():
+                if not self.is_final and Path(path).parent.is_dir() and not os.path.lexists(path):
+                    move_file(temporary, Path(path))
+                    if (version := read_version(path)) and path not in self.watcher.tracker.known:
+                        self.watcher.tracker.ignore({path: version})
+                temporary.unlink(missing_ok=True)
+        self._is_deferring = False
+        logger.info("fetched the large files of the script's last checkpoint")
+
+    # --- The report ---
+
+    def _describe_newest(self) -> ScriptCheckpoint | None:
+        watcher, part = self.watcher, self.watcher.newest
+        if part is None or (self._is_withdrawn and part.checkpoint.attempt != watcher.attempt):
+            return None
+        # Other changes may precede the first save, and a script that is told to resume would then fail.
+        needed = SaveKind.DECLARED if needs_declared_save(self._config.resume_args) else SaveKind.OBSERVED
+        framework = next((stage.framework for stage in watcher.stages.values() if stage.checkpoint == watcher.name), "")
+        return ScriptCheckpoint(
+            path=watcher.name, step=part.script_step, framework=framework, has_resume_args=part.kind >= needed
+        )
+
+    def _describe_use(self, processes: ProcessObserver) -> CheckpointUse:
+        watcher, part, newest = self.watcher, self.watcher.newest, self._describe_newest()
+        has_saved = part is not None and part.checkpoint.attempt == watcher.attempt
+        resume = None
+        if self._resume is not None:
+            has_succeeded = watcher.ending is Ending.SUCCEEDED
+            resume = self._resume.describe(processes, has_saved=has_saved, has_succeeded=has_succeeded)
+        stage_number = stage_offset = 0
+        if stages := watcher.activity.stages:
+            offset = stages[-1].offset
+            earlier = {stage.identity for stage in (*watcher.stages.values(), *stages) if stage.offset < offset}
+            stage_number, stage_offset = len(earlier) + 1, min(max(0, offset), 2**62)
+        findings = [finding for record in processes.observations for finding in record.findings]
+        return CheckpointUse(
+            detected=bool(watcher.activity.directories) or part is not None,
+            problem=self._problem,
+            findings=tuple(dict.fromkeys((*findings, *self._list_findings(newest)))),
+            resume=resume,
+            newest=newest,
+            directory="" if self._config.checkpoint_directory else self._disk.home,
+            excess_steps=part.excess_steps if part else 0,
+            step_is_known=part is None or part.script_step is not None,
+            stage=stage_number,
+            stage_offset=stage_offset,
+        )
+
+    def _list_findings(self, newest: ScriptCheckpoint | None) -> list[Finding]:
+        """Say what is not protected."""
+        config, watcher, findings = self._config, self.watcher, []
+        if watcher.ending is None and not watcher.orders.is_final and self._measure_silence() > SILENCE_SECONDS:
+            findings.append(UNREACHABLE_PODS)
+        if UNKNOWN_VOLUME in watcher.orders.volumes:
+            findings.append(UNKNOWN_SHARING)
+        elif watcher.newest is not None and config.store is None and len(watcher.newest.slots) < config.nodes:
+            findings.append(UNSHARED_VOLUME)
+        if newest is not None and not newest.path:
+            omits_arguments = bool(config.resume_args) and not newest.has_resume_args
+            if omits_arguments or needs_declared_save(config.command):
+                findings.append(UNDECLARED_SAVE)
+        if unstored := watcher.tracker.list_unstored():
+            cause = f"A new pod would lack {name_files(unstored)}, which the script keeps open and does not append to."
+            findings.append(Finding(cause, "Close such files regularly, use a volume, or set checkpoint.exclude."))
+        if self._disk.unreadable:
+            cause = (
+                f"{name_files(sorted(self._disk.unreadable))} cannot be stored, because the name is not valid UTF-8."
+            )
+            findings.append(Finding(cause, "Rename such files."))
+        if missing := self._preparation.preparer.missing:
+            cause = f"The checkpoint was restored without {name_files(missing)}, which no pod and no store has intact."
+            findings.append(Finding(cause, "If the script needs these files, restart it from an older checkpoint."))
+        return findings
+
+
+def name_files(paths: Sequence[str]) -> str:
+    names = ", ".join(paths[:MAX_NAMED_FILES])
+    return f"{names} and {len(paths) - MAX_NAMED_FILES} more" if len(paths) > MAX_NAMED_FILES else names

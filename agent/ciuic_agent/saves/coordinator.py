@@ -1,0 +1,240 @@
+"""Makes one checkpoint of the files in all pods. It runs in slot 0, and calls the other pods over the agents' connections.
+
+Each `poll` sends the current `Orders` and gets each pod's `View` back. When `rules.py` finds a complete save:
+
+1. Each pod lists its files again and *offers* them. The save must still be complete with these fresh views.
+2. The files of a shared volume are divided, and each pod *holds* its part.
+3. The orders *conclude* the proposal. Only then does a pod count the part as a checkpoint, and let the script save again.
+
+A proposal that fails is simply made again. Orders are level-triggered, so a lost call changes nothing.
+"""
+
+import logging
+import math
+import time
+import uuid
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.saves import rules
+from ciuic_agent.saves.rules import CompleteSave, Offer, Settings, View
+from ciuic_agent.threads import run_concurrently
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.parts import FileEntry, Part, SaveKind
+
+logger = logging.getLogger(__name__)
+
+MIRROR_SECONDS = 5.0
+MIRROR_PAUSE_FACTOR = 10
+"""Undeclared changes make a checkpoint at most this often, and after this multiple of the time that the last one took."""
+
+Result = TypeVar("Result")
+
+
+class Orders(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    root: str = ""
+    """The directory of a pod whose own processes have named none."""
+    probes: tuple[str, ...] = ()
+    volumes: tuple[int | None, ...] = ()
+    concluded: str = ""
+    """The token of the last proposal that was taken or dismissed."""
+    dropped: str = ""
+    """The token of the last proposal that has failed."""
+    upload: CheckpointId | None = None
+    """All pods upload the same checkpoint, or slow ones would never complete any."""
+    deleted: dict[str, CheckpointId] = {}
+    """The saves that the script has deleted in slot 0, and that a stored checkpoint has replaced."""
+    written: tuple[str, ...] = ()
+    is_final: bool = False
+
+
+class Proposal(msgspec.Struct, frozen=True, kw_only=True):
+    token: str
+    save: CompleteSave
+    checkpoint: CheckpointId
+    volumes: tuple[int | None, ...]
+    stages: tuple[TrainingStage, ...]
+    """The stages for a pod that has none of its own."""
+    is_of_stage: bool
+    excess_steps: int
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    token: str
+    files: dict[str, tuple[int, FileEntry]] | None
+    """The files of a shared volume with the slot that stores each, or None if the pod stores what it has offered."""
+
+
+class Pod(Protocol):
+    """A pod's watcher, or a connection to it. A method returns None if the pod does not answer."""
+
+    def look(self, orders: Orders) -> View | None: ...
+
+    def offer(self, proposal: Proposal) -> Offer | None: ...
+
+    def hold(self, assignment: Assignment) -> bool | None: ...
+
+
+class Coordinator:
+    """The decisions of one attempt."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        attempt: int,
+        pods: Sequence[Pod],
+        restored: Part | None,
+        is_step_taken: Callable[[int], bool] = lambda step: False,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """A save gets the next number if `is_step_taken`, so that its ID differs from that of an automatic save."""
+        self._config, self._attempt, self._pods = config, attempt, pods
+        self._is_step_taken, self._clock = is_step_taken, clock
+        self.orders = Orders()
+        self._newest = restored.checkpoint if restored else None
+        self._stored: CheckpointId | None = None
+        self._sees_saves = restored is not None and restored.kind > SaveKind.MIRRORED
+        self._reported_step = -1
+        if restored is not None and restored.kind is SaveKind.FRAMEWORK and restored.stages:
+            self._reported_step = restored.saved_step or -1
+        self._mirror_at = -math.inf
+        self._failures = 0
+
+    def poll(self) -> bool:
+        """Do one round, and return whether all pods have answered."""
+        before = self.orders
+        views = self._ask(lambda slot: self._pods[slot].look(before))
+        if views is None:
+            return False
+        self._direct(views)
+        is_current = all(view.concluded == before.concluded for view in views)
+        has_probed = not self.orders.root or (self.orders.probes == before.probes and None not in self.orders.volumes)
+        if is_current and has_probed:
+            save = self._find_save(views)
+            if save is not None:
+                proposal = self._propose(save, views)
+                if self._take(proposal):
+                    self.orders, self._failures = replace(self.orders, concluded=proposal.token), 0
+                else:
+                    self.orders, self._failures = replace(self.orders, dropped=proposal.token), self._failures + 1
+            if _has_ended(views) and (save is None or self._failures > 1):
+                written = tuple({path for view in views for path in view.written})
+                self.orders = replace(self.orders, written=written, is_final=True)
+        if self.orders != before:
+            self._ask(lambda slot: self._pods[slot].look(self.orders))
+        return True
+
+    def give_up(self) -> None:
+        """Tell the pods that still answer that no checkpoint follows, because another one is gone."""
+        self.orders = replace(self.orders, is_final=True)
+        self._ask(lambda slot: self._pods[slot].look(self.orders))
+
+    def _ask(self, call: Callable[[int], Result | None]) -> list[Result] | None:
+        slots = range(len(self._pods))
+        answers = run_concurrently(call, slots) if len(slots) > 1 else [call(0)]
+        results = [answer for answer in answers if answer is not None]
+        return results if len(results) == len(slots) else None
+
+    def _direct(self, views: Sequence[View]) -> None:
+        """Update the orders that do not depend on a new save."""
+        upload = self.orders.upload
+        pending = {checkpoint for view in views for checkpoint in view.pending}
+        is_current = all(view.concluded == self.orders.concluded for view in views)
+        if is_current and upload not in pending:
+            self._stored = upload if pending else self._newest
+            upload = max(pending, default=upload)
+        deleted = {}
+        if self._stored is not None and self._stored not in views[0].deleted.values():
+            deleted = {name: checkpoint for name, checkpoint in views[0].deleted.items() if checkpoint < self._stored}
+        self.orders = replace(
+            self.orders,
+            root=next((view.root for view in sorted(views, key=lambda view: not view.stages) if view.root), ""),
+            probes=tuple(view.probe for view in views) if all(view.root for view in views) else (),
+            volumes=tuple(view.volume for view in views),
+            upload=upload,
+            deleted=deleted,
+        )
+
+    def _find_save(self, views: Sequence[View]) -> CompleteSave | None:
+        config = self._config
+        is_due = self._clock() >= self._mirror_at or any(view.ending for view in views)
+        may_mirror = is_due and not self._sees_saves
+        save = rules.find_complete_save(
+            views, Settings(bool(config.checkpoint_pattern), bool(config.completion_marker), may_mirror)
+        )
+        if save is None:
+            return None
+        if save.kind is SaveKind.FRAMEWORK and save.step is not None and save.step <= self._reported_step:
+            return replace(save, kind=None, reason="it repeats an earlier stage")
+        literals = rules.list_numbers(filter(None, (config.checkpoint_pattern, config.completion_marker)))
+        named = [number for number in rules.list_numbers([save.name]) if number not in literals]
+        if save.step is None and len(named) == 1:
+            return replace(save, step=named[0])
+        return save
+
+    def _take(self, proposal: Proposal) -> bool:
+        """Make a checkpoint of a save, or dismiss it. Returns False if a pod has not answered or a file has changed."""
+        started_at, save = self._clock(), proposal.save
+        offers = self._ask(lambda slot: self._pods[slot].offer(proposal))
+        if offers is None or not _is_same(save, self._find_save([offer.view for offer in offers])):
+            return False
+        if save.kind is None or not any(offer.has_save for offer in offers):
+            reason = "it has written no file" if save.kind is not None else save.reason
+            logger.info("the save %s is no checkpoint, because %s", save.name or "of the script", reason)
+            return True
+
+        volumes = {rules.list_members(proposal.volumes, slot) for slot in range(len(offers))}
+        assignments: dict[int, Assignment] = {}
+        for members in volumes:
+            files = rules.divide_files({slot: offers[slot] for slot in members}) if len(members) > 1 else None
+            assignments |= dict.fromkeys(members, Assignment(proposal.token, files))
+        results = self._ask(lambda slot: self._pods[slot].hold(assignments[slot]))
+        if results is None or not all(results):
+            logger.info("checkpoint %s is not taken yet, because its files have changed meanwhile", proposal.checkpoint)
+            return False
+
+        self._newest = proposal.checkpoint
+        self._sees_saves |= save.kind > SaveKind.MIRRORED
+        if save.kind is SaveKind.FRAMEWORK and save.step is not None:
+            self._reported_step = save.step
+        self._mirror_at = self._clock() + max(MIRROR_SECONDS, MIRROR_PAUSE_FACTOR * (self._clock() - started_at))
+        if not any(offer.view.pending for offer in offers):
+            self.orders = replace(self.orders, upload=proposal.checkpoint)
+        return True
+
+    def _propose(self, save: CompleteSave, views: Sequence[View]) -> Proposal:
+        # The ID must increase with each checkpoint. Without steps, it counts the saves.
+        step = max(self._newest.step + 1 if self._newest else 0, 1 if save.step is None else save.step)
+        excess_steps = 0
+        if save.step is not None and save.kind is not SaveKind.FRAMEWORK:
+            excess_steps = step - save.step + max(view.repeated_steps for view in views)
+        leader = next((view for view in views if view.stages), views[0])
+        return Proposal(
+            token=uuid.uuid4().hex[:16],
+            save=save,
+            checkpoint=CheckpointId(step + self._is_step_taken(step), self._attempt),
+            volumes=self.orders.volumes,
+            stages=leader.stages,
+            is_of_stage=leader.is_stage_running or save.kind is SaveKind.FRAMEWORK,
+            excess_steps=excess_steps,
+        )
+
+
+def _is_same(save: CompleteSave, fresh: CompleteSave | None) -> bool:
+    if fresh is None or (save.kind, save.paths, save.is_confirmed) != (fresh.kind, fresh.paths, fresh.is_confirmed):
+        return False
+    return save.step == fresh.step or not save.is_confirmed
+
+
+def _has_ended(views: Sequence[View]) -> bool:
+    """Return whether no further save can become complete. After a kill, only one that has begun can."""
+    if all(view.ending for view in views):
+        return True
+    has_begun = any(view.is_saving or view.report or (view.changes.exist and not view.reports_saves) for view in views)
+    return views[0].ending is Ending.KILLED and not has_begun

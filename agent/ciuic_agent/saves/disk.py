@@ -1,0 +1,346 @@
+"""The script's directories as one pod sees them.
+
+`checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered* directory may be a
+whole team's volume, so only the paths in it that the script's processes have written are ever listed.
+
+Beside each directory, the job has a hidden one:
+
+<slot>/held/           links and copies; see `holdings.py`
+<slot>/*.json          the pod's `Journal` and the indexes of its parts, beside the first directory only
+<slot>/<id>.probe      an empty file by which the pods find out once whether they share the volume
+moved/<attempt>/       what a restart has moved aside
+
+Pods never communicate through these files, and none waits for one. Only the pod that takes over a slot reads its journal, because
+nothing else tells it how a lost pod has left the volume. If the files cannot be written, the script still runs.
+"""
+
+import fcntl
+import logging
+import math
+import os
+import shutil
+import threading
+import time
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+import psutil
+
+from ciuic.ipc.checkpoint_directory import MAX_STAGES, STATE_PREFIX
+from ciuic_agent.saves.patterns import find_container, find_match, is_within
+from ciuic_agent.saves.rules import UNKNOWN_VOLUME
+from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.parts import FileVersion, SaveKind, SaveRecord, read_version
+from ciuic_store.volume_watch import watch_volume
+
+logger = logging.getLogger(__name__)
+
+Record = TypeVar("Record")
+MAX_FILES = 200_000
+MAX_WRITTEN = 4096
+USAGE_SECONDS = 5.0
+"""The use of a size limit is added up from the files, at most this often."""
+JOURNAL = "journal.json"
+_FICLONE = 0x40049409
+_PROCESS_FILES = ("*.lock", "*.pid", ".nfs*", ".fuse_hidden*")
+"""Restoring one of these could keep the script from starting."""
+
+
+class Journal(msgspec.Struct, kw_only=True):
+    """What a pod knows about its disk beyond one attempt. Paths are absolute."""
+
+    run: str
+    started_ns: int
+    attempt: int = 0
+    """The last attempt for which the directories were prepared."""
+    newest: CheckpointId | None = None
+    is_refilled: bool = False
+    """Whether the saves are here only because a restore has put them on a new disk."""
+    roots: dict[str, bool] = {}
+    """Whether the job owns the whole of each directory. The one that was used last comes last."""
+    written: set[str] = set()
+    saves: dict[str, SaveRecord] = {}
+    untaken: dict[str, SaveKind] = {}
+    """The saves that have not become a checkpoint yet."""
+    torn: set[str] = set()
+    """The files that are being written."""
+    unfinished: set[str] = set()
+    """Those files, and the saves that are being written."""
+    has_unfinished_save: bool = False
+    unused: set[str] = set()
+    """The directories that must be empty again if the script starts without a save."""
+    copies: dict[str, FileVersion] = {}
+    """The files of other pods that a restore has put here."""
+    marks: tuple[str, ...] = ()
+    moved: dict[int, int] = {}
+    """The highest step among the saves that were moved aside before each attempt."""
+
+
+class Disk:
+    """All methods block and may raise OSError. Use them within `access`."""
+
+    def __init__(self, config: AgentConfig, slot: int) -> None:
+        self._config, self.slot = config, slot
+        self._lock = threading.RLock()
+        self._errors = OnceLogger(logger)
+        run = f"{config.store.bucket}/{config.store.prefix}" if config.store else config.job_uid
+        self.journal = Journal(run=run, started_ns=time.time_ns())
+        self._stored_journal = b""
+        self.home = self.root = ""
+        """The first directory, and the one in which the script saves now."""
+        self.owned: set[str] = set()
+        """The files that earlier attempts have written."""
+        self.unreadable: set[str] = set()
+        self._probes: dict[str, str] = {}
+        self._volume: tuple[Sequence[str], int] = ((), slot)
+        self._measured_at, self._used_bytes = -math.inf, 0
+
+    @contextmanager
+    def access(self) -> Iterator[None]:
+        with self._lock, watch_volume(self.root or self._config.checkpoint_directory or "the script's directory"):
+            yield
+
+    # --- Directories ---
+
+    def open(self, directory: str, *, is_stage: bool = False, since_ns: float = math.inf) -> None:
+        """Make the root that contains a directory the current one, or add it. Files since `since_ns` are the script's own."""
+        directory = os.path.realpath(directory)
+        if not self.home:
+            self.home = directory
+            if Path(directory).is_dir():
+                self.load_journal(self._config.job_uid)
+        roots, root = self.journal.roots, self.find_root(directory)
+        if root is None:
+            root = directory
+            Path(root).mkdir(parents=True, exist_ok=True)
+            roots[root] = not self.is_discovered(root) or (is_stage and self.is_empty(root, since_ns))
+            for oldest in [other for other in roots if other != self.home][:-MAX_STAGES]:
+                del roots[oldest]
+            logger.info("watching %s for checkpoints", root)
+        roots[root] = roots.pop(root)
+        self.root = root
+
+    def load_journal(self, job_uid: str) -> None:
+        """Continue the journal of this slot's previous pod, if it is on the volume and belongs to the same run."""
+        journal = read_record(find_state_dir(self.home, job_uid) / str(self.slot) / JOURNAL, Journal)
+        if journal is None or journal.run != self.journal.run:
+            return
+        roots = self.journal.roots  # A watcher may already refer to this mapping.
+        roots.update(journal.roots)
+        journal.roots = roots
+        self.journal = journal
+        for path, version in self.list_files().items():
+            if version.link or version.modified_ns >= journal.started_ns:
+                self.owned.add(path)
+
+    def store_journal(self) -> None:
+        data = msgspec.json.encode(self.journal)
+        if self.home and data != self._stored_journal and self.write_record(JOURNAL, data):
+            self._stored_journal = data
+
+    def write_record(self, name: str, data: bytes) -> bool:
+        """Write a file for this slot's next pod, and return whether that has worked."""
+        path = self.get_own_dir(self.home) / name
+        partial = path.with_suffix(".partial")
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            partial.write_bytes(data)
+            move_file(partial, path)
+        except OSError as error:
+            self._errors.log(f"a new pod will not know the saves on this volume: {error}", key=str(error.errno))
+            return False
+        return True
+
+    def is_discovered(self, root: str) -> bool:
+        directory = self._config.checkpoint_directory
+        return not directory or not is_within(root, os.path.realpath(directory))
+
+    def is_empty(self, directory: str, since_ns: float = math.inf) -> bool:
+        with suppress(OSError):
+            versions = filter(None, map(read_version, self._walk(directory, directory)))
+            return all(version.modified_ns >= since_ns for version in versions)
+        return False
+
+    def find_root(self, path: str) -> str | None:
+        return next((root for root in tuple(self.journal.roots) if is_within(path, root)), None)
+
+    def get_own_dir(self, path: str) -> Path:
+        """Return this pod's hidden directory on the volume of a path."""
+        return find_state_dir(self.find_root(path) or self.home, self._config.job_uid) / str(self.slot)
+
+    def shorten(self, path: str) -> str:
+        """Return the name by which all pods know a path, even if their roots differ."""
+        return "." if path == self.root else path.removeprefix(f"{self.root}/")
+
+    def expand(self, name: str) -> str:
+        return str(Path(self.root, name))
+
+    # --- Files ---
+
+    def add_written(self, paths: Sequence[str]) -> bool:
+        """Own paths in discovered directories, and return whether any was new."""
+        written, count = self.journal.written, len(self.journal.written)
+        for path in sorted(set(paths) - written):
+            root = self.find_root(os.path.normpath(path))
+            if root is not None and not self.journal.roots[root] and find_container(path, written) is None:
+                written.add(path)
+        if len(written) > max(count, MAX_WRITTEN):
+            self.journal.written = set(filter(os.path.lexists, written)).union(written.intersection(paths))
+        return len(written) > count
+
+    def list_files(self) -> dict[str, FileVersion]:
+        """List the regular files and symbolic links that the job may own."""
+        files: dict[str, FileVersion] = {}
+        for top in (*(root for root, is_whole in self.journal.roots.items() if is_whole), *self.journal.written):
+            files |= self.list_below(top)
+        return files
+
+    def list_below(self, top: str) -> dict[str, FileVersion]:
+        root = self.find_root(top)
+        if root is None or (top != root and self._is_excluded(root, top)):
+            return {}
+        if version := read_version(top):
+            return {top: version}
+        return {path: version for path in self._walk(root, top) if (version := read_version(path))}
+
+    def _walk(self, root: str, top: str) -> Iterator[str]:
+        count = 0
+        for parent, directories, files in os.walk(top, onerror=self._raise_io_error):
+            directories[:] = [name for name in directories if not self._is_excluded(root, f"{parent}/{name}")]
+            count += len(directories) + len(files)
+            if count > MAX_FILES:
+                raise OSError(f"{top} has more than {MAX_FILES:,} files; list some directories in checkpoint.exclude")
+            yield from (f"{parent}/{name}" for name in directories)  # These may be links.
+            for name in files:
+                if find_match(name, _PROCESS_FILES) is None and not self._is_excluded(root, f"{parent}/{name}"):
+                    yield f"{parent}/{name}"
+
+    def _raise_io_error(self, error: OSError) -> None:
+        """An I/O error must not look like a deletion."""
+        if not isinstance(error, (FileNotFoundError, NotADirectoryError, PermissionError)):
+            raise error
+
+    def _is_excluded(self, root: str, path: str) -> bool:
+        name = path.rpartition("/")[2]
+        if name.startswith(STATE_PREFIX) or name == "__pycache__" or path == SCRATCH_PATH:
+            return True
+        if find_match(path.removeprefix(f"{root}/"), self._config.excluded_paths) is not None:
+            return True
+        printable = os.fsencode(path).decode(errors="replace")
+        if printable != path and len(self.unreadable) < MAX_WRITTEN:  # An index can only hold UTF-8.
+            self.unreadable.add(printable)
+        return printable != path
+
+    # --- Sharing ---
+
+    def create_probe(self) -> str:
+        """Return the name of this pod's probe beside the current root, or an empty string if it cannot be written."""
+        if self.root and self.root not in self._probes:
+            path = self.get_own_dir(self.root) / f"{uuid.uuid4().hex[:12]}.probe"
+            self._probes[self.root] = ""
+            with suppress(OSError):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                for old in path.parent.glob("*.probe"):
+                    old.unlink()
+                path.write_bytes(b"")
+                self._probes[self.root] = path.name
+        return self._probes.get(self.root, "")
+
+    def forget_probes(self) -> None:
+        """Make the next attempt probe again, because the script may have deleted the files."""
+        self._probes = {}
+
+    def find_volume(self, probes: Sequence[str]) -> int:
+        """Return the lowest slot whose probe this pod sees, or UNKNOWN_VOLUME. The answer is kept for the same probes.
+
+        No pod has looked for these names before they existed, so a cache of missing files cannot hide them.
+        """
+        if probes != self._volume[0]:
+            state, volume = self.get_own_dir(self.root).parent, self.slot
+            others = (slot for slot, probe in enumerate(probes) if slot != self.slot and probe)
+            seen = next((slot for slot in others if os.access(state / str(slot) / probes[slot], os.F_OK)), None)
+            if seen is not None:
+                volume = min(seen, self.slot)
+            elif len(probes) > 1 and (not all(probes) or _may_cache_listings(self.root)):
+                volume = UNKNOWN_VOLUME
+            self._volume = probes, volume
+        return self._volume[1]
+
+    # --- Space ---
+
+    def measure_free_bytes(self, *, is_exact: bool = False) -> int:
+        """Return the room on the file system, or within a limit for which the kubelet would evict the pod."""
+        root = next(path for path in (Path(self.root), *Path(self.root).parents) if path.exists())
+        free_bytes, limits = shutil.disk_usage(root).free, self._config.volume_limits
+        mount = max((path for path in limits if root.is_relative_to(path)), key=len, default=None)
+        if mount is None or not limits[mount] or Path(mount).stat().st_dev != root.stat().st_dev:
+            return free_bytes
+        if is_exact or time.monotonic() - self._measured_at > USAGE_SECONDS:
+            sizes = {}
+            for path in (*self.list_files(), *map(str, self.get_own_dir(self.root).parent.rglob("*"))):
+                with suppress(FileNotFoundError):
+                    status = os.lstat(path)
+                    sizes[status.st_ino] = status.st_size
+            self._measured_at, self._used_bytes = time.monotonic(), sum(sizes.values())
+        return min(free_bytes, limits[mount] - self._used_bytes)
+
+    def has_room(self, copy_bytes: int, save_bytes: int) -> bool:
+        """Return whether the script could still save twice after a copy. It may write a save before it deletes one."""
+        return self.measure_free_bytes(is_exact=True) - copy_bytes >= 2 * save_bytes
+
+
+def find_state_dir(root: str, job_uid: str) -> Path:
+    """Return a job's hidden directory for a resolved root."""
+    # Scripts expect only their own files in the directory, but hard links cannot leave the volume.
+    path = Path(root)
+    parent = next((parent for parent in path.parents if parent.exists()), path)
+    if not path.is_mount() and os.access(parent, os.W_OK):
+        return path.with_name(f"{STATE_PREFIX}-{path.name}") / job_uid
+    return path / STATE_PREFIX / job_uid
+
+
+def _may_cache_listings(root: str) -> bool:
+    """Return whether a directory is on a FUSE mount, which may hide the new files of other nodes for minutes."""
+    mounts = [mount for mount in psutil.disk_partitions(all=True) if is_within(root, mount.mountpoint)]
+    return bool(mounts) and max(mounts, key=lambda mount: len(mount.mountpoint)).fstype.startswith("fuse")
+
+
+def read_record(path: Path, kind: type[Record]) -> Record | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except (FileNotFoundError, NotADirectoryError, PermissionError, msgspec.DecodeError):
+        return None
+
+
+def copy_file(source: Path, target: Path, *, may_link: bool = False) -> None:
+    """Link or copy a file with its modification time. The copy shares its blocks if the file system supports that."""
+    target.unlink(missing_ok=True)
+    if may_link:
+        with suppress(OSError):
+            os.link(source, target)
+            return
+    with source.open("rb") as original, target.open("wb") as copy:
+        try:
+            fcntl.ioctl(copy, _FICLONE, original.fileno())
+        except OSError:
+            shutil.copyfileobj(original, copy, 1024**2)
+    with suppress(OSError):
+        shutil.copystat(source, target)
+
+
+def move_file(source: Path, target: Path) -> None:
+    """Rename a file, or copy and delete it on a mount that cannot rename."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        source.replace(target)
+    except FileNotFoundError:
+        raise
+    except OSError:
+        copy_file(source, target)
+        source.unlink()

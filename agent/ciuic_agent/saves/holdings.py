@@ -1,0 +1,214 @@
+"""This pod's parts of the script's newest checkpoints, until the store has them and the script has saved again.
+
+The script may delete or overwrite its files at any time. A hard link protects a file from deletion and costs nothing, so each new
+file gets one. A file that the script is likely to overwrite is copied instead. Both yield to the script before the volume fills,
+and a file that is not held is read from the original.
+"""
+
+import hashlib
+import logging
+import os
+from collections.abc import Callable, Set
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from ciuic_agent.saves.disk import Disk, copy_file, read_record
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.parts import FileChangedError, FileEntry, FileVersion, LocalPart, Part, Role, read_version
+from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
+from ciuic_store.tiers import PartSummary
+
+logger = logging.getLogger(__name__)
+
+MAX_PARTS = 3
+"""Older parts are discarded, which limits the disk space that they hold while uploads are slow or failing."""
+MAX_SMALL_BYTES = 1024**2
+"""A smaller file of a save is always copied."""
+
+
+class Holdings:
+    """A `PartHolder`. Methods that change it need `Disk.access`. Its mappings are replaced as a whole, so reads need none."""
+
+    def __init__(self, disk: Disk, *, has_store: bool) -> None:
+        self._disk, self._has_store = disk, has_store
+        self.parts: dict[CheckpointId, LocalPart] = {}
+        self.stored: dict[CheckpointId, Part] = {}
+        """The parts that this pod has uploaded, with their places in the store."""
+        self.uploading: CheckpointId | None = None
+        """The checkpoint that slot 0 has told all pods to upload."""
+        self._next: Part | None = None
+        self._held: dict[str, Path] = {}
+        """The links and copies by `_identify`."""
+
+    def load(self) -> None:
+        """Take over the parts that this slot's previous pod has left on the volume."""
+        for root in self._disk.journal.roots:
+            self._held |= {path.stem: path for path in self._disk.get_own_dir(root).glob("held/*")}
+        for path in self._disk.get_own_dir(self._disk.home).glob("*.part.json"):
+            if (part := read_record(path, Part)) is None:
+                continue
+            self.parts = self.parts | {part.checkpoint: self.view(part)}
+            if stored := read_record(path.with_name(f"{part.checkpoint}.stored.json"), Part):
+                self.stored = self.stored | {part.checkpoint: stored}
+
+    # --- Reading ---
+
+    def list_pending(self) -> list[CheckpointId]:
+        """Return the parts to upload, newest first. An upload makes the older ones unnecessary."""
+        uploaded = max(self.stored, default=None)
+        pending = [checkpoint for checkpoint in self.parts if uploaded is None or checkpoint > uploaded]
+        return sorted(pending, reverse=True) if self._has_store else []
+
+    def view(self, part: Part) -> LocalPart:
+        return LocalPart(part, self._disk.slot, partial(self._locate, part))
+
+    def _locate(self, part: Part, name: str) -> tuple[Path, FileVersion]:
+        path, entry = Path(part.root, name), part.files[name]
+        held = self.find_copy(str(path), entry)
+        if held is None:
+            return path, entry.version
+        if held.suffix == ".copy":  # Some mounts cannot give a copy the time of its original.
+            return held, read_version(held) or entry.version
+        return held, entry.version
+
+    def find_copy(self, path: str, entry: FileEntry) -> Path | None:
+        """Return the intact link or copy of a file, if there is one."""
+        held = self._held.get(_identify(path, entry))
+        present = read_version(held) if held else None
+        if held is None or present is None:
+            return None
+        is_whole_copy = held.suffix == ".copy" and present.size_bytes == entry.version.size_bytes
+        return held if present == entry.version or is_whole_copy else None
+
+    def is_intact(self, checkpoint: CheckpointId) -> bool:
+        local = self.parts[checkpoint]
+        places = (local.locate(name) for name, entry in _list_saved(local.part).items() if not entry.version.link)
+        return all(read_version(path) == version for path, version in places)
+
+    def summarize(self, checkpoint: CheckpointId) -> PartSummary:
+        return PartSummary(self._get(checkpoint).shard.record, persist=True)
+
+    def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
+        try:
+            return self._get(checkpoint).read_stream(part)
+        except FileChangedError as error:
+            raise SnapshotNotFoundError(f"its file {error} was changed or deleted") from error
+
+    def _get(self, checkpoint: CheckpointId) -> LocalPart:
+        if (local := self.parts.get(checkpoint)) is None:
+            raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in this pod")
+        return local
+
+    # --- Adding ---
+
+    def hold(self, part: Part, overwritten: Set[str]) -> bool:
+        """Protect the files of the next part, and return whether its save is still intact. `overwritten` names need a copy."""
+        self._next = part
+        new, copied = {}, []
+        for name, entry in part.files.items():
+            path, size_bytes = str(Path(part.root, name)), entry.version.size_bytes
+            if entry.step != part.checkpoint.step or not size_bytes or self.find_copy(path, entry):
+                continue
+            new[path] = entry
+            if name in overwritten or size_bytes <= MAX_SMALL_BYTES:
+                copied.append(path)
+        copy_bytes = sum(new[path].version.size_bytes for path in copied)
+        if copied and not self._disk.has_room(copy_bytes, _count_saved_bytes(part)):
+            logger.info("checkpoint %s is not copied, because the script needs the space", part.checkpoint)
+            copied = []
+        for path in new.keys() - copied:
+            self._create(path, new[path], ".link", os.link)
+        for path in sorted(copied, key=lambda path: new[path].version.size_bytes):
+            self._create(path, new[path], ".copy", copy_file)
+        saved = {path: entry for path, entry in new.items() if entry.role is Role.SAVE}
+        return all(self.find_copy(path, entry) or read_version(path) == entry.version for path, entry in saved.items())
+
+    def _create(self, path: str, entry: FileEntry, suffix: str, create: Callable[[Path, Path], object]) -> None:
+        held = self._disk.get_own_dir(path) / "held" / f"{_identify(path, entry)}{suffix}"
+        with suppress(OSError):
+            held.parent.mkdir(parents=True, exist_ok=True)
+            create(Path(path), held)
+            if read_version(path) == entry.version:
+                self._held[held.stem] = held
+                return
+        with suppress(OSError):
+            held.unlink()
+
+    def add(self, part: Part, *, is_stored: bool = False) -> None:
+        """Offer a part for uploads and restores, once all pods have theirs."""
+        self._disk.write_record(f"{part.checkpoint}.part.json", msgspec.json.encode(part))
+        if is_stored:
+            self._record_upload(part)
+        self.parts, self._next = self.parts | {part.checkpoint: self.view(part)}, None
+        kept = {*sorted(self.parts)[-MAX_PARTS:], self.uploading, max(self.stored, default=None)}
+        self.discard(lambda checkpoint: checkpoint not in kept)
+
+    def mark_uploaded(self, stored: Part) -> None:
+        if stored.checkpoint in self.parts:
+            self._record_upload(stored)
+            self._release_unneeded()
+
+    def _record_upload(self, stored: Part) -> None:
+        self._disk.write_record(f"{stored.checkpoint}.stored.json", msgspec.json.encode(stored))
+        self.stored = self.stored | {stored.checkpoint: stored}
+
+    # --- Deleting. The script's own files are never affected. ---
+
+    def discard(self, is_unwanted: Callable[[CheckpointId], bool]) -> None:
+        unwanted = set(filter(is_unwanted, self.parts))
+        self.parts = {checkpoint: local for checkpoint, local in self.parts.items() if checkpoint not in unwanted}
+        self.stored = {checkpoint: part for checkpoint, part in self.stored.items() if checkpoint not in unwanted}
+        for checkpoint in unwanted:
+            for kind in ("part", "stored"):
+                with suppress(OSError):
+                    (self._disk.get_own_dir(self._disk.home) / f"{checkpoint}.{kind}.json").unlink()
+        self._release_unneeded()
+
+    def _release_unneeded(self) -> None:
+        """Keep the files of the parts that the store lacks, and those of the newest one, to undo a torn overwrite."""
+        needed = {*self.list_pending(), *sorted(self.parts)[-1:]} if self._has_store else self.parts.keys()
+        parts = [self.parts[checkpoint].part for checkpoint in needed]
+        if self._next is not None:
+            parts.append(self._next)
+        self.release(self._held.keys() - {key for part in parts for key in _list_keys(part)})
+
+    def make_room(self) -> None:
+        """Give up links and copies, those of older parts first, while the script's next save would not fit."""
+        if not self.parts or not self._held:
+            return
+        newest = self.parts[max(self.parts)].part
+        if self._disk.measure_free_bytes() >= _count_saved_bytes(newest):
+            return
+        occupying = {key for key, path in self._held.items() if path.exists() and path.stat().st_nlink == 1}
+        for keys in (occupying - _list_keys(newest), occupying):
+            if keys and self._disk.measure_free_bytes(is_exact=True) < _count_saved_bytes(newest):
+                logger.info(
+                    "deleting %s links and copies of checkpoints, because the script needs the space", len(keys)
+                )
+                self.release(keys)
+
+    def release(self, keys: Set[str]) -> None:
+        before, self._held = self._held, {key: path for key, path in self._held.items() if key not in keys}
+        for key in before.keys() & keys:
+            with suppress(OSError):
+                before[key].unlink()
+
+
+def _identify(path: str, entry: FileEntry) -> str:
+    return hashlib.sha256(repr((path, tuple(entry.version), entry.step)).encode()).hexdigest()[:24]
+
+
+def _list_keys(part: Part) -> set[str]:
+    return {_identify(str(Path(part.root, name)), entry) for name, entry in part.files.items()}
+
+
+def _list_saved(part: Part) -> dict[str, FileEntry]:
+    return {name: entry for name, entry in part.files.items() if entry.role is Role.SAVE}
+
+
+def _count_saved_bytes(part: Part) -> int:
+    """Return the space that one save needs on the volume. The pods that share it have about equal parts."""
+    return len(part.slots) * sum(entry.version.size_bytes for entry in _list_saved(part).values())

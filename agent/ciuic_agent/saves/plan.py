@@ -1,0 +1,354 @@
+"""Works out which files of a checkpoint a pod needs and where they come from, and fetches them.
+
+With an unchanged topology, a pod skips the older saves of other pods and the files that only other ranks read. It fetches parts of
+those for which an adapter can tell what it needs.
+
+A plan has the paths that the store has named. It must pass `confinement.confine_plan` before anything is written. `restore.py`
+then decides which of the files in the script's directories make way for it.
+"""
+
+import os
+import shutil
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+
+import msgspec
+
+from ciuic.ipc import processes
+from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
+from ciuic.protocol.units import format_bytes
+from ciuic_agent.saves.disk import copy_file
+from ciuic_agent.saves.patterns import (
+    find_container,
+    is_private,
+    is_read_by_range,
+    is_read_on_demand,
+    is_within,
+    is_within_any,
+)
+from ciuic_agent.threads import run_concurrently
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Finding
+from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_store.locations import Download, Fetcher, Location, Opener
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
+from ciuic_store.parts import FileEntry, Part, Role, SaveKind, SaveRecord, apply_version
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.volume_watch import watch_volume
+
+MIN_LINK_BYTES = 2**20
+NO_CHECKPOINT = "none"
+"""The token of an update of the mirror that precedes the first checkpoint."""
+
+
+class RestoredFile(msgspec.Struct, frozen=True, kw_only=True):
+    entry: FileEntry
+    slot: int
+    name: str
+    """The file has this name in the part of that slot."""
+    is_own: bool
+    """Whether this pod's volume has contributed the file, and must carry it into later checkpoints."""
+    copy: Path | None = None
+    """An intact copy in this pod."""
+    is_remote: bool = False
+    """Whether the file is downloaded only when a rank asks for it."""
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the file must be in place before the ranks load the checkpoint."""
+        return not self.is_remote
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestorePlan:
+    """A checkpoint with the paths that it has in this pod."""
+
+    part: Part
+    """The description from slot 0. Its paths are those of the job that saved it."""
+    parts: Mapping[int, Part]
+    fetcher: Fetcher
+    root: str
+    name: str
+    stages: tuple[TrainingStage, ...]
+    files: Mapping[str, RestoredFile]
+    saves: Mapping[str, SaveRecord]
+
+    @property
+    def checkpoint(self) -> CheckpointId | None:
+        return None if self.part.token == NO_CHECKPOINT else self.part.checkpoint
+
+    def list_own_digests(self, slot: int) -> tuple[Digest, ...]:
+        return self.parts[slot].digests if slot in self.parts else ()
+
+    @property
+    def is_reported(self) -> bool:
+        """Whether an adapter has reported the save, and will make the script load it."""
+        return any(stage.checkpoint == self.name for stage in self.stages)
+
+    def list_stage_directories(self) -> list[str]:
+        return [stage.directory for stage in self.stages if stage.directory]
+
+    def list_kept(self) -> list[str]:
+        return [str(Path(self.root, name)) for name in self.part.kept]
+
+    def is_required(self, path: str) -> bool:
+        """Return whether a resume needs a file exactly as it was, unlike one that the checkpoint merely carries."""
+        return self.files[path].entry.role is Role.SAVE or is_within_any(path, self.list_kept())
+
+    def list_remote(self) -> list[str]:
+        """Return the files of which ranks fetch only the parts that they need."""
+        return [path for path, file in self.files.items() if file.is_remote]
+
+    def check_room(self, free_bytes: int) -> tuple[Finding, ...]:
+        """Return a warning if the files that are still missing need more than `free_bytes`."""
+        needed_bytes = 0
+        for path, file in self.files.items():
+            if file.is_needed and not file.is_own and not os.path.lexists(path):
+                needed_bytes += file.entry.version.size_bytes
+        free_bytes = max(0, free_bytes)
+        if needed_bytes <= free_bytes:
+            return ()
+        cause = (
+            f"A restart would fail for lack of space. A pod must download {format_bytes(needed_bytes)} that other pods"
+            f" have saved, but {self.root} has only {format_bytes(free_bytes)} free."
+        )
+        return (Finding(cause, "Put that directory on a larger disk, or on a volume that all pods share."),)
+
+    def skip_foreign_state(self) -> "RestorePlan":
+        """Return the plan for a checkpoint that is not going to be loaded. It lacks the large files that other pods have saved."""
+        files = dict(self.files)
+        for path, file in files.items():
+            if not file.is_own and file.entry.role is Role.SAVE and file.entry.version.size_bytes > BLOCK_BYTES:
+                files[path] = msgspec.structs.replace(file, is_remote=True)
+        return replace(self, files=files)
+
+    def list_checkpoint_paths(self) -> tuple[str, ...]:
+        """Return the paths of the save and of the older ones that it keeps, unless they are the whole directory."""
+        return tuple(path for path in (self.name, *self.list_kept()) if path not in ("", self.root))
+
+    def is_deferrable(self, path: str) -> bool:
+        """Return whether a download can follow the start of the ranks, if the checkpoint is not going to be loaded.
+
+        A checkpoint that is a single file cannot, because a script could not see that it exists.
+        """
+        directories = tuple(f"{save}/" for save in self.list_checkpoint_paths())
+        return self.files[path].entry.version.size_bytes > BLOCK_BYTES and path.startswith(directories)
+
+    def list_other_roots(self) -> list[str]:
+        """Return the directories of files that are neither below the root nor in the directory of a stage."""
+        roots = [self.root, *self.list_stage_directories()]
+        return sorted({path.rpartition("/")[0] for path in self.files if not is_within_any(path, roots)})
+
+
+def open_stored(
+    repository: CheckpointRepository | None, checkpoint: CheckpointId, is_needed: Callable[[], bool]
+) -> list[Opener]:
+    """Return the store as a place of a checkpoint, if the job has one. It is contacted only when a part is opened."""
+    if repository is None:
+        return []
+    open_reader = cache(lambda: repository.open_reader(repository.get_manifest(checkpoint), is_needed))
+    lock = threading.Lock()
+
+    def locate(slot: int) -> Location:
+        with lock:
+            reader = open_reader()
+        if slot >= reader.manifest.world_size:
+            raise DamagedCheckpointError(f"it has no part of pod {slot}")
+        return Location(reader, slot)
+
+    return [locate]
+
+
+@dataclass(frozen=True)
+class RestoredAutomaticSave:
+    """An automatic save that is restored outside the script's directories."""
+
+    plan: RestorePlan
+    fetch: Callable[[], None]
+    """Puts the files in place."""
+    keeps_directories: bool = False
+    """Whether the script's directories stay as they are, because its own checkpoint cannot be restored."""
+
+    def build_on(self, base: RestorePlan | None) -> RestorePlan:
+        """Return the plan with the checkpoints of the earlier stages, which are part of the script's own checkpoint."""
+        known = {stage.identity: stage for stage in base.stages} if base else {}
+        *earlier, current = (known.get(stage.identity, stage) for stage in self.plan.stages)
+        current = replace(current, checkpoint=self.plan.name, step=self.plan.part.checkpoint.step)
+        return replace(self.plan, stages=(*earlier, current))
+
+
+def build_plan(
+    config: AgentConfig,
+    fetcher: Fetcher,
+    parts: Mapping[int, Part],
+    slot: int,
+    *,
+    members: Sequence[int] = (),
+    root: str | None = None,
+) -> RestorePlan:
+    """Plan a restore for the pods that share a volume, or for one slot. Of several files with one name, their own is used.
+
+    Without `root`, the files return to the script's directory. After a change of the topology, every pod needs all files, and
+    slot 0 carries them into later checkpoints.
+    """
+    first, volume = parts[min(parts)], {slot, *members}
+    has_same_topology = (first.nodes, first.world_size) == (config.nodes, config.nodes * config.ranks_per_node)
+    own_part = parts[slot] if has_same_topology else first
+    root = root or _choose_root(config, own_part.root, first)
+
+    files: dict[str, RestoredFile] = {}
+    for writer, part in sorted(parts.items(), key=lambda item: (volume.isdisjoint(item[1].slots), item[0])):
+        is_own = not volume.isdisjoint(part.slots) if has_same_topology else 0 in volume
+        older = {name for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED} - {*part.kept}
+        for name, entry in part.files.items():
+            is_in_older_save = entry.role is not Role.SAVE and find_container(name.rpartition("/")[0], older)
+            if is_in_older_save and not is_own:
+                continue
+            is_foreign = has_same_topology and not is_own and not entry.version.link
+            is_remote = is_foreign and _can_fetch_later(config, first, name)
+            path = str(Path(root, name))
+            if path not in files or (first.prefers_newest and entry.step > files[path].entry.step):
+                files[path] = RestoredFile(entry=entry, slot=writer, name=name, is_own=is_own, is_remote=is_remote)
+
+    stages = _relocate_stages(first, own_part, root)
+    name = first.name and str(Path(root, first.name))
+    if first.is_automatic:  # The directories of its stages are those of the pod in the same slot.
+        stages = (*own_part.stages[:-1], *(replace(stage, checkpoint=name) for stage in own_part.stages[-1:]))
+    saves = {str(Path(root, path)): save for path, save in own_part.saves.items()}
+    return RestorePlan(
+        part=first, parts=parts, fetcher=fetcher, root=root, name=name, stages=stages, files=files, saves=saves
+    )
+
+
+def _relocate_stages(first: Part, own: Part, root: str) -> tuple[TrainingStage, ...]:
+    """Return the training stages of slot 0 with the paths that they have below `root`, and this pod's identities."""
+
+    def relocate(path: str | None) -> str | None:
+        if path and is_within(path, first.root):
+            return root + path.removeprefix(first.root)
+        return path
+
+    # Pods with their own disks may use different paths, which are part of a stage's identity.
+    own_stages = own.stages if len(own.stages) == len(first.stages) else first.stages
+    stages = []
+    for stage, own_stage in zip(first.stages, own_stages, strict=True):
+        directory, checkpoint = relocate(stage.directory), relocate(stage.checkpoint)
+        stages.append(replace(stage, identity=own_stage.identity, directory=directory, checkpoint=checkpoint))
+    return tuple(stages)
+
+
+def _can_fetch_later(config: AgentConfig, part: Part, name: str) -> bool:
+    """Return whether another pod's file can wait until a rank asks for it."""
+    if is_private(name) and not part.prefers_newest:
+        return True
+    if not config.startup_hook:
+        return False
+    # A name alone proves nothing: a fork without an adapter may look for the same files in another way.
+    is_reported = any(stage.checkpoint == str(Path(part.root, part.name)) for stage in part.stages)
+    if is_reported and not part.prefers_newest and is_read_on_demand(name, config.disabled_adapters):
+        return True
+    return is_read_by_range(name, config.disabled_adapters)
+
+
+def _choose_root(config: AgentConfig, saved_root: str, first: Part) -> str:
+    """Return the directory that a checkpoint was saved in, unless `checkpoint.directory` has changed since."""
+    if not config.checkpoint_directory or first.has_discovered_root:
+        return saved_root
+    directory = str(Path(config.checkpoint_directory).resolve())
+    if is_within(saved_root, directory):
+        return saved_root
+    return directory
+
+
+def place_files(plan: RestorePlan) -> None:
+    """Put the files that this pod needs into a directory of the agent. Large local ones are linked."""
+    needed = {Path(path): file for path, file in plan.files.items() if file.is_needed}
+    # A script may edit a small file, such as the trainer's state, which must not change the save.
+    small = {
+        path: file for path, file in needed.items() if file.copy and file.entry.version.size_bytes < MIN_LINK_BYTES
+    }
+    create_files(small, plan.fetcher, may_link=False)
+    create_files({path: file for path, file in needed.items() if path not in small}, plan.fetcher, may_link=True)
+
+
+def create_files(files: Mapping[Path, RestoredFile], fetcher: Fetcher, *, may_link: bool) -> None:
+    """Create each file from its local copy, or else download what it still lacks."""
+    copies, downloads = {}, []
+    fetcher.forget(target for target in files if not target.exists())
+    for target, file in files.items():
+        target.parent.mkdir(parents=True, exist_ok=True)
+        if file.entry.version.link:
+            target.unlink(missing_ok=True)
+            target.symlink_to(file.entry.version.link)
+        elif file.copy is not None:
+            copies[target] = file.copy
+        else:
+            target.open("ab").close()
+            downloads.append(Download(file.slot, file.name, range(file.entry.version.size_bytes), target))
+
+    def copy(target: Path) -> None:
+        with watch_volume(target):
+            copy_file(copies[target], target, may_link=may_link)
+
+    run_concurrently(copy, copies)
+    fetcher.download(downloads)
+    for target, file in files.items():
+        if not file.entry.version.link:
+            with suppress(OSError):  # Without its time, the file is only uploaded again.
+                apply_version(target, file.entry.version)
+
+
+class RangeServer:
+    """Answers the requests of `checkpoints.fetch_ranges` with sparse files, which are kept for the next restart."""
+
+    def __init__(self, plans: Sequence[RestorePlan], directory: Path) -> None:
+        """The script loads the last of `plans`."""
+        self._part, self._directory = plans[-1].part, directory
+        self.files = {path: plan for plan in plans for path in plan.list_remote()}
+        self._fetched: dict[str, set[tuple[int, int]]] = {}
+
+    def reuse(self, earlier: "RangeServer | None") -> None:
+        """Take over the ranges that an earlier attempt has fetched, or delete them if they are of another checkpoint."""
+        # The files of an automatic save are deleted once they have been loaded.
+        if earlier is not None and earlier._part.token == self._part.token and not self._part.is_automatic:
+            self._directory, self._fetched = earlier._directory, earlier._fetched
+            return
+        for server in filter(None, (earlier, self)):
+            shutil.rmtree(server._directory, ignore_errors=True)
+
+    def serve(self, attempt_dir: Path) -> None:
+        """Answer all open requests. Raises StoreError if the store is unavailable, so that they are tried again."""
+        for record in processes.select_waiting(attempt_dir, processes.read_records(attempt_dir)):
+            if not (wanted := record.request.ranges):
+                continue
+            try:
+                processes.answer(attempt_dir, record, files=self._fetch(wanted))
+            except (ValueError, KeyError, OSError, DamagedCheckpointError, ObjectNotFoundError) as error:
+                processes.answer(attempt_dir, record, error=str(error) or repr(error))
+
+    def _fetch(self, wanted: Mapping[str, Sequence[tuple[int, int]]]) -> dict[str, str]:
+        """Download offsets and lengths by path, and return the local file of each path."""
+        targets, downloads = {}, dict[Fetcher, list[Download]]()
+        for path, spans in wanted.items():
+            plan, target = self.files[path], self._directory / path.lstrip("/")
+            file = plan.files[path]
+            if not target.exists():
+                plan.fetcher.forget([target])
+                self._fetched[path] = set()
+                target.parent.mkdir(parents=True, exist_ok=True)
+                target.touch()
+                os.truncate(target, file.entry.version.size_bytes)
+            for offset, length in set(spans) - self._fetched.setdefault(path, set()):
+                download = Download(file.slot, file.name, range(max(0, offset), max(0, offset + length)), target)
+                downloads.setdefault(plan.fetcher, []).append(download)
+            targets[path] = str(target)
+        for fetcher, own in downloads.items():
+            fetcher.download(own)
+        for path, spans in wanted.items():
+            self._fetched[path].update(spans)
+        return targets

@@ -1,0 +1,309 @@
+"""Prepares the script's directories for an attempt, while no rank is running.
+
+A new disk gets all files of the checkpoint. A disk that has survived is left alone, as in a plain Job, except that these saves are
+*undone*:
+
+- One that was seen unfinished.
+- One that the operator has passed over, or a declared one that never became a checkpoint.
+- If the pods have several disks, any later save, because the other disks may lack their part of it.
+
+Undoing a save moves its files aside, and puts back the files of the checkpoint that it has replaced, including pointers. Nothing is
+undone unless the pods know which of them share the volume.
+"""
+
+import hashlib
+import logging
+import os
+import shutil
+import time
+from collections.abc import Iterable, Mapping, Sequence, Set
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from ciuic_agent.saves.disk import Disk, move_file
+from ciuic_agent.saves.holdings import Holdings
+from ciuic_agent.saves.patterns import is_pointer
+from ciuic_agent.saves.plan import RestoredFile, RestorePlan, create_files
+from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
+from ciuic_api.wire.messages import Directive
+from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import FileVersion, Role, SaveKind, read_version
+
+logger = logging.getLogger(__name__)
+
+MAX_MOVED_ATTEMPTS = 2
+"""A restart keeps what this many earlier restarts have moved aside. Each can be as large as a checkpoint."""
+MAX_LOGGED_NAMES = 10
+
+
+class Leftovers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How the previous attempts have left a pod's disk. Paths are relative to its root."""
+
+    probe: str = ""
+    has_survived: bool = False
+    unfinished: tuple[str, ...] = ()
+    passed_over: tuple[str, ...] = ()
+    later: tuple[str, ...] = ()
+    """The finished saves that follow the checkpoint, and stay if all pods see them."""
+    unused: tuple[str, ...] = ()
+    must_rewind: bool = False
+    step: int = -1
+    marks: tuple[str, ...] = ()
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """What the first pod of a volume has decided for all pods on it."""
+
+    outdated: tuple[str, ...] = ()
+    is_withdrawn: bool = False
+    """Whether the script has deleted its checkpoint without a successor, as a sweep does before its next run."""
+
+
+def describe_leftovers(disk: Disk, directive: Directive, checkpoint: CheckpointId | None) -> Leftovers:
+    journal = disk.journal
+
+    def is_passed_over(other: CheckpointId | None) -> bool:
+        if other is None or other == checkpoint:
+            return False
+        is_newer = checkpoint is None or other > checkpoint or other.attempt > checkpoint.attempt
+        return is_newer and not is_on_lineage(other, directive.attempt, directive.lineage)
+
+    passed_over = [path for path, save in journal.saves.items() if is_passed_over(save.checkpoint)]
+    passed_over += [path for path, kind in journal.untaken.items() if kind >= SaveKind.DECLARED]
+    later = list(journal.untaken)
+    if checkpoint is None and not journal.is_refilled:  # The script starts as it would by itself.
+        later = [] if directive.keep.pins.abandoned else [*later, *passed_over]
+        passed_over = []
+    return Leftovers(
+        has_survived=journal.attempt >= (checkpoint.attempt if checkpoint else 1),
+        unfinished=tuple(map(disk.shorten, journal.unfinished)),
+        passed_over=tuple(map(disk.shorten, passed_over)),
+        later=tuple(map(disk.shorten, later)),
+        unused=tuple(map(disk.shorten, journal.unused)) if checkpoint is None and not journal.untaken else (),
+        must_rewind=journal.has_unfinished_save or is_passed_over(journal.newest),
+        step=journal.newest.step if journal.newest else -1,
+        marks=journal.marks,
+    )
+
+
+class Preparer:
+    """Changes the directories for one attempt. Its methods raise the errors of `CheckpointSource.prepare`."""
+
+    def __init__(self, disk: Disk, holdings: Holdings, attempt: int, plan: RestorePlan | None) -> None:
+        self._disk, self._holdings, self._attempt, self._plan = disk, holdings, attempt, plan
+        self._files = {path: file for path, file in plan.files.items() if file.is_needed} if plan else {}
+        self.missing: list[str] = []
+        """The files besides the save that no place has anymore."""
+
+    # --- Deciding, in the first pod of a volume ---
+
+    def undo(self, pods: Sequence[Leftovers], *, has_other_disks: bool) -> Outcome:
+        """Move aside the saves that must be undone, and return what must be written. `pods` are those on this volume."""
+        self._delete_old_moves(max(pod.step for pod in pods))
+        self._delete_copies()
+        unfinished = self._move_saves((name for pod in pods for name in pod.unfinished), "it was seen unfinished")
+        undone = self._move_saves((name for pod in pods for name in pod.passed_over), "the job has passed over it")
+        if has_other_disks:
+            undone |= self._move_saves((name for pod in pods for name in pod.later), "other pods may lack their part")
+        for directory in {self._disk.expand(name) for pod in pods for name in pod.unused}:
+            self._move_aside(self._list_own_files(directory), "the directory has no save, and may have to be empty")
+            for child in Path(directory).glob("*"):
+                remove_empty_directories(str(child))
+        if undone or (unfinished and any(pod.must_rewind for pod in pods)):
+            pointers = [path for path in self._disk.owned - self._files.keys() if is_pointer(path)]
+            self._move_aside(pointers, "it may point to a save that was undone")
+        if self._plan is None:
+            return Outcome()
+        if not any(pod.has_survived for pod in pods):
+            return Outcome(self._name(path for path in self._files if self._differs(path)))
+
+        saved = [path for path, file in self._files.items() if file.entry.role is Role.SAVE and file.is_own]
+        replaced = [path for path in saved if self._differs(path)]
+        deleted = [path for path in saved if not os.path.lexists(path)]
+        must_rewind = bool(undone or (unfinished and deleted)) or any(pod.must_rewind for pod in pods)
+        if saved and deleted == saved and not (must_rewind or has_other_disks or self._plan.stages):
+            logger.warning(
+                "checkpoint %s is not restored, because the script has deleted it", self._plan.part.checkpoint
+            )
+            return Outcome(is_withdrawn=not any(pod.later for pod in pods))
+        if self._plan.name or has_other_disks:
+            must_rewind |= bool(replaced)
+        elif replaced and not must_rewind:
+            logger.info("leaving %s as it is, because the script has finished it after the checkpoint", replaced[0])
+        outdated = (path for path in self._files if self._is_outdated(path, unfinished | undone, must_rewind))
+        return Outcome(self._name(outdated))
+
+    def list_missing(self) -> Outcome:
+        """Return what can be written without knowing who else uses the volume."""
+        return Outcome(self._name(path for path in self._files if not os.path.lexists(path)))
+
+    def _name(self, paths: Iterable[str]) -> tuple[str, ...]:
+        return tuple(map(self._disk.shorten, paths))
+
+    def _differs(self, path: str) -> bool:
+        entry, present = self._files[path].entry, read_version(path)
+        # A pointer from 10 to 100 only looks like a log.
+        has_grown = entry.is_start_of(path, present) and entry.role is not Role.SAVE and not is_pointer(path)
+        return present != entry.version and not has_grown
+
+    def _is_outdated(self, path: str, moved: Set[str], must_rewind: bool) -> bool:
+        assert self._plan is not None
+        file = self._files[path]
+        if not os.path.lexists(path):  # The script may have deleted it on purpose.
+            is_required = self._plan.is_required(path) and (must_rewind or bool(self._plan.name))
+            return path in moved or not file.is_own or is_required or (must_rewind and is_pointer(path))
+        follows_save = file.entry.role in (Role.SAVE, Role.COMPANION) or is_pointer(path)
+        return follows_save and (must_rewind or not file.is_own) and self._differs(path)
+
+    def _move_saves(self, names: Iterable[str], reason: str) -> set[str]:
+        """Move the files of some saves aside, except for those that the checkpoint has unchanged."""
+        saves = set(map(self._disk.expand, names)) - self._disk.journal.roots.keys()
+        files = {path for save in saves for path in self._list_own_files(save)}
+        files = {path for path in files if path not in self._files or self._differs(path)}
+        self._move_aside(files, reason)
+        for save in saves:
+            remove_empty_directories(save)
+        return files
+
+    def _list_own_files(self, top: str) -> list[str]:
+        return [path for path, version in self._disk.list_below(top).items() if self._is_own(path, version)]
+
+    def _is_own(self, path: str, version: FileVersion) -> bool:
+        return path in self._disk.owned or version.modified_ns >= self._disk.journal.started_ns
+
+    def _delete_copies(self) -> None:
+        """Delete the unchanged copies of other pods' files that the checkpoint has no longer, or in another version."""
+        for path, version in self._disk.journal.copies.items():
+            if read_version(path) == version and (path not in self._files or self._differs(path)):
+                Path(path).unlink()
+                for parent in Path(path).parents:
+                    if str(parent) in self._disk.journal.roots or any(parent.iterdir()):
+                        break
+                    parent.rmdir()
+
+    # --- Moving aside ---
+
+    def _move_aside(self, paths: Iterable[str], reason: str) -> None:
+        """Files from before the job go to a directory that is never deleted. A torn file is deleted if space is short."""
+        files = {path: version for path in paths if (version := read_version(path))}
+        if not files:
+            return
+        disk = self._disk
+        has_room = disk.has_room(0, max(self._count_saved_bytes(), sum(item.size_bytes for item in files.values())))
+        for path, version in files.items():
+            if path in disk.journal.torn and not has_room:
+                logger.warning("deleting %s, because it is torn and the script needs the space", path)
+                Path(path).unlink()
+                continue
+            folder = str(self._attempt) if self._is_own(path, version) else "original"
+            target = disk.get_own_dir(path).with_name("moved") / folder / os.path.relpath(path, disk.find_root(path))
+            if os.path.lexists(target):
+                target = target.with_name(f"{target.name}.{time.time_ns()}")
+            move_file(Path(path), target)
+        names = sorted({disk.shorten(path).lstrip("/").partition("/")[0] for path in files})
+        if len(names) > MAX_LOGGED_NAMES:
+            names[MAX_LOGGED_NAMES:] = [f"and {len(names) - MAX_LOGGED_NAMES} more"]
+        place = disk.get_own_dir(disk.root).with_name("moved")
+        logger.warning("moved %s from %s to %s, because %s", ", ".join(names), disk.root, place, reason)
+
+    def _count_saved_bytes(self) -> int:
+        return sum(file.entry.version.size_bytes for file in self._files.values() if file.entry.role is Role.SAVE)
+
+    def _delete_old_moves(self, newest_step: int) -> None:
+        """Keep the newest moves, and the one with the highest step until training has reached that step again."""
+        disk = self._disk
+        directories = {disk.get_own_dir(root).with_name("moved") for root in disk.journal.roots}
+        present = {path.name for directory in directories for path in directory.glob("*")}
+        moved = {attempt: step for attempt, step in sorted(disk.journal.moved.items()) if str(attempt) in present}
+        highest = max(reversed(moved), key=moved.__getitem__, default=None)
+        restored_step = self._plan.part.checkpoint.step if self._plan else -1
+        for attempt in list(moved)[:-MAX_MOVED_ATTEMPTS]:
+            if attempt != highest or moved[attempt] <= restored_step:
+                logger.info("deleting what was moved aside before attempt %s", attempt)
+                for directory in directories:
+                    shutil.rmtree(directory / str(attempt), ignore_errors=True)
+        disk.journal.moved = {self._attempt: newest_step} | moved
+
+    # --- Writing, in each pod ---
+
+    def write(self, paths: Sequence[str]) -> None:
+        """Fetch files, and put them in place only once all are complete. What they replace is moved aside."""
+        fetched = self.fetch([path for path in paths if read_version(path) != self._files[path].entry.version])
+        # The links come first, because a path that leads through one is not a file of this directory.
+        self._move_aside(_find_links_above(fetched, self._disk), "the checkpoint has a directory there")
+        self._move_aside(fetched, "the checkpoint has another version")
+        for path, temporary in fetched.items():
+            move_file(temporary, Path(path))
+
+    def fetch(self, paths: Sequence[str]) -> dict[str, Path]:
+        """Create files under temporary names. After an error, another call continues where this one has stopped."""
+        if not paths:
+            return {}
+        plan, disk = self._plan, self._disk
+        assert plan is not None
+        files: dict[str, RestoredFile] = {}
+        fetched = {}
+        for path in paths:
+            files[path] = msgspec.structs.replace(
+                self._files[path], copy=self._holdings.find_copy(path, self._files[path].entry)
+            )
+            fetched[path] = disk.get_own_dir(path) / "fetched" / hashlib.sha256(path.encode()).hexdigest()[:24]
+        size_bytes = sum(file.entry.version.size_bytes for file in files.values())
+        may_link = not disk.has_room(size_bytes, size_bytes)
+
+        def create(selected: Iterable[str]) -> None:
+            create_files({fetched[path]: files[path] for path in selected}, plan.fetcher, may_link=may_link)
+
+        create(filter(plan.is_required, paths))
+        others = [path for path in paths if not plan.is_required(path)]
+        try:
+            create(others)
+        except (DamagedCheckpointError, ObjectNotFoundError):
+            for path in others:  # A lost log or sample must not cost the checkpoint.
+                try:
+                    create([path])
+                except (DamagedCheckpointError, ObjectNotFoundError) as error:
+                    logger.warning("%s is not restored: %s", path, error)
+                    self.missing.append(path)
+                    fetched.pop(path).unlink(missing_ok=True)
+        if may_link:  # A copy that is linked to the script's file would change with it.
+            self._holdings.release({file.copy.stem for file in files.values() if file.copy})
+        return fetched
+
+    def finish(self, pods: Sequence[Leftovers]) -> None:
+        """Record that the directories are ready. `pods` are those on this volume."""
+        journal, plan = self._disk.journal, self._plan
+        journal.attempt, journal.has_unfinished_save = self._attempt, False
+        journal.unfinished, journal.torn, journal.untaken, journal.unused = set(), set(), {}, set()
+        journal.newest = plan.checkpoint if plan else None
+        journal.saves = {}
+        if plan is not None:
+            journal.is_refilled |= plan.checkpoint is not None and not any(pod.has_survived for pod in pods)
+            journal.saves = dict(plan.saves)
+            for path, file in self._files.items():
+                is_copy = not file.is_own and (path not in self._disk.owned or not self._differs(path))
+                if is_copy:
+                    journal.copies[path] = read_version(path) or file.entry.version
+        journal.copies = {path: version for path, version in journal.copies.items() if path in self._files}
+        self._disk.store_journal()
+
+
+def remove_empty_directories(top: str) -> None:
+    """A script would take an empty directory for a checkpoint."""
+    for directory, _, _ in os.walk(top, topdown=False) if not Path(top).is_symlink() else ():
+        with suppress(OSError):
+            Path(directory).rmdir()
+
+
+def _find_links_above(paths: Mapping[str, Path], disk: Disk) -> set[str]:
+    """Return the first link on the way from its root to each path."""
+    links = set()
+    for folder in {Path(path).parent for path in paths}:
+        for ancestor in reversed((folder, *folder.parents)):
+            if disk.find_root(str(ancestor)) and ancestor.is_symlink():
+                links.add(str(ancestor))
+                break
+    return links

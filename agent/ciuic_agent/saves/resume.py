@@ -1,0 +1,154 @@
+"""Collects the evidence from which the operator decides whether a script has resumed. See `ResumeEvidence`.
+
+The startup hook reports the first step, the loads that it sees, their errors, and how the training state compares with that at the
+save. Whether a program without PyTorch has loaded its files is unknown.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from ciuic.ipc.checkpoint_directory import (
+    MAX_DIGEST_CHARACTERS,
+    MAX_DIGESTS,
+    Comparison,
+    Digest,
+    Observations,
+    find_loaded_steps,
+)
+from ciuic.ipc.progress import Progress, Source
+from ciuic_agent.ranks.hidden_failures import MAX_ERROR_CHARACTERS
+from ciuic_agent.ranks.tracebacks import join_message, shorten
+from ciuic_agent.saves.plan import RestorePlan
+from ciuic_agent.saves.processes import ProcessObserver
+from ciuic_api.wire.messages import LoadFailure, ResumeEvidence, StateVerdict
+from ciuic_store.parts import NO_STEP, read_version
+from ciuic_store.redaction import redact
+
+MAX_SAVED_STEPS = 4096
+ERROR_CHARACTERS = 300
+
+
+def limit_digests(digests: Iterable[Digest]) -> tuple[Digest, ...]:
+    by_rank = {(digest.step, digest.rank): digest for digest in digests if len(digest.text) <= MAX_DIGEST_CHARACTERS}
+    return tuple(by_rank[key] for key in sorted(by_rank, reverse=True))[: 2 * MAX_DIGESTS]
+
+
+def find_worst_comparison(observations: Sequence[Observations]) -> Comparison | None:
+    """Return the worst verdict of all ranks. A process that found nothing to compare gives way to the rank's next one."""
+    by_rank: dict[int, Comparison] = {}
+    for record in observations:
+        if record.comparison is None:
+            continue
+        rank = record.local_rank or 0
+        earlier = by_rank.get(rank)
+        if earlier is None or earlier.verdict is StateVerdict.UNKNOWN:
+            by_rank[rank] = record.comparison
+        else:
+            by_rank[rank] = max(earlier, record.comparison, key=_get_severity)
+    return max(by_rank.values(), key=_get_severity, default=None)
+
+
+def _get_severity(comparison: Comparison) -> tuple[bool, StateVerdict]:
+    return comparison.is_fatal, comparison.verdict
+
+
+def find_load_failure(observations: Iterable[Observations]) -> LoadFailure | None:
+    """Judge a pod's load by its first error, which may have caused the others. The observations are oldest first."""
+    first = next((record.load_error for record in observations if record.load_error is not None), None)
+    if first is None or first.is_external:
+        return None
+    message = join_message(redact(first.message[:MAX_ERROR_CHARACTERS]).splitlines())
+    return LoadFailure(error=shorten(message, ERROR_CHARACTERS), is_injected=first.is_injected)
+
+
+class ResumeObserver:
+    """Watches one attempt that has restored a checkpoint. Create it before the ranks start."""
+
+    def __init__(self, plan: RestorePlan, first_rank: int) -> None:
+        self._plan = plan
+        self._first_rank = first_rank
+        self.digests = limit_digests(digest for part in plan.parts.values() for digest in part.digests)
+        self.saved_steps: dict[str, int] = {}
+        """See `Briefing.saved_steps`. A file that a later save has replaced is not among them."""
+        saved = [(file.entry.step, path) for path, file in plan.files.items() if file.entry.step != NO_STEP]
+        for step, path in [] if plan.is_reported else sorted(saved)[-MAX_SAVED_STEPS:]:
+            if read_version(path) in (None, plan.files[path].entry.version):
+                self.saved_steps[path] = step
+        self._identity = next((stage.identity for stage in plan.stages if stage.checkpoint == plan.name), "")
+        """The stage that has saved the checkpoint. It is empty if no adapter has reported the save."""
+        self._explicit_steps: dict[int, int] = {}
+
+    def count_repeated_steps(self, processes: ProcessObserver) -> int:
+        """Return by how many steps the save that the script has loaded precedes the restored checkpoint."""
+        loaded = [path for record in processes.observations for path in record.loaded]
+        step = self._plan.part.checkpoint.step
+        return step - max(find_loaded_steps(dict.fromkeys(loaded), self.saved_steps), default=step)
+
+    def describe(self, processes: ProcessObserver, *, has_saved: bool, has_succeeded: bool = False) -> ResumeEvidence:
+        """Return the evidence so far. `has_saved` tells whether the attempt has completed a save."""
+        plan, has_stepped = self._plan, bool(processes.list_stepped())
+        has_loaded = any(record.loaded for record in processes.observations)
+        begun = [stage.identity for stage in processes.list_stages()]
+        is_other_stage = plan.is_reported and bool(begun) and self._identity not in begun
+        # A restarted script first passes through the stages that it had finished.
+        is_catching_up = is_other_stage and any(stage.identity == begun[-1] for stage in plan.stages)
+        has_continued = has_stepped or has_saved or (has_succeeded and has_loaded)
+
+        first_steps = self._read_first_steps(processes.observations)
+        is_stage_known = plan.is_reported or not first_steps
+        if not first_steps and not plan.is_reported:
+            first_steps = self._read_explicit_steps(processes.progress, has_loaded=has_loaded)
+
+        worst = find_worst_comparison(processes.observations)
+        load_failure = find_load_failure(processes.observations)
+        if worst is not None and worst.is_fatal:
+            load_failure = LoadFailure(error=worst.cause, is_injected=True)
+        return ResumeEvidence(
+            checkpoint=plan.part.checkpoint,
+            is_confirmed=plan.part.is_confirmed,
+            was_read=_judge_reads(worst, has_loaded=has_loaded),
+            unloaded_ranks=self._list_unloaded_ranks(processes),
+            saved_step=plan.part.saved_step,
+            first_steps=first_steps,
+            is_stage_known=is_stage_known,
+            has_continued=has_continued and not is_catching_up,
+            is_other_stage=is_other_stage,
+            load_failure=load_failure,
+            state=worst.verdict if worst else None,
+            state_cause=worst.cause if worst else "",
+        )
+
+    def _read_first_steps(self, observations: Sequence[Observations]) -> dict[int, int]:
+        """Return the step at which each rank's framework began to train. Of a rank's processes, the earliest counts."""
+        steps = {}
+        for record in reversed(observations):
+            step, local_rank = record.first_steps.get(self._identity, -1), record.local_rank or 0
+            if 0 <= step < 2**62 and 0 <= local_rank < 1024:  # The script can write anything into its record.
+                steps[self._first_rank + local_rank] = step
+        return steps
+
+    def _read_explicit_steps(self, records: Sequence[Progress | None], *, has_loaded: bool) -> dict[int, int]:
+        """Return the first steps of a script that uses the progress API, which need not report that it has resumed."""
+        for local_rank, progress in enumerate(records):
+            if progress is None or progress.source is not Source.EXPLICIT:
+                continue
+            if progress.first_step:
+                self._explicit_steps.setdefault(self._first_rank + local_rank, progress.first_step)
+            elif not has_loaded and 0 < progress.step < (self._plan.part.saved_step or 0):
+                self._explicit_steps.setdefault(self._first_rank + local_rank, 0)
+        return dict(self._explicit_steps)
+
+    def _list_unloaded_ranks(self, processes: ProcessObserver) -> tuple[int, ...]:
+        """Return the ranks that train without having loaded the checkpoint, if other ranks were seen to load it."""
+        if not processes.list_stepped():
+            return ()
+        loaded = {record.local_rank for record in processes.observations if record.loaded}
+        if not loaded or None in loaded:
+            return ()
+        return tuple(self._first_rank + rank for rank in range(len(processes.progress)) if rank not in loaded)
+
+
+def _judge_reads(worst: Comparison | None, *, has_loaded: bool) -> bool | None:
+    """Return whether the checkpoint was loaded. Only a comparison of the state shows that no load has gone unnoticed."""
+    if has_loaded:
+        return True
+    return None if worst is None else worst.verdict is StateVerdict.MATCH

@@ -1,0 +1,314 @@
+"""Decides when the files of all pods make a checkpoint, and which pod stores each file. The functions are pure.
+
+The first row that applies decides:
+
+| The save is | It is complete when |
+| --- | --- |
+| Reported by a framework that owns the loop | All ranks have reported the same step. |
+| Ended by a marker | The marker is closed, and no file of the save has changed after it. |
+| Written through the hook, as by `torch.save` | All ranks have completed a later step. |
+| Matched by the pattern, or any other change | Its files are closed and unchanged, and all ranks have completed a later step. |
+
+Without steps, a quiet period takes the place of the later step. A clean exit completes any save. After a kill, a save counts
+only if each of its files was seen to finish, and it lacks none that the previous saves had.
+"""
+
+import enum
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import msgspec
+
+from ciuic.ipc.checkpoint_directory import Save, Scope, TrainingStage
+from ciuic_agent.checkpoints.source import Ending
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.parts import FileEntry, SaveKind
+
+QUIET_SECONDS = 10.0
+BACKGROUND_QUIET_SECONDS = 2.0
+"""Steps say nothing about a thread that saves in the background, so its files must also rest for this long."""
+PATIENCE_SECONDS = 300.0
+"""After this long without a further step, or without a quiet period, the files are taken as they are."""
+UNKNOWN_VOLUME = -1
+
+
+class Changes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The files of one pod that would make the next save. Logs are not among them."""
+
+    exist: bool = False
+    names: tuple[str, ...] = ()
+    """The paths that the pattern or a marker declares. The one that was written last comes first."""
+    has_marker: bool = False
+    is_marker_last: bool = True
+    step_before: int = 0
+    """A step that was complete before the first change."""
+    step_after: int = 0
+    """The highest step of the pod's ranks when the last change was seen."""
+    quiet_seconds: float = PATIENCE_SECONDS
+    has_open_file: bool = False
+    is_restless: bool = False
+    """Whether files change in every step or quiet period, so that waiting would never end."""
+    is_calm: bool = True
+    """Whether this is as good a moment as restless files have."""
+    are_finished: bool = True
+    """Whether each file was closed by the script, and not by a kill."""
+    lack_files: bool = False
+
+
+class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of one pod. Paths are relative to its root, and steps are the job's."""
+
+    root: str = ""
+    probe: str = ""
+    """The file by which the other pods find out whether they share this pod's volume."""
+    volume: int | None = None
+    """The lowest slot on that volume or UNKNOWN_VOLUME, once the pod has looked for the probes."""
+    lowest_step: int | None = None
+    has_explicit_steps: bool = False
+    repeated_steps: int = 0
+    """How far counted steps are ahead, because the script has loaded an older save than the restored one."""
+    ending: Ending | None = None
+    is_saving: bool = False
+    """Whether a process is writing a reported save, or was killed in one."""
+    report: Save | None = None
+    """The newest reported save that has not been taken."""
+    stages: tuple[TrainingStage, ...] = ()
+    is_stage_running: bool = False
+    reports_saves: bool = False
+    """Whether a framework reports each save, and the script has begun no loop of its own since."""
+    changes: Changes = Changes()
+    concluded: str = ""
+    pending: tuple[CheckpointId, ...] = ()
+    """The checkpoints of which the pod has yet to upload its part."""
+    deleted: dict[str, CheckpointId] = {}
+    """The declared saves that the script has deleted."""
+    written: tuple[str, ...] = ()
+    """The paths that the processes have written in a discovered directory. They are sent once the ranks have succeeded."""
+
+
+class Settings(NamedTuple):
+    has_pattern: bool
+    has_marker: bool
+    may_mirror: bool
+    """Whether undeclared changes make a checkpoint now. They do not once the hook has seen a save, or right after one."""
+
+
+class Completion(enum.Enum):
+    WAITING = enum.auto()
+    ASSUMED = enum.auto()
+    CONFIRMED = enum.auto()
+
+
+class CompleteSave(msgspec.Struct, frozen=True, kw_only=True):
+    kind: SaveKind | None
+    """This is None for a reported save that is no checkpoint."""
+    reason: str
+    is_confirmed: bool = True
+    name: str = ""
+    paths: tuple[str, ...] = ()
+    kept: tuple[str, ...] = ()
+    step: int | None = None
+    saved_step: int | None = None
+    """See `Part.saved_step`."""
+
+
+def select_report(saves: Sequence[Save], reporters: int) -> Save | None:
+    """Combine the reports of several ranks or pods by their step. One with the scope RANK needs all `reporters`."""
+    by_rank = [save.step for save in saves if save.scope is Scope.RANK]
+    complete = [save for save in saves if save.scope is not Scope.RANK or by_rank.count(save.step) >= reporters]
+    if not complete:
+        return None
+    newest = max(complete, key=lambda save: (save.scope is not Scope.FILES, save.known_step, save.is_declared))
+    paths = {path for save in complete for path in save.paths}
+    return replace(newest, paths=tuple(sorted(paths)), is_background=any(save.is_background for save in complete))
+
+
+def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSave | None:
+    """Return the save that has become complete, if any. `views` are those of all pods, in slot order."""
+    if any(view.is_saving for view in views):
+        return None
+    report = select_report([view.report for view in views if view.report], len(views))
+    if report is not None and report.scope is not Scope.FILES:
+        return _describe(views, SaveKind.FRAMEWORK, "all ranks have reported it", report)
+    if any(view.reports_saves for view in views):
+        if report is not None and not any(view.is_stage_running for view in views):
+            return CompleteSave(kind=None, reason="it follows the training, and is a result")
+        return None
+
+    has_changes = any(view.changes.exist for view in views)
+    if any(view.changes.has_marker for view in views):
+        completion, reason = _judge_marker(views)
+    elif settings.has_marker:
+        return None
+    elif report is not None:
+        completion, reason = _judge_report(views, report)
+    elif has_changes and (settings.has_pattern or settings.may_mirror):
+        completion, reason = _judge_changes(views)
+    else:
+        return None
+    if completion is Completion.WAITING:
+        return None
+
+    if any(view.changes.names for view in views) or (report is not None and report.is_declared):
+        kind = SaveKind.DECLARED
+    elif settings.has_pattern:
+        return CompleteSave(kind=None, reason="it does not match checkpoint.pattern")
+    else:
+        kind = SaveKind.MIRRORED if report is None else SaveKind.OBSERVED
+    save = _describe(views, kind, reason, report)
+    return msgspec.structs.replace(save, is_confirmed=completion is Completion.CONFIRMED)
+
+
+_WAITING = Completion.WAITING, ""
+
+
+def _judge_marker(views: Sequence[View]) -> tuple[Completion, str]:
+    is_marker_last = all(view.changes.is_marker_last for view in views)
+    if _was_killed(views) and not is_marker_last:
+        return _WAITING
+    # Each pod may write a marker of its own, so several pods also wait for the next step.
+    needs_step = len(views) > 1 and _find_lowest_step(views) is not None and _measure_quiet(views) < QUIET_SECONDS
+    if needs_step or not is_marker_last:
+        return _judge_changes(views)
+    has_rested = _measure_quiet(views) > 0 or all(view.ending for view in views)
+    if any(view.changes.has_open_file for view in views) or not has_rested:
+        return _WAITING
+    return Completion.CONFIRMED, "its marker has been written"
+
+
+def _judge_report(views: Sequence[View], report: Save) -> tuple[Completion, str]:
+    may_go_on = report.is_background and _measure_quiet(views) < BACKGROUND_QUIET_SECONDS
+    if _have_passed(views, report.observed_step or 0) and not may_go_on:
+        return Completion.CONFIRMED, "the ranks have moved on"
+    return _judge_without_step(views)
+
+
+def _judge_changes(views: Sequence[View]) -> tuple[Completion, str]:
+    changes = [view.changes for view in views]
+    if any(item.has_open_file for item in changes):
+        return _WAITING
+    if any(item.is_restless for item in changes) and not any(view.ending for view in views):
+        if all(item.is_calm for item in changes):
+            return Completion.ASSUMED, "its files change all the time"
+    elif _have_passed(views, max(item.step_after for item in changes)) and _measure_quiet(views) > 0:
+        return Completion.CONFIRMED, "its files are closed and the ranks have moved on"
+    return _judge_without_step(views)
+
+
+def _judge_without_step(views: Sequence[View]) -> tuple[Completion, str]:
+    changes = [view.changes for view in views]
+    if any(item.has_open_file for item in changes):
+        return _WAITING
+    if _was_killed(views):
+        is_whole = all(item.are_finished and not item.lack_files for item in changes)
+        if is_whole and all(view.ending for view in views):
+            return Completion.ASSUMED, "its files were finished before the ranks ended"
+        return _WAITING
+    if all(view.ending for view in views):
+        return Completion.CONFIRMED, "the ranks have exited cleanly"
+    needed_seconds = QUIET_SECONDS if _find_lowest_step(views) is None else PATIENCE_SECONDS
+    if _measure_quiet(views) >= needed_seconds and not any(item.is_restless for item in changes):
+        return Completion.ASSUMED, f"nothing has changed for {needed_seconds:.0f} s"
+    return _WAITING
+
+
+def _was_killed(views: Sequence[View]) -> bool:
+    return any(view.ending is Ending.KILLED for view in views)
+
+
+def _measure_quiet(views: Sequence[View]) -> float:
+    return min(view.changes.quiet_seconds for view in views)
+
+
+def _find_lowest_step(views: Sequence[View]) -> int | None:
+    steps = (view.lowest_step for view in views if view.ending is not Ending.SUCCEEDED)
+    return min((step for step in steps if step is not None), default=None)
+
+
+def _have_passed(views: Sequence[View], step: int) -> bool:
+    lowest = _find_lowest_step(views)
+    return lowest is not None and lowest > step
+
+
+def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save | None) -> CompleteSave:
+    """Give a complete save its paths and its step."""
+    names = [name for view in views for name in view.changes.names]
+    changes = [view.changes for view in views if view.changes.exist]
+    step = saved_step = None
+    if report is not None:
+        if kind is SaveKind.FRAMEWORK or (report.is_declared and not names):
+            names = [report.path]
+        step, saved_step = report.step, report.step
+        if step is None:
+            step = report.observed_step
+    elif changes and any(view.lowest_step is not None for view in views):
+        before, after = min(item.step_before for item in changes), max(item.step_after for item in changes)
+        # Polling only gives a range. A script may also save before it reports the step.
+        named = [number for number in list_numbers(names[:1]) if before <= number <= after + 1]
+        step = named[-1] if named else after
+        if names and any(view.has_explicit_steps for view in views):
+            saved_step = before
+    return CompleteSave(
+        kind=kind,
+        reason=reason,
+        name=names[0] if names else "",
+        paths=tuple(dict.fromkeys((*names, *(report.paths if report else ())))),
+        kept=report.companions if report else (),
+        step=step,
+        saved_step=saved_step,
+    )
+
+
+def list_numbers(names: Iterable[str]) -> list[int]:
+    """Return the numbers in declared names."""
+    return [int(digits) for name in names for digits in re.findall(r"\d{1,15}", name)]
+
+
+# --- Pods that share a volume ---
+
+
+class Offer(msgspec.Struct, frozen=True, kw_only=True):
+    """The files that one pod sees through its own mount. Only its own writes are certain to be up to date there."""
+
+    view: View
+    has_save: bool
+    files: dict[str, FileEntry] = {}
+    """They are sent only if other pods share the volume."""
+    unfinished: frozenset[str] = frozenset()
+    """The files that the pod is writing. It offers their previous version, if there is one."""
+    held: frozenset[str] = frozenset()
+    """The files that are unchanged since this pod's previous part."""
+
+
+def list_members(volumes: Sequence[int | None], slot: int) -> tuple[int, ...]:
+    """Return the pods that are known to share a volume with a slot, including that slot."""
+    if volumes[slot] is None or UNKNOWN_VOLUME in volumes:
+        return (slot,)
+    return tuple(other for other, volume in enumerate(volumes) if volume == volumes[slot])
+
+
+def divide_files(offers: Mapping[int, Offer]) -> dict[str, tuple[int, FileEntry]]:
+    """Return the newest version of each file on a volume, with the slot that stores it. New bytes are spread evenly."""
+    writers = {name: slot for slot, offer in offers.items() for name in offer.unfinished}
+    seen: dict[str, dict[int, FileEntry]] = {}
+    for slot, offer in offers.items():
+        for name, entry in offer.files.items():
+            if writers.get(name, slot) == slot:
+                seen.setdefault(name, {})[slot] = entry
+
+    newest = {}
+    for name, entries in seen.items():
+        newest[name] = max(
+            entries.values(), key=lambda item: (item.version.modified_ns, item.version, item.role, item.step)
+        )
+    loads, divided = dict.fromkeys(offers, 0), {}
+    for name in sorted(newest, key=lambda name: (-newest[name].version.size_bytes, name)):
+        slots = [slot for slot, entry in seen[name].items() if entry.version == newest[name].version]
+        owner = next((slot for slot in slots if name in offers[slot].held), None)
+        if owner is None:
+            owner = min(slots, key=loads.__getitem__)
+            loads[owner] += newest[name].version.size_bytes
+        divided[name] = owner, newest[name]
+    return divided

@@ -1,0 +1,256 @@
+"""The checkpoints that a script saves to its own directories. `ScriptSource` calls the methods that it shares with this class.
+
+Lifecycle of an attempt:
+
+1. `verify` lets the previous attempt take its last save, and lists the parts that this pod holds.
+2. `prepare` restores the selected checkpoint; see `preparation.py`.
+3. While the ranks run, `attempt.py` takes checkpoints. The uploader stores each pod's part, and between two checkpoints an
+   *update* of it with the logs and results since. An update is no progress, and the operator never hears of it.
+4. The other files that the ranks have left are outputs; see `checkpoints/outputs.py`.
+
+The event loop only reads attributes, which are replaced as a whole. It never takes the lock, since a volume can block.
+"""
+
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+from msgspec.structs import replace
+
+from ciuic_agent.checkpoints.source import SourceDamagedError
+from ciuic_agent.peers.group import PodGroup
+from ciuic_agent.saves.attempt import UPDATE_SECONDS, Attempt, name_files
+from ciuic_agent.saves.disk import Disk, find_state_dir
+from ciuic_agent.saves.holdings import Holdings
+from ciuic_agent.saves.plan import RestoredAutomaticSave, build_plan, open_stored
+from ciuic_agent.saves.preparation import Preparation
+from ciuic_api.names import SPARE
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
+from ciuic_store.backends.base import StoreError
+from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.chunks import ChunkWriter
+from ciuic_store.locations import Fetcher
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import FileChangedError, Part
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.tiers import Shard
+
+UPDATE_PAUSE_FACTOR = 10
+"""Updates take at most this part of the time."""
+REPEATED_CHANGES = 3
+
+
+class DirectorySaves:
+    """The directory checkpoints of one pod, across all attempts."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        repository: CheckpointRepository | None,
+        group: PodGroup,
+        has_automatic_save: Callable[[int], bool] = lambda step: False,
+    ) -> None:
+        """`has_automatic_save` tells whether an automatic save of the current attempt has a step. It may block."""
+        self._config, self._repository, self._group = config, repository, group
+        self._has_automatic_save = has_automatic_save
+        self.on_work: Callable[[], None] = lambda: None
+        self._disk = Disk(config, SPARE)
+        self.holdings = Holdings(self._disk, has_store=repository is not None)
+        self._shared: tuple[CheckpointId, ...] = ()
+        """In a spare, the checkpoints of which its volume has the parts of all slots."""
+        self._preparation: Preparation | None = None
+        self.attempt: Attempt | None = None
+        self.last_started: Attempt | None = None
+        """The last attempt whose ranks were started. It is kept for its outputs."""
+        self._writer = ChunkWriter(repository) if repository else None
+        self._update_chunks: set[str] = set()
+        """The chunks that only the last update has."""
+        self._changed: list[list[str]] = []
+        """The files that have changed during each of the last uploads."""
+        self._unstored: Part | None = None
+        self._room_findings: tuple[Finding, ...] | None = None
+
+    # --- Attempts ---
+
+    def list_local(self) -> tuple[CheckpointId, ...]:
+        return tuple(sorted(self.holdings.parts or self._shared, reverse=True))
+
+    def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
+        """End the previous attempt, and return the checkpoints that this pod can offer the operator for the next one."""
+        self._finish_attempt()
+        if directive.parent is None:
+            return ()
+        self._open_disk(directive)
+        with self._disk.access():
+            self.holdings.discard(lambda checkpoint: not self.holdings.is_intact(checkpoint))
+        return self.list_local()
+
+    def _finish_attempt(self) -> None:
+        if self.attempt is not None:
+            self.attempt.finish()
+            self.attempt = None
+
+    def _open_disk(self, directive: Directive) -> None:
+        """Take over what the slot's previous pod has left, if the volume has outlived it."""
+        config = self._config
+        if directive.slot != self._disk.slot:
+            self._disk, self._shared = Disk(config, directive.slot), ()
+            self.holdings = Holdings(self._disk, has_store=self._repository is not None)
+        home = config.checkpoint_directory or directive.directory
+        with self._disk.access():
+            if self._disk.home or not home:
+                return
+            state = find_state_dir(os.path.realpath(home), config.job_uid)
+            if directive.slot == SPARE:
+                counts = Counter(
+                    CheckpointId.parse(path.name.removesuffix(".part.json")) for path in state.glob("*/*.part.json")
+                )
+                self._shared = tuple(item for item, count in counts.items() if item and count == config.nodes)
+            elif os.access(home, os.F_OK) and (config.checkpoint_directory or state.is_dir()):
+                self._disk.open(home)
+                self.holdings.load()
+
+    def begin_preparation(self, directive: Directive, is_needed: Callable[[], bool]) -> Preparation:
+        """Return the restore of the directive's attempt, once all pods serve their parts."""
+        self._finish_attempt()
+        if self._preparation is None or self._preparation.directive.attempt != directive.attempt:
+            self._open_disk(directive)
+            with self._disk.access():
+                self._preparation = Preparation(
+                    self._config, directive, self._disk, self.holdings, self._group, self._repository, is_needed
+                )
+        self._preparation.meet()
+        return self._preparation
+
+    def prepare(
+        self, preparation: Preparation, checkpoint: CheckpointId | None, automatic: RestoredAutomaticSave | None = None
+    ) -> None:
+        """Restore one of the script's own checkpoints, or none. With `automatic`, the adapters make it load that instead."""
+        with self._disk.access():
+            previous = self._disk.journal.newest
+            # A reader that the hook cannot see fails without deferred files, so only a pod's first attempt lacks them.
+            preparation.run(checkpoint, automatic, may_defer=self.last_started is None)
+            if self.last_started is None or previous != checkpoint:
+                self._replace_writer(preparation)
+            attempt = Attempt(
+                self._config,
+                preparation,
+                automatic,
+                self._disk,
+                self.holdings,
+                self._group,
+                has_automatic_save=self._has_automatic_save,
+                on_work=self.on_work,
+            )
+            if attempt.ranges is not None:
+                attempt.ranges.reuse(self.last_started.ranges if self.last_started else None)
+            self.attempt = attempt
+
+    def _replace_writer(self, preparation: Preparation) -> None:
+        """Let uploads build on the restored checkpoint, and not on one that the operator has passed over."""
+        if self._repository is None:
+            return
+        writer, plan, stored = ChunkWriter(self._repository), preparation.plan, self.holdings.stored
+        if stored:
+            writer.continue_from(stored[max(stored)].root, stored[max(stored)].files)
+        elif plan is not None:
+            writer.continue_from("/", {path: file.entry for path, file in plan.files.items() if file.is_own})
+        self._writer, self._update_chunks = writer, set()
+
+    def is_settled(self) -> bool:
+        attempt = self.attempt
+        return attempt is None or not attempt.has_started or attempt.is_final
+
+    def describe_use(self) -> CheckpointUse:
+        attempt, unstored, changed = self.attempt, self._unstored, self._changed
+        if attempt is None:
+            return CheckpointUse()
+        findings = [*attempt.use.findings, *(self._room_findings or ())]
+        if len(changed) == REPEATED_CHANGES and all(changed):
+            cause = f"The store lacks the newest {name_files(changed[-1])}, because files keep changing during their upload."
+            remedy = "Save less often or under new names, or give the volume room for a copy of the checkpoint."
+            findings.append(Finding(cause, remedy))
+        if unstored is not None and attempt.is_final:
+            cause = (
+                f"The last checkpoint, {unstored.name or unstored.checkpoint} in {unstored.root}, is not in the store."
+            )
+            findings.append(Finding(cause, "See the log of the pod, and copy the files before the pod is deleted."))
+        return replace(attempt.use, findings=tuple(findings))
+
+    # --- Uploads ---
+
+    def list_pending(self) -> list[CheckpointId]:
+        """Return the checkpoints to upload. While the ranks run, slot 0 says which one is next."""
+        pending, named = self.holdings.list_pending(), self.holdings.uploading
+        if named in pending:
+            return sorted(pending, key=lambda checkpoint: checkpoint != named)
+        return pending if named is None or self.is_settled() else []
+
+    @contextmanager
+    def open_upload(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Sequence[Shard]]:
+        """Upload the files of this pod's part and provide its index. The part counts as uploaded if the block succeeds."""
+        local, writer = self.holdings.parts.get(checkpoint), self._writer
+        if local is None or writer is None:
+            yield ()
+            return
+        self._update_chunks = set()  # The checkpoint may take them over.
+        try:
+            stored = writer.upload(local, is_needed)
+            yield [stored.build_shard(local.slot)]
+        except FileChangedError as error:
+            self._changed = [*self._changed, [str(error)]][-REPEATED_CHANGES:]
+            raise SourceDamagedError(f"{error} changed before it was uploaded") from error
+        except TransferCanceledError:
+            with self._disk.access():
+                self.holdings.discard(checkpoint.__eq__)
+            raise
+        self._changed, self._unstored = [*self._changed, writer.changed][-REPEATED_CHANGES:], None
+        with self._disk.access():
+            self.holdings.mark_uploaded(stored)
+
+    def abandon(self, checkpoint: CheckpointId) -> None:
+        with self._disk.access():
+            if checkpoint == max(self.holdings.parts, default=None):
+                self._unstored = self.holdings.parts[checkpoint].part
+            self.holdings.discard(checkpoint.__eq__)
+
+    def upload_update(self, is_needed: Callable[[], bool]) -> bool:
+        """Store the waiting update of the mirror, and return whether there was one. Raises StoreError or OSError."""
+        attempt, writer, repository = self.last_started, self._writer, self._repository
+        if attempt is None or writer is None or repository is None:
+            return False
+        self._check_room(attempt)
+        update, newest, started_at = attempt.update, attempt.watcher.newest, time.monotonic()
+        if update is None or self.holdings.list_pending() or not is_needed():
+            return False
+        if newest is None or newest.token == update.token:
+            before = writer.list_chunks()
+            with suppress(FileChangedError, TransferCanceledError):  # The next checkpoint or update has the files.
+                stored = writer.upload(self.holdings.view(update), is_needed)
+                repository.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
+                used = stored.list_chunks().keys()
+                repository.delete_chunks(self._update_chunks - used)
+                self._update_chunks = (self._update_chunks & used) | (used - before)
+        if attempt.update is update:
+            pause_seconds = max(UPDATE_SECONDS, UPDATE_PAUSE_FACTOR * (time.monotonic() - started_at))
+            attempt.update_at, attempt.update = time.monotonic() + pause_seconds, None
+        return True
+
+    def _check_room(self, attempt: Attempt) -> None:
+        """Plan a restore of the first committed checkpoint, and warn if the files of the other pods would not fit.
+
+        A plan needs the index of every pod, so only the first two make one. The other pods need what the second one does.
+        """
+        watcher, stored = attempt.watcher, self.holdings.stored
+        if self._room_findings is not None or not stored or watcher.slot > 1 or self._config.nodes == 1:
+            return
+        if watcher.has_own_disk and not attempt.is_final:
+            with suppress(OSError, StoreError, DamagedCheckpointError):  # It may not be committed yet.
+                fetcher = Fetcher(*open_stored(self._repository, max(stored), lambda: True))
+                plan = build_plan(self._config, fetcher, dict(enumerate(fetcher.read_parts())), watcher.slot)
+                with self._disk.access():
+                    self._room_findings = plan.check_room(self._disk.measure_free_bytes())

@@ -1,0 +1,489 @@
+"""Watches the script's directories in one pod during one attempt, and answers the coordinator.
+
+Each pod lists the files through its own mount, because a caching mount shows the writes of other nodes late. Polling is used
+instead of inotify, which does not work on such mounts either.
+
+Invariant: the script's files are never changed while it runs. Only `_mirror_deletions` removes any.
+"""
+
+import dataclasses
+import logging
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage
+from ciuic_agent.checkpoints.source import Ending, SourceOutputs
+from ciuic_agent.saves import rules
+from ciuic_agent.saves.confinement import PathSigner
+from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
+from ciuic_agent.saves.disk import Disk
+from ciuic_agent.saves.holdings import Holdings
+from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any
+from ciuic_agent.saves.plan import NO_CHECKPOINT, RestorePlan
+from ciuic_agent.saves.processes import Activity, ProcessObserver
+from ciuic_agent.saves.restore import remove_empty_directories
+from ciuic_agent.saves.rules import Offer, View
+from ciuic_agent.saves.tracker import Scan, Tracker
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import Directive
+from ciuic_store.parts import FileEntry, FileVersion, Part, Role, SaveKind, SaveRecord
+
+logger = logging.getLogger(__name__)
+
+FRAMEWORK_SCAN_SECONDS = 5.0
+"""While a framework reports the saves, the directory is only listed for its logs."""
+MAX_DELETED = 64
+MAX_OLDER_DIGESTS = 2
+
+
+@dataclasses.dataclass
+class _Candidate:
+    """A proposal that the coordinator has yet to conclude."""
+
+    proposal: Proposal
+    reports: tuple[Save, ...]
+    paths: Sequence[str]
+    files: dict[str, FileEntry]
+    stages: dict[str, TrainingStage]
+    kept: Sequence[str]
+    digests: tuple[Digest, ...]
+    part: Part | None = None
+
+
+class Watcher:
+    """A `Pod`. Other threads may read the public attributes and call `look`. The other methods block on the volume."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        directive: Directive,
+        disk: Disk,
+        holdings: Holdings,
+        plan: RestorePlan | None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Take the prepared directories as the baseline. `plan` is what was restored to them."""
+        self._config, self._disk, self._holdings, self._clock = config, disk, holdings, clock
+        self.attempt, self.slot = directive.attempt, directive.slot
+        self._signer = PathSigner(directive.path_key)
+        self._started_ns = time.time_ns()
+        known = {path: file.entry for path, file in plan.files.items() if file.is_own} if plan else {}
+        declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)
+        owned = (disk.owned | known.keys()) - disk.journal.copies.keys()
+        self.tracker = Tracker(declarations, disk.list_files(), owned, known)
+        self.stages = {stage.identity: stage for stage in plan.stages} if plan else {}
+        self.newest = plan.part if plan and plan.checkpoint else None
+        """A part of the last checkpoint that was taken or restored."""
+        self.name = plan.name if plan else ""
+        self._kept: Sequence[str] = plan.list_kept() if plan else ()
+        self._digests = plan.list_own_digests(self.slot) if plan else ()
+        self._update = known
+        self.processes: ProcessObserver | None = None
+        self.ending: Ending | None = None
+        self.has_failed_rank = False
+        self.repeated_steps = 0
+        self.orders, self.heard_at = Orders(), clock()
+        self.view = View()
+        self.candidate: _Candidate | None = None
+        self.activity = Activity()
+        self._handled: tuple[Save, ...] = ()
+        self._begun: set[str] = set()
+        self._concluded = ""
+        self._deleted: dict[str, CheckpointId] = {}
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """The pods that are known to share this pod's volume."""
+        return rules.list_members(self.orders.volumes, self.slot) if self.orders.volumes else (self.slot,)
+
+    @property
+    def has_own_disk(self) -> bool:
+        volumes = self.orders.volumes
+        return bool(volumes) and not {None, rules.UNKNOWN_VOLUME} & set(volumes) and len(self.members) == 1
+
+    # --- Polling ---
+
+    def poll(self) -> None:
+        """Carry out the orders, look at the files, and let processes continue that wait for either."""
+        processes = self.processes
+        if processes is None:
+            return
+        with self._disk.access():
+            orders = self.orders
+            self._holdings.uploading = orders.upload
+            if self.candidate is not None and self.candidate.proposal.token == orders.concluded:
+                self._conclude(self.candidate)
+            self._concluded = orders.concluded
+            if self.candidate is not None and self.candidate.proposal.token == orders.dropped:
+                self.candidate = None
+            self._scan(processes, is_forced=orders.is_final)
+            self._mirror_deletions(orders)
+            self._holdings.make_room()
+            self._disk.store_journal()
+
+    @property
+    def holds_next_save(self) -> bool:
+        """Whether a process that is about to save must wait, because the previous save may still become a checkpoint."""
+        awaits_marker = self._config.completion_marker is not None and not self.view.changes.has_marker
+        return any(report.scope is not Scope.FILES or not awaits_marker for report in self._list_reports())
+
+    def _list_reports(self) -> tuple[Save, ...]:
+        return tuple(save for save in self.activity.saves if save not in self._handled)
+
+    def _scan(self, processes: ProcessObserver, *, is_forced: bool) -> None:
+        """The records are read before and after the listing, to be sure that they describe it."""
+        disk, tracker, ending = self._disk, self.tracker, self.ending
+        before = processes.read_activity(has_exited=ending is not None)
+        self._open_directories(before)
+        is_idle = before.reports_saves and before.saves == self.activity.saves and ending is None
+        is_due = is_forced or not is_idle or self._clock() - tracker.scan.now > FRAMEWORK_SCAN_SECONDS
+        self.activity, after = before, before
+        reports = self._list_reports()
+        if is_due:
+            listing = disk.list_files()
+            open_files = processes.list_open_files(disk.find_root) if ending is None and listing else {}
+            after = processes.read_activity(has_exited=ending is not None)
+            scan = Scan(
+                now=self._clock(),
+                listing=listing,
+                open_files=open_files,
+                lowest_step=min(before.steps, default=None),
+                highest_step=max(after.steps, default=None),
+                reported=(*after.open_saves, *(path for report in reports for path in report.paths)),
+                is_starting=after.is_starting,
+                was_killed=self.ending is Ending.KILLED or (self.has_failed_rank and ending is None),
+            )
+            tracker.observe(scan)
+        declared = self._list_declared()
+        self._update_journal(reports, declared)
+        report = rules.select_report(reports, before.reporters)
+        changes = tracker.describe_changes(tracker.select_save([*declared, *(report.paths if report else ())]))
+        is_dying = self.has_failed_rank and ending is None and not before.reports_saves
+        self.view = View(
+            root=disk.root,
+            probe=disk.create_probe() if self._config.nodes > 1 else "",
+            volume=self._find_volume(),
+            lowest_step=min(before.steps, default=None),
+            has_explicit_steps=before.has_explicit_steps,
+            repeated_steps=self.repeated_steps if before.has_counted_steps else 0,
+            ending=ending,
+            is_saving=before.is_saving or after.is_saving or after.saves != before.saves or is_dying,
+            report=report and self._shorten_report(report),
+            stages=before.stages,
+            is_stage_running=before.is_stage_running,
+            reports_saves=before.reports_saves,
+            changes=replace(changes, names=tuple(map(disk.shorten, declared))),
+            concluded=self._concluded,
+            pending=tuple(self._holdings.list_pending()),
+            deleted=dict(self._deleted) if self.slot == 0 else {},
+            written=tuple(map(disk.shorten, before.written)) if ending is Ending.SUCCEEDED else (),
+        )
+
+    def _find_volume(self) -> int | None:
+        probes = self.orders.probes
+        if self._config.nodes == 1:
+            return 0
+        if not probes or probes[self.slot] != self._disk.create_probe():
+            return None
+        return self._disk.find_volume(probes)
+
+    def _list_declared(self) -> list[str]:
+        return self.tracker.list_declared(self._disk.journal.saves.keys() - {self.name})
+
+    def _shorten_report(self, report: Save) -> Save:
+        shorten, observed_step = self._disk.shorten, report.observed_step
+        if observed_step is not None:  # The next training may count from the beginning.
+            highest = max(self.activity.steps, default=observed_step)
+            observed_step = observed_step if observed_step <= highest else highest - 1
+        return dataclasses.replace(
+            report,
+            path=shorten(report.path),
+            paths=tuple(map(shorten, report.paths)),
+            companions=tuple(map(shorten, report.companions)),
+            observed_step=observed_step,
+        )
+
+    def _open_directories(self, activity: Activity, more: Sequence[str] = ()) -> None:
+        """Watch the directories and paths that the processes have named. Files from before the attempt are not the job's."""
+        disk, roots = self._disk, set(self._disk.journal.roots)
+        directories = activity.directories
+        if not directories and self.orders.root and not self._config.checkpoint_directory:
+            directories = (self.orders.root,)
+        for directory in directories:
+            is_stage = any(stage.directory == directory for stage in activity.stages)
+            disk.open(directory, is_stage=is_stage, since_ns=self._started_ns)
+            if is_stage and directory not in self._begun and disk.is_empty(directory):
+                disk.journal.unused.add(directory)
+            self._begun.add(directory)
+        if len(self.members) > 1:
+            more = (*more, *self.orders.written)
+        if disk.add_written([*activity.written, *map(disk.expand, more)]) or roots != disk.journal.roots.keys():
+            old = {path: item for path, item in disk.list_files().items() if 0 < item.modified_ns < self._started_ns}
+            saves = [*activity.open_saves, *(save.path for save in activity.saves)]
+            inner = [
+                path for path in saves if path not in disk.journal.roots
+            ]  # A save may copy files with their times.
+            self.tracker.ignore({path: item for path, item in old.items() if not is_within_any(path, inner)})
+
+    def _update_journal(self, reports: Sequence[Save], declared: Sequence[str]) -> None:
+        """Record what a restart must know if the attempt ends now."""
+        journal, tracker, activity = self._disk.journal, self.tracker, self.activity
+        for path, save in list(journal.saves.items()):
+            if not os.path.lexists(path):
+                del journal.saves[path]
+                if save.modified_ns and save.kind >= SaveKind.DECLARED:
+                    self._deleted[self._disk.shorten(path)] = save.checkpoint
+        self._deleted = dict(list(self._deleted.items())[-MAX_DELETED:])
+        journal.untaken = dict.fromkeys(declared, SaveKind.DECLARED)
+        has_exited_cleanly = self.ending in (Ending.SUCCEEDED, Ending.STOPPED)
+        journal.torn = set(activity.open_saves).union(() if has_exited_cleanly else tracker.list_cut_off())
+        journal.unfinished = set(journal.torn)
+        for report in reports:
+            kind = SaveKind.DECLARED if report.is_declared else SaveKind.OBSERVED
+            journal.untaken = dict.fromkeys(report.paths, kind) | journal.untaken
+            is_same_step = report.scope is Scope.FILES and report.observed_step in activity.steps
+            if activity.is_saving_state and is_same_step:
+                journal.unfinished.update(report.paths)
+        journal.has_unfinished_save = activity.is_saving_state or (
+            tracker.is_half_overwritten() and not has_exited_cleanly
+        )
+        journal.marks = tuple(dict.fromkeys((*journal.marks, *activity.marks)))[-2 * MAX_STAGES :]
+        journal.unused -= {
+            stage.directory for stage in activity.stages if f"finished/{stage.identity}" in journal.marks
+        }
+        journal.copies = {path: item for path, item in journal.copies.items() if path not in tracker.files}
+
+    def _mirror_deletions(self, orders: Orders) -> None:
+        """Delete this pod's files of the saves that are gone in slot 0. Frameworks apply their limit only in rank 0."""
+        for name, checkpoint in orders.deleted.items():
+            path = self._disk.expand(name)
+            save = self._disk.journal.saves.get(path)
+            if save is None or save.checkpoint != checkpoint or not self.has_own_disk:
+                continue
+            logger.info("deleting this pod's part of %s, because the script has deleted it in pod 0", path)
+            del self._disk.journal.saves[path]
+            for file, version in self._disk.list_below(path).items():
+                is_saved = file in self.tracker.files and version.modified_ns <= save.modified_ns
+                if is_saved or self._disk.journal.copies.get(file) == version:
+                    Path(file).unlink(missing_ok=True)
+            remove_empty_directories(path)
+
+    # --- The coordinator's calls ---
+
+    def look(self, orders: Orders) -> View:
+        is_probing = orders.probes != self.orders.probes and self._config.nodes > 1
+        self.orders, self.heard_at = orders, self._clock()
+        if is_probing:
+            self.view = replace(self.view, volume=None)
+        return self.view
+
+    def offer(self, proposal: Proposal) -> Offer | None:
+        disk, save = self._disk, proposal.save
+        with disk.access():
+            if self.processes is None:
+                return None
+            self._open_directories(self.activity, save.paths)
+            self._scan(self.processes, is_forced=True)
+            paths = list(map(disk.expand, save.paths))
+            saved = self.tracker.select_save(paths)
+            files, unfinished = self.tracker.describe_files(saved, proposal.checkpoint.step)
+            stages = self._assign_to_stage(proposal)
+            kept = [*map(disk.expand, save.kept), *filter(None, (stage.checkpoint for stage in stages.values()))]
+            files = self._drop_replaced_saves(files, [*paths, *kept])
+            digests = self._collect_digests(proposal, files)
+            self.candidate = _Candidate(proposal, self._list_reports(), paths, files, stages, kept, digests)
+            has_save = save.kind is SaveKind.MIRRORED or any(files[path].version.size_bytes for path in saved)
+            if len(rules.list_members(proposal.volumes, self.slot)) == 1:
+                return Offer(view=self.view, has_save=has_save)
+            part = self._get_own_part()
+            previous = {str(Path(part.root, name)): entry.version for name, entry in part.files.items()} if part else {}
+            return Offer(
+                view=self.view,
+                has_save=has_save,
+                files={disk.shorten(path): entry for path, entry in files.items()},
+                unfinished=frozenset(map(disk.shorten, unfinished)),
+                held=frozenset(disk.shorten(path) for path in files if previous.get(path) == files[path].version),
+            )
+
+    def hold(self, assignment: Assignment) -> bool:
+        disk = self._disk
+        with disk.access():
+            candidate = self.candidate
+            if candidate is None or candidate.proposal.token != assignment.token or self.processes is None:
+                return False
+            own = {disk.shorten(path): entry for path, entry in candidate.files.items()}
+            if assignment.files is not None:
+                candidate.files = {disk.expand(name): entry for name, (_, entry) in assignment.files.items()}
+                own = {name: entry for name, (slot, entry) in assignment.files.items() if slot == self.slot}
+            part = self._describe_part(candidate, own)
+            # Only the second save shows whether the script overwrites its files, unless a declared name has the step.
+            is_unknown = self.newest is None or self.newest.kind < part.kind
+            may_repeat = is_unknown and part.script_step not in rules.list_numbers([part.name])
+            overwritten = {name for name in own if may_repeat or disk.expand(name) in self.tracker.known}
+            if self._holdings.hold(part, overwritten):
+                candidate.part = part
+            self.heard_at = self._clock()
+            return candidate.part is not None
+
+    def _conclude(self, candidate: _Candidate) -> None:
+        journal, part = self._disk.journal, candidate.part
+        self._handled = tuple(save for save in self.activity.saves if save in (*self._handled, *candidate.reports))
+        self.candidate = None
+        if part is None:
+            self.tracker.dismiss(candidate.paths)
+            return
+        self.tracker.accept(candidate.files)
+        self._holdings.add(part)
+        self.newest, self.name = part, part.name and str(Path(part.root, part.name))
+        self.stages, self._kept, self._digests = candidate.stages, candidate.kept, part.digests
+        self._update = candidate.files
+        journal.saves = {str(Path(part.root, name)): save for name, save in part.saves.items()}
+        journal.newest, journal.is_refilled, journal.unused = part.checkpoint, False, set()
+        place, reason = self.name or part.root, candidate.proposal.save.reason
+        logger.info("found checkpoint %s in %s, because %s", part.checkpoint, place, reason)
+
+    # --- The parts of a checkpoint ---
+
+    def _get_own_part(self) -> Part | None:
+        local = self._holdings.parts.get(self.newest.checkpoint) if self.newest else None
+        return local.part if local else None
+
+    def _drop_replaced_saves(self, files: dict[str, FileEntry], kept: Sequence[str]) -> dict[str, FileEntry]:
+        """Leave out the saves that their framework no longer needs. `checkpoint.keep` decides how long the store has them."""
+        saves = self._disk.journal.saves
+        replaced = {path for path, save in saves.items() if save.kind is SaveKind.FRAMEWORK}
+        remaining = {}
+        for path, entry in files.items():
+            save = find_container(path, replaced)
+            if save is None or entry.version.modified_ns > saves[save].modified_ns or is_within_any(path, kept):
+                remaining[path] = entry
+        return remaining
+
+    def _assign_to_stage(self, proposal: Proposal) -> dict[str, TrainingStage]:
+        """Return all stages so far, with a declared save as the newest checkpoint of the last one."""
+        name, begun = self._disk.expand(proposal.save.name), self.activity.stages or proposal.stages
+        stages = dict(self.stages)
+        for stage in begun:
+            known = stages.get(stage.identity, dataclasses.replace(stage, checkpoint=None, step=stage.offset))
+            stages[stage.identity] = dataclasses.replace(stage, checkpoint=known.checkpoint, step=known.step)
+        for identity, stage in stages.items():
+            if proposal.save.name and begun and proposal.is_of_stage and identity == begun[-1].identity:
+                stages[identity] = dataclasses.replace(stage, checkpoint=name, step=proposal.checkpoint.step)
+            elif stage.checkpoint == name:  # A checkpoint belongs to the stage that wrote it last.
+                stages[identity] = dataclasses.replace(stage, checkpoint=None)
+        return dict(sorted(stages.items(), key=lambda item: item[1].offset)[-MAX_STAGES:])
+
+    def _collect_digests(self, proposal: Proposal, files: dict[str, FileEntry]) -> tuple[Digest, ...]:
+        """Return the digests of this save, and those of the last older ones that a plain loop might load instead."""
+        step, reports = proposal.checkpoint.step, self._list_reports()
+        digests = [dataclasses.replace(digest, step=step) for save, digest in self.activity.digests if save in reports]
+        present = {entry.step for entry in files.values()} & {digest.step for digest in self._digests}
+        if proposal.save.kind is not SaveKind.FRAMEWORK:
+            digests += [digest for digest in self._digests if digest.step in sorted(present)[-MAX_OLDER_DIGESTS:]]
+        return tuple(digests)
+
+    def _describe_part(self, candidate: _Candidate, files: dict[str, FileEntry]) -> Part:
+        disk, proposal, save = self._disk, candidate.proposal, candidate.proposal.save
+        assert save.kind is not None
+        saved = {path: entry.version.modified_ns for path, entry in candidate.files.items() if entry.role is Role.SAVE}
+        paths = set(saved) if save.kind is SaveKind.OBSERVED else set(candidate.paths) - disk.journal.roots.keys()
+        record = SaveRecord(save.kind, proposal.checkpoint, max(saved.values(), default=0))
+        saves = disk.journal.saves | dict.fromkeys(paths, record)
+        offset = proposal.stages[-1].offset if proposal.stages and proposal.is_of_stage else 0
+        part = replace(
+            self._describe_empty_part(),
+            checkpoint=proposal.checkpoint,
+            token=proposal.token,
+            kind=save.kind,
+            name=save.name,
+            slots=rules.list_members(proposal.volumes, self.slot),
+            files=dict(sorted(files.items())),
+            saves={disk.shorten(path): item for path, item in saves.items()},
+            kept=tuple(map(disk.shorten, candidate.kept)),
+            prefers_newest=self.activity.uses_ray or rules.UNKNOWN_VOLUME in proposal.volumes,
+            stages=tuple(candidate.stages.values()),
+            is_confirmed=save.is_confirmed,
+            saved_step=save.saved_step,
+            script_step=None if save.step is None else save.step - offset,
+            excess_steps=proposal.excess_steps,
+            digests=candidate.digests,
+        )
+        return self._signer.sign_part(part, disk.journal.roots)
+
+    def _describe_empty_part(self) -> Part:
+        return Part(
+            checkpoint=CheckpointId(0, self.attempt),
+            token=NO_CHECKPOINT,
+            kind=SaveKind.MIRRORED,
+            root=self._disk.root,
+            name="",
+            slots=(self.slot,),
+            nodes=self._config.nodes,
+            world_size=self._config.nodes * self._config.ranks_per_node,
+            files={},
+            marks=self._disk.journal.marks,
+            has_discovered_root=self._disk.is_discovered(self._disk.root),
+        )
+
+    def describe_update(self) -> Part | None:
+        """Return this pod's part with what has changed besides the save, or None if there is nothing new to store.
+
+        A shared volume outlives its pods, so it needs no updates.
+        """
+        with self._disk.access():
+            base = self._get_own_part()
+            if self.newest is None and self._config.checkpoint_directory and not self._disk.journal.unused:
+                base = self._describe_empty_part()
+            files = self.tracker.describe_update(self._update) if base and len(self.members) == 1 else None
+            if base is None or files is None:
+                return None
+            files = self._drop_replaced_saves(files, [self.name or base.root, *self._kept])
+            before, self._update = self._update, files
+            if _list_versions(files) == _list_versions(before):
+                return None
+            named = {path.removeprefix(f"{base.root}/"): files[path] for path in sorted(files)}
+            part = replace(base, files=named, marks=self._disk.journal.marks)
+            return self._signer.sign_part(part, self._disk.journal.roots)
+
+    # --- The end ---
+
+    def list_outputs(self) -> SourceOutputs:
+        """Return the job's files, other than declared directories that a checkpoint has. One pod lists a shared volume."""
+        disk, workspace = self._disk, self._config.working_directory
+        roots = frozenset(map(Path, disk.journal.roots))
+        if not roots or self.members[0] != self.slot:
+            return SourceOutputs({}, roots)
+        files = {path: file.entry.version for path, file in self.tracker.files.items()}
+        for root in roots:
+            if workspace is not None and root.is_relative_to(Path(workspace).resolve()):
+                files |= disk.list_below(str(root))  # The uploader leaves out the inputs.
+        saves = {path: save for path, save in disk.journal.saves.items() if save.kind >= SaveKind.DECLARED}
+        outputs, base = {}, os.path.commonpath(list(roots))
+        for path, version in files.items():
+            save = find_container(path.rpartition("/")[0], saves)
+            is_in_checkpoint = save is not None and version.modified_ns <= saves[save].modified_ns
+            if not is_in_checkpoint and path not in disk.journal.copies and Path(path).is_file():
+                outputs[os.path.relpath(path, base)] = Path(path)
+        return SourceOutputs(outputs, roots)
+
+    def close(self) -> None:
+        """Hand over to the next attempt."""
+        with self._disk.access():
+            if self.processes is None:
+                return
+            self.processes, self._disk.owned = None, set(self.tracker.files)
+            has_done_nothing = not self.tracker.has_written and not self.activity.steps and self.newest is None
+            if has_done_nothing and not any(version.size_bytes for version in self.tracker.scan.listing.values()):
+                # The script may have refused the empty files of an earlier attempt.
+                self._disk.journal.unused.update(
+                    root for root, is_whole in self._disk.journal.roots.items() if is_whole
+                )
+
+
+def _list_versions(files: dict[str, FileEntry]) -> dict[str, FileVersion]:
+    return {path: entry.version for path, entry in files.items()}

@@ -1,0 +1,237 @@
+"""Reads the files of a script's checkpoint from wherever they are: this pod, a peer or the store.
+
+A `Location` is one pod's part in one place. A `Fetcher` tries the locations of each part in order, and remembers the blocks that it
+has written, so an interrupted download continues.
+"""
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
+from ciuic_store.parts import FileEntry, Part, Role, SaveKind, decode_part
+from ciuic_store.shards import ShardReader, list_blocks
+from ciuic_store.volume_watch import watch_volume
+
+WRITER_THREADS = 4
+TASK_BYTES = 64 * BLOCK_BYTES
+INDEX_THREADS = 16
+
+Result = TypeVar("Result")
+
+
+class Block(NamedTuple):
+    name: str
+    span: range
+    """The bytes of the file. It begins at a multiple of BLOCK_BYTES."""
+
+
+class Location:
+    """One pod's part in one place. Its methods raise DamagedCheckpointError, StoreError or TransferCanceledError."""
+
+    def __init__(self, reader: ShardReader, rank: int, part: Part | None = None) -> None:
+        """Read the index, which is shard `rank` of the reader, unless `part` is given."""
+        self._reader, self._rank = reader, rank
+        if part is None:
+            if not reader.manifest.has_files:
+                raise DamagedCheckpointError("it was not saved from a checkpoint directory")
+            part = decode_part(b"".join(reader.read_original(rank).chunks))
+            if (part.checkpoint, part.nodes) != (reader.manifest.checkpoint, reader.manifest.shards[rank].world_size):
+                raise DamagedCheckpointError("its file index belongs to another checkpoint")
+        self.part = part
+        self._offsets: dict[str, int] = {}
+        if reader.chunk_key is None:
+            offsets = part.list_offsets(reader.manifest.shards[rank].size_bytes)
+            self._offsets = dict(zip(part.files, offsets, strict=False))
+        elif not all(map(_is_stored_whole, part.files.values())):
+            raise DamagedCheckpointError("its file index is inconsistent")
+
+    def read(self, blocks: Sequence[Block]) -> Iterator[memoryview]:
+        """Yield the verified bytes of each block. Small neighbors share one request."""
+        requests: list[tuple[str, range]] = []
+        members: list[list[Block]] = []
+        for block in blocks:
+            key, span = self._locate(block)
+            last_key, last = requests[-1] if requests else ("", span)
+            if (key, span.start) == (last_key, last.stop) and len(last) + len(span) <= BLOCK_BYTES:
+                requests[-1] = key, range(last.start, span.stop)
+                members[-1].append(block)
+            else:
+                requests.append((key, span))
+                members.append([block])
+        for group, data in zip(members, self._request(requests), strict=True):
+            rest = memoryview(data)
+            for block in group:
+                yield self._verify(block, rest[: len(block.span)])
+                rest = rest[len(block.span) :]
+
+    def read_file(self, name: str) -> Iterator[memoryview]:
+        return self.read([Block(name, span) for span in list_blocks(self.part.files[name].version.size_bytes)])
+
+    def _request(self, requests: Sequence[tuple[str, range]]) -> Iterator[bytes]:
+        return self._reader.store.read_ranges(requests, self._reader.is_needed)
+
+    def _locate(self, block: Block) -> tuple[str, range]:
+        reader, start = self._reader, block.span.start
+        if reader.chunk_key is None:
+            start += self._offsets[block.name]
+            return reader.key(self._rank), range(start, start + len(block.span))
+        for chunk, offset, size_bytes in self.part.files[block.name].extents:
+            if start < size_bytes:
+                return reader.chunk_key(chunk), range(offset + start, offset + start + len(block.span))
+            start -= size_bytes
+        raise DamagedCheckpointError(f"its file {block.name} is incomplete")
+
+    def _verify(self, block: Block, data: memoryview) -> memoryview:
+        if not self._is_valid(block, data):  # The network may have damaged it.
+            data = memoryview(b"".join(self._request([self._locate(block)])))
+            if not self._is_valid(block, data):
+                raise DamagedCheckpointError(f"its file {block.name} in {self._reader.place} fails its checksum")
+        return data
+
+    def _is_valid(self, block: Block, data: memoryview) -> bool:
+        """A file that was never uploaded has no checksums. Its pod checks its version after each read instead."""
+        number = block.span.start // BLOCK_BYTES
+        expected = self.part.files[block.name].crc32s[number : number + 1]
+        return len(data) == len(block.span) and all(zlib.crc32(data) == crc32 for crc32 in expected)
+
+
+def _is_stored_whole(entry: FileEntry) -> bool:
+    size_bytes = entry.version.size_bytes
+    has_checksums = len(entry.crc32s) == -(-size_bytes // BLOCK_BYTES)
+    are_valid = all(extent.offset >= 0 and extent.size_bytes > 0 for extent in entry.extents)
+    return has_checksums and are_valid and sum(extent.size_bytes for extent in entry.extents) == size_bytes
+
+
+class Download(NamedTuple):
+    """Bytes of a file in a pod's part that belong at the same offsets of an existing local file."""
+
+    slot: int
+    name: str
+    span: range
+    target: Path
+
+
+Opener = Callable[[int], Location]
+"""Opens the part of a slot in one kind of place."""
+
+
+class Fetcher:
+    """Reads one checkpoint. An error means that no place has worked, and is a delay if any of them may still work."""
+
+    def __init__(self, *openers: Opener) -> None:
+        self._openers = openers
+        self._locations: dict[tuple[int, int], Location] = {}
+        self._parts: dict[int, Part] = {}
+        self._replaced: dict[int, Location] = {}
+        self._written: set[tuple[Path, int]] = set()
+
+    def read_parts(self) -> list[Part]:
+        """Return the part of each pod, in slot order."""
+        first = self.read_part(0)
+        with watch_volume(None), ThreadPoolExecutor(INDEX_THREADS, "indexes") as threads:
+            parts = list(threads.map(self.read_part, range(first.nodes)))
+        if not parts or any((part.token, part.nodes) != (first.token, first.nodes) for part in parts):
+            raise DamagedCheckpointError("its parts belong to different saves")
+        return parts
+
+    def read_part(self, slot: int) -> Part:
+        if slot not in self._parts:
+            self._parts[slot] = self._try_locations(slot, lambda location: location.part)
+        return self._parts[slot]
+
+    def replace_part(self, slot: int, location: Location) -> None:
+        """Read a slot's files only from this location."""
+        self._parts[slot], self._replaced[slot] = location.part, location
+
+    def download(self, downloads: Iterable[Download]) -> None:
+        """Write the blocks that contain the wanted bytes. No block is written to a target twice; see `forget`."""
+        tasks: list[tuple[int, dict[Block, Path]]] = []
+        task_bytes = 0
+        for slot, name, wanted, target in sorted(downloads, key=lambda download: download[:2]):
+            whole = range(self.read_part(slot).files[name].version.size_bytes)
+            for start in whole[wanted.start - wanted.start % BLOCK_BYTES : wanted.stop : BLOCK_BYTES]:
+                if not tasks or tasks[-1][0] != slot or task_bytes >= TASK_BYTES:
+                    tasks.append((slot, {}))
+                    task_bytes = 0
+                block = Block(name, whole[start : start + BLOCK_BYTES])
+                if block not in tasks[-1][1]:
+                    tasks[-1][1][block] = target
+                    task_bytes += len(block.span)
+        with watch_volume(None), ThreadPoolExecutor(WRITER_THREADS, "writer") as threads:
+            list(threads.map(lambda task: self._try_locations(task[0], partial(self._write, *task)), tasks))
+
+    def forget(self, targets: Iterable[Path]) -> None:
+        """Note that some targets have been deleted or emptied."""
+        gone = set(targets)
+        if gone:
+            self._written = {item for item in self._written if item[0] not in gone}
+
+    def _write(self, slot: int, targets: dict[Block, Path], location: Location) -> None:
+        blocks = [block for block, target in targets.items() if (target, block.span.start) not in self._written]
+        for name in {block.name for block in blocks}:
+            entry = location.part.files.get(name)
+            if entry is None or entry.version != self._parts[slot].files[name].version:
+                raise DamagedCheckpointError(f"its file {name} changed before it was uploaded")
+        for block, data in zip(blocks, location.read(blocks), strict=True):
+            with watch_volume(targets[block]), targets[block].open("r+b") as file:
+                file.seek(block.span.start)
+                file.write(data)
+            self._written.add((targets[block], block.span.start))
+
+    def _try_locations(self, slot: int, action: Callable[[Location], Result]) -> Result:
+        if slot in self._replaced:
+            return action(self._replaced[slot])
+        delay: Exception | None = None
+        damage: Exception | None = None
+        for number, opener in enumerate(self._openers):
+            try:
+                if (slot, number) not in self._locations:
+                    self._locations[slot, number] = opener(slot)
+                return action(self._locations[slot, number])
+            except (StoreUnreachableError, StoreRejectedError) as error:
+                delay = error
+            except DamagedCheckpointError as error:
+                damage = error
+            except ObjectNotFoundError as error:
+                damage = damage or error
+        raise delay or damage or DamagedCheckpointError("it is not in this pod, and there is no checkpoint.path")
+
+
+# --- Downloads for users ---
+
+
+class StoredFile(NamedTuple):
+    """A file or symbolic link in a store. Its name and target are not trusted."""
+
+    name: str
+    size_bytes: int
+    read: Callable[[], Iterable[bytes | memoryview]]
+    link: str = ""
+
+
+def list_saved_files(reader: ShardReader) -> list[StoredFile]:
+    """Return the files of a framework's save, named relative to it, or else all files of the checkpoint.
+
+    Raises DamagedCheckpointError, and so does reading a file.
+    """
+    locations = [Location(reader, slot) for slot in range(reader.manifest.world_size)]
+    first = locations[0].part
+    found: dict[str, Location] = {}
+    for location in locations:
+        for name, entry in location.part.files.items():
+            is_wanted = first.kind is not SaveKind.FRAMEWORK or entry.role is Role.SAVE
+            if is_wanted and (name not in found or entry.step > found[name].part.files[name].step):
+                found[name] = location
+    prefix = f"{first.name}/"
+    if first.kind is not SaveKind.FRAMEWORK or not all(name.startswith(prefix) for name in found):
+        prefix = ""
+    files = []
+    for name, location in found.items():
+        version, read = location.part.files[name].version, partial(location.read_file, name)
+        files.append(StoredFile(name.removeprefix(prefix).lstrip("/"), version.size_bytes, read, version.link))
+    return files

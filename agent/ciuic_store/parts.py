@@ -1,0 +1,318 @@
+"""A pod's part of a script's checkpoint, which is an index of files.
+
+The index takes the place of a rank's shard in the manifest. The contents are elsewhere: in a pod they are ordinary files
+(`LocalPart`), and in the store they are in chunks, which later checkpoints share (`chunks.py`). `locations.py` reads both.
+"""
+
+import bisect
+import enum
+import itertools
+import os
+import stat
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+import msgspec
+
+from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.transfers import MemoryReader
+from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
+from ciuic_store.shards import list_blocks
+from ciuic_store.tiers import Shard
+from ciuic_store.volume_watch import watch_volume
+
+MAX_LINK_STEPS = 256
+"""A link is resolved through at most this many names, which also ends cycles."""
+SAMPLE_BYTES = 4096
+NO_STEP = -1
+
+
+class FileChangedError(Exception):
+    """The script has modified or deleted a file of a checkpoint. The argument is the file's name."""
+
+
+class FileVersion(NamedTuple):
+    """Detects a change of a file without reading it."""
+
+    size_bytes: int
+    modified_ns: int
+    link: str = ""
+    """The target of a symbolic link, whose size and time are 0."""
+    is_executable: bool = False
+
+
+def read_version(path: Path | str) -> FileVersion | None:
+    """Return the version of a regular file or symbolic link, or None if there is no such file."""
+    try:
+        status = os.lstat(path)
+        if stat.S_ISLNK(status.st_mode):
+            return FileVersion(0, 0, str(Path(path).readlink()))
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    if not stat.S_ISREG(status.st_mode):
+        return None
+    return FileVersion(status.st_size, status.st_mtime_ns, is_executable=bool(status.st_mode & stat.S_IXUSR))
+
+
+def apply_version(path: Path, version: FileVersion) -> None:
+    """Give a regular file the time and the mode of a version. Raises OSError on mounts that support neither."""
+    os.utime(path, ns=(version.modified_ns, version.modified_ns))
+    if version.is_executable:
+        path.chmod(path.stat().st_mode | 0o111)
+
+
+def list_versions(directory: Path) -> dict[str, FileVersion]:
+    """List the regular files and symbolic links below a directory by their relative names."""
+    paths = (Path(parent, name) for parent, folders, files in os.walk(directory) for name in (*folders, *files))
+    names = sorted(str(path.relative_to(directory)) for path in paths)
+    return {name: version for name in names if (version := read_version(directory / name))}
+
+
+def read_sample(path: Path | str, size_bytes: int) -> int | None:
+    """Return a checksum of the start, middle and end of a file's first `size_bytes`. Appending does not change it."""
+    checksum = 0
+    try:
+        with Path(path).open("rb") as file:
+            for offset in (0, size_bytes // 2, max(0, size_bytes - SAMPLE_BYTES)):
+                file.seek(offset)
+                checksum = zlib.crc32(file.read(min(SAMPLE_BYTES, size_bytes - offset)), checksum)
+    except OSError:
+        return None
+    return checksum
+
+
+class Role(enum.IntEnum):
+    """The relation of a file to a checkpoint's save. If the pods of a shared volume disagree, the highest role counts."""
+
+    OTHER = 0
+    COMPANION = 1
+    """It was written together with the save, as a pointer is. It follows the save when that is undone."""
+    LOG = 2
+    """It grows by appending, and is stored up to its length."""
+    SAVE = 3
+
+
+class Extent(NamedTuple):
+    """A piece of a file in the store. All but the last piece of a file consist of whole blocks."""
+
+    chunk: str
+    offset: int
+    size_bytes: int
+
+
+class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True):
+    version: FileVersion
+    role: Role = Role.OTHER
+    step: int = NO_STEP
+    """The step of the checkpoint with whose save this version was written."""
+    sample: int | None = None
+    """The result of `read_sample`."""
+    crc32s: tuple[int, ...] = ()
+    """The checksum of each block. A file of the script's own directory gets them during its upload."""
+    extents: tuple[Extent, ...] = ()
+
+    def is_start_of(self, path: Path | str, present: FileVersion | None) -> bool:
+        """Return whether a file, whose version is `present`, is this one with more bytes appended."""
+        if present is None or self.sample is None or present.size_bytes <= self.version.size_bytes:
+            return False
+        return read_sample(path, self.version.size_bytes) == self.sample
+
+
+class SaveKind(enum.IntEnum):
+    """What is known about a save. Each kind implies the ones before it."""
+
+    MIRRORED = 0
+    """Files have changed."""
+    OBSERVED = 1
+    """The hook has seen the training state being written."""
+    DECLARED = 2
+    """An adapter, a marker or the pattern has named the path to load."""
+    FRAMEWORK = 3
+    """A framework that owns the loop has also said which older saves it still needs."""
+
+
+class SaveRecord(NamedTuple):
+    """A save that is still in the directory."""
+
+    kind: SaveKind
+    checkpoint: CheckpointId
+    modified_ns: int
+    """The time of its last file. A file that changes later is no longer a part of it."""
+
+
+class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The files that one pod contributes to a checkpoint.
+
+    Paths are relative to `root`. Those in the directories of earlier stages are absolute.
+    """
+
+    checkpoint: CheckpointId
+    token: str
+    """Identifies the decision to take this save. Parts with different tokens never make one checkpoint."""
+    kind: SaveKind
+    root: str
+    name: str
+    """The file or directory that the script must load. It is empty unless the save was declared."""
+    slots: tuple[int, ...]
+    """The pods that share the volume, in ascending order."""
+    nodes: int
+    world_size: int
+    files: dict[str, FileEntry]
+    saves: dict[str, SaveRecord] = {}
+    kept: tuple[str, ...] = ()
+    """The older saves that a resume needs too."""
+    prefers_newest: bool = False
+    """Whether the newest of several files with one name is restored, and not the pod's own. Ray's workers change pods."""
+    stages: tuple[TrainingStage, ...] = ()
+    marks: tuple[str, ...] = ()
+    """See `Observations.marks`."""
+    has_discovered_root: bool = False
+    """Whether the framework named `root`. Otherwise the files follow a change of `checkpoint.directory`."""
+    is_confirmed: bool = False
+    """Whether the save was seen to finish. Otherwise its files had merely stopped changing."""
+    saved_step: int | None = None
+    """The real step, or a lower bound of it, if the script or its framework has reported steps."""
+    script_step: int | None = None
+    """The step within its stage. Without it, `checkpoint.step` only counts saves."""
+    excess_steps: int = 0
+    """See `CheckpointUse.excess_steps`."""
+    digests: tuple[Digest, ...] = ()
+    """The training state of the pod's ranks at this save, and at older ones that the script might load instead."""
+    is_automatic: bool = False
+    """Whether the script made the save for the agent, outside its own directory."""
+    base: CheckpointId | None = None
+    """The script's newest own checkpoint at the time of an automatic save."""
+    signed_directories: dict[str, str] = {}
+    """The signature of each directory that the spec or the script has named. A restore trusts no other."""
+    signed_links: dict[str, str] = {}
+    """The signature of each link's name and target, by name."""
+
+    def list_offsets(self, index_bytes: int) -> list[int]:
+        """Return where each file begins, and the last one ends, in the stream that a pod serves to its peers."""
+        sizes = (entry.version.size_bytes for entry in self.files.values())
+        return list(itertools.accumulate(sizes, initial=index_bytes))
+
+    def list_chunks(self) -> dict[str, int]:
+        """Return the smallest size in bytes that each chunk of a stored part must have."""
+        sizes: dict[str, int] = {}
+        for entry in self.files.values():
+            for chunk, offset, size_bytes in entry.extents:
+                sizes[chunk] = max(sizes.get(chunk, 0), offset + size_bytes)
+        return sizes
+
+    def build_shard(self, slot: int) -> Shard:
+        index = memoryview(msgspec.json.encode(self))
+        record = ShardRecord(
+            rank=slot,
+            world_size=self.nodes,
+            checkpoint=self.checkpoint,
+            size_bytes=len(index),
+            crc32s=tuple(zlib.crc32(index[block.start : block.stop]) for block in list_blocks(len(index))),
+            token=self.token,
+            chunks=self.list_chunks(),
+            is_automatic=self.is_automatic,
+        )
+        return Shard(record, MemoryReader(index))
+
+
+def decode_part(index: bytes) -> Part:
+    """Parse an index. Raises DamagedCheckpointError for one that no agent writes, since others may write to the store."""
+    try:
+        part = msgspec.json.decode(index, type=Part)
+    except (ValueError, msgspec.DecodeError) as error:
+        raise DamagedCheckpointError(f"its file index cannot be read: {error}") from error
+    for name in (part.name, *part.files, *part.saves, *part.kept):
+        if ".." in Path(name).parts:
+            raise DamagedCheckpointError(f"its file {name} is outside the checkpoint")
+    if any(not Path(name).parts for name in part.files):
+        raise DamagedCheckpointError("one of its files has no name")
+    texts = [part.root, part.name, *part.files, *part.saves, *(entry.version.link for entry in part.files.values())]
+    texts += [stage.directory or "" for stage in part.stages]
+    if any("\0" in text for text in texts) or any("/" in stage.identity for stage in part.stages):
+        raise DamagedCheckpointError("its file index has an invalid name")
+    return part
+
+
+class LocalPart:
+    """A part whose files are in this pod. Reading raises FileChangedError or OSError."""
+
+    def __init__(self, part: Part, slot: int, locate: Callable[[str], tuple[Path, FileVersion]]) -> None:
+        """`locate` returns the path from which a file is read, and the version that it must have there."""
+        self.part, self.slot, self.locate = part, slot, locate
+
+    @cached_property
+    def shard(self) -> Shard:
+        return self.part.build_shard(self.slot)
+
+    @cached_property
+    def _layout(self) -> tuple[list[str], list[int]]:
+        return list(self.part.files), self.part.list_offsets(self.shard.record.size_bytes)
+
+    def read_file(self, name: str, span: range) -> bytes:
+        """Read bytes of a file, and then check that it is unchanged. A file that is not of the save may have grown."""
+        entry = self.part.files[name]
+        with watch_volume(self.part.root):
+            path, version = self.locate(name)
+            try:
+                with path.open("rb") as file:
+                    file.seek(span.start)
+                    data = file.read(len(span))
+            except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+                raise FileChangedError(name) from None
+            except OSError as error:
+                error.filename = error.filename or str(path)  # Only `open` names the file.
+                raise
+            present = read_version(path)
+            is_intact = present == version or (entry.role is not Role.SAVE and entry.is_start_of(path, present))
+        if len(data) != len(span) or not is_intact:
+            raise FileChangedError(name)
+        return data
+
+    def read_stream(self, span: range) -> memoryview:
+        """Read from the stream for peers, in which the files follow the index. A range ends with the index or the stream."""
+        names, offsets = self._layout
+        if span.start < offsets[0]:
+            return self.shard.body.read_range(span)
+        pieces, position = [], span.start
+        while position < min(span.stop, offsets[-1]):
+            number = bisect.bisect_right(offsets, position) - 1
+            start, end = offsets[number], min(span.stop, offsets[number + 1])
+            pieces.append(self.read_file(names[number], range(position - start, end - start)))
+            position = end
+        return memoryview(b"".join(pieces))
+
+
+class FileTree:
+    """The files of a checkpoint by absolute path. It resolves links as they will be, without creating them."""
+
+    def __init__(self, files: Mapping[str, FileVersion]) -> None:
+        self._files = {PurePosixPath(path): version for path, version in files.items()}
+        folders = {path.parent for path in self._files}
+        self._directories = folders.union(*(folder.parents for folder in folders))
+
+    def is_directory(self, path: str) -> bool:
+        """Return whether there are files below a path. No link may be created there."""
+        return PurePosixPath(path) in self._directories
+
+    def is_inner_link(self, path: str, roots: Sequence[str]) -> bool:
+        """Return whether a link leads to a file or directory of this tree that is within one of `roots`."""
+        current = PurePosixPath(path)
+        if current in self._directories:
+            return False
+        current, pending = current.parent, [current.name]
+        for _ in range(MAX_LINK_STEPS):
+            if not pending:
+                return any(current.is_relative_to(root) for root in roots)
+            name = pending.pop()
+            entry = current.parent if name == ".." else current / name
+            if entry in self._directories or (entry in self._files and not self._files[entry].link):
+                current = entry
+            elif entry in self._files:
+                pending += reversed(PurePosixPath(self._files[entry].link).parts)
+            else:
+                return False
+        return False
