@@ -49,7 +49,8 @@ def api_markdown() -> str:
         "- `any time`: you can edit the field while the job runs.\n"
         "- `replaces pods`: the job saves a checkpoint and resumes in new pods. See [Updating jobs](updating-jobs.md).\n"
         "- `never`: delete the job and apply it again. It resumes from its checkpoints, even with different `nodes` or"
-        " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`.\n",
+        " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`. A job with a"
+        " `command` resumes only if it [names its run](updating-jobs.md#submit-a-job-again).\n",
         "## metadata\n",
         _render_metadata(),
     ]

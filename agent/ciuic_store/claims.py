@@ -126,7 +126,7 @@ class ClaimLog:
                 other = self._read(claim.key)
                 raise StoreRejectedError(
                     f"job {other.namespace}/{other.name} used the run after this job was started: delete this job and"
-                    " apply it again to resume from the newest checkpoint"
+                    " apply it again with checkpoint.run set, to resume from the newest checkpoint"
                 )
 
     def _find_owner(self, claims: Sequence[Claim], own_uid: str) -> Owner | None:

@@ -1,7 +1,7 @@
 """Commits, reads and deletes the checkpoints of one run in a store. All calls block. The run's prefix contains:
 
 claims/                                       the jobs that have owned the run
-starts/<attempt>                              a new run began here, and lower attempts belong to completed runs
+starts/<attempt>                              a new run began here, and lower attempts belong to earlier runs
 pins/                                         the checkpoints that users, forks, exports and jobs keep from being deleted
 code/                                         the code snapshots of jobs with `spec.code`, and their package versions
 fingerprint.json                              the settings of the last job that started its ranks; it can be overwritten

@@ -5,7 +5,7 @@ In all functions, `tip` is the attempt whose lineage is current and `attempts` a
 A committed checkpoint is retained for one of these reasons. Only the first three let the store grow with time.
 
 - It is pinned.
-- It belongs to a completed run, after which a new one has started under the same name.
+- It belongs to an earlier run, after which a new one has started under the same name.
 - It is the first at or after a multiple of `keep.everySteps`.
 - It is among the newest `keep.last` readable ones on the lineage, or has the lowest evaluation loss.
 - An attempt has restored it, and fewer than `keep.last` checkpoints have been committed on the lineage since.

@@ -109,22 +109,22 @@ class RunArchive:
         self._prefix = f"{prefix}/archive"
         self._starts = f"{prefix}/starts/"
 
-    # --- Completed runs ---
+    # --- Earlier runs ---
 
     def has_completed(self, job_uid: str) -> bool:
         summary = self._read(f"{self._prefix}/jobs/{job_uid}.json", RunSummary)
         return summary is not None and summary.state == "Complete"
 
     def put_run_start(self, attempt: int) -> None:
-        self._store.put(f"{self._starts}{attempt}", b"Lower attempts belong to completed runs.\n")
+        self._store.put(f"{self._starts}{attempt}", b"Lower attempts belong to earlier runs.\n")
 
     def read_run_start(self) -> int:
-        """Return the first attempt of the current run, or 0 if no completed run precedes it."""
+        """Return the first attempt of the current run, or 0 if no other run precedes it."""
         names = (entry.key.removeprefix(self._starts) for entry in self._store.list(self._starts))
         return max((int(name) for name in names if re.fullmatch(r"[0-9]{1,18}", name)), default=0)
 
     def list_earlier_jobs(self) -> set[str]:
-        """Return the UIDs of the jobs that belong to completed runs before the current one."""
+        """Return the UIDs of the jobs that belong to the runs before the current one."""
         start = self.read_run_start()
         if not start:
             return set()

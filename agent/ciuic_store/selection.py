@@ -68,7 +68,7 @@ def select_checkpoint(run: CheckpointRepository, requested: CheckpointSelector) 
         raise ExportError(f"checkpoint {requested} does not exist{scope}; the run has {available}")
     if not matches and committed and run.archive.read_run_start():
         raise ExportError(
-            f"the current run has no checkpoint; to use a completed run, pass a name such as --checkpoint {committed[0]}"
+            f"the current run has no checkpoint; to use an earlier run, pass a name such as --checkpoint {committed[0]}"
         )
     if not matches:
         raise ExportError(

@@ -194,8 +194,8 @@ class Reason(enum.StrEnum):
         "StartingNewRun",
         Severity.INFO,
         Text(
-            "An earlier job with this name has completed. This job starts from step 0, and the earlier results are kept.",
-            "同名的早期任务已完成。本任务从第 0 步开始，之前的结果会保留。",
+            "An earlier job had this name. This job starts a new run, and the earlier results are kept.",
+            "之前有过同名任务。本任务开始一个新的 run，之前的结果会保留。",
         ),
     )
     LAUNCH_MODE_CHANGED = Entry(
@@ -984,6 +984,26 @@ class Reason(enum.StrEnum):
             " start the job with `kubectl deepseek run`.",
             "如果这不是有意的，请恢复脚本并重启任务。如需固定代码，请将其构建到镜像中，或使用 `kubectl deepseek run` 启动任务。",
         ),
+        alert=Alerting.ONCE,
+    )
+    RUN_NOT_CONTINUED = Entry(
+        "RunNotContinued",
+        Severity.WARNING,
+        Text(
+            "The job does not continue the unfinished run of an earlier job with this name.",
+            "任务没有继续之前同名任务未完成的 run。",
+        ),
+        effect=Text(
+            "It starts a new run. The earlier checkpoints and outputs stay in the store.",
+            "任务开始一个新的 run，之前的检查点和输出仍保留在存储中。",
+        ),
+        remedy=Text(
+            "To continue the earlier run, copy its checkpoint with `kubectl deepseek checkpoints fork --step`, and submit"
+            " the job again with the name of the copy in checkpoint.run.",
+            "如需继续之前的 run，请用 `kubectl deepseek checkpoints fork --step` 复制其检查点，"
+            "再将 checkpoint.run 设为副本的名称并重新提交任务。",
+        ),
+        command="kubectl deepseek checkpoints list {job} {n}",
         alert=Alerting.ONCE,
     )
     SETTINGS_CHANGED = Entry(

@@ -118,7 +118,7 @@ class RunScanner:
             return False
         with self._claim_lock:
             if directive.run_start and not self._claimed_attempt:
-                # This precedes the claim, or the next job could take the completed run for this job's unfinished one.
+                # This precedes the claim, or the next job could take the earlier run for this job's unfinished one.
                 store.archive.put_run_start(directive.run_start)
             if self._claimed_attempt < directive.attempt:
                 other = store.claim(self._build_owner(directive.attempt), directive.take_over)

@@ -128,8 +128,9 @@ class Checkpoint(Schema):
         ),
     ] = None
     """The name of the training run that owns the checkpoints. A run outlives the job, so a new job can resume it.
-    Defaults to `<namespace>/<name>`. With the default name, a new job starts a new run if the earlier job has completed,
-    and stops if an unfinished run was trained with other settings. With an explicit name, it always continues."""
+    Defaults to `<namespace>/<name>`. A new job that sets this field continues the run. Without it, a new job with a
+    `command` starts a new run and leaves the earlier one in the store. The built-in trainer then continues an unfinished
+    run, or stops if that was trained with other settings."""
     directory: Annotated[
         str | None,
         checked(

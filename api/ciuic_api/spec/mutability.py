@@ -70,7 +70,7 @@ def _describe_resume(dotted: str) -> str:
         )
     if dotted in ("checkpoint.path", "checkpoint.run"):
         return "(it resumes from checkpoints at the new location, or starts at step 0)"
-    return "(it resumes from its checkpoints)"
+    return "(it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)"
 
 
 DATA_PATH_FIELD = "training.data.path"

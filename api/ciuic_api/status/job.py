@@ -356,7 +356,7 @@ class CheckpointStatus(Schema):
     last_committed: ObservedCheckpoint | None = None
     """The latest checkpoint in the store that the job can resume from. While it is set, the job never restarts at step 0."""
     run_start: int | None = None
-    """The first attempt of the job's run. Absent unless that run was started because an earlier one of its name had completed.
+    """The first attempt of the job's run. Absent unless an earlier run has the same name.
     The checkpoints and outputs of lower attempts are kept."""
     stored: StoreUsage | None = None
     restored: CheckpointId | None = None

@@ -267,7 +267,7 @@ class RunState(Message, frozen=True, kw_only=True):
     """Whether the store can refuse to overwrite an object."""
     owner: Owner | None = None
     run_start: Int64 = 0
-    """The first attempt of the current run, or 0 if no completed run precedes it. Lower attempts are left out here."""
+    """The first attempt of the current run, or 0 if no other run precedes it. Lower attempts are left out here."""
     has_completed: bool = False
     """Whether the owner has completed. It is only looked up before the job's first attempt."""
     attempts: Annotated[tuple[Attempt, ...], limit(32, keeps_end=True)] = ()
@@ -878,7 +878,7 @@ class Directive(Message, frozen=True, kw_only=True):
     """The number of rank pods in this attempt of an elastic job, or 0 if the job is not elastic."""
     parent: int | None = None
     run_start: int = 0
-    """The first attempt of the job's run, or 0 if no completed run precedes it."""
+    """The first attempt of the job's run, or 0 if no other run precedes it."""
     rendezvous: str = ""
     per_node: bool = False
     """Whether the command runs once in the pod and starts the ranks itself."""

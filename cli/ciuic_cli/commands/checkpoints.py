@@ -282,7 +282,7 @@ def prune_run(
         bool, typer.Option("--abandoned", help="Include the abandoned checkpoints of the last 24 hours.")
     ] = False,
     earlier_runs: Annotated[
-        bool, typer.Option("--earlier-runs", help="Include completed runs before the current one.")
+        bool, typer.Option("--earlier-runs", help="Include the runs before the current one.")
     ] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Delete the checkpoints instead of showing them.")] = False,
     *,

@@ -148,7 +148,7 @@ def prune_checkpoints(
     """Yield the checkpoints that `keep` does not retain. With `delete`, each has been deleted when it is yielded.
 
     `status` is that of the run's job, if it exists. `abandoned` includes recent abandoned checkpoints, and
-    `earlier_runs` those of completed runs before the current one. Raises ClientError.
+    `earlier_runs` those of the runs before the current one. Raises ClientError.
     """
     owner, now = run.read_owner(), datetime.now(UTC)
 

@@ -211,7 +211,7 @@ def _download_outputs(store: Store, location: RunLocation, attempt: int | None, 
     available = ", ".join(map(str, sorted(directories)))
     if attempt is None and max(directories) < RunArchive(store, location.prefix).read_run_start():
         raise ClientError(
-            f"the current run has no outputs; for those of a completed run, set --attempt to one of {available}"
+            f"the current run has no outputs; for those of an earlier run, set --attempt to one of {available}"
         )
     attempt = attempt or max(directories)
     if attempt not in directories:

@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import os
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator
@@ -12,7 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from ciuic_cli.__main__ import app
+from deepseekjob.cluster.location import RunLocation
 from tests.support.cluster.commands import bind_command
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
@@ -61,11 +66,6 @@ class Experiment:
             self.pods.lose(name)
         shutil.rmtree(self.directory / "output")
 
-    def run_choice(self, option: str) -> None:
-        """Run the command in the job's remedy that ends with `option`."""
-        (command,) = re.findall(f"`kubectl deepseek ([^`]*{option})`", self.job.status()["problem"]["remedy"])
-        bind_command(sys.executable, self.job.api.kubeconfig)("-m", "ciuic_cli", *command.split())
-
 
 @pytest.fixture
 async def experiment(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> AsyncIterator[Experiment]:
@@ -82,19 +82,32 @@ async def experiment(operator: OperatorProcess, job: LiveJob, tmp_path: Path) ->
 
 
 @pytest.mark.suite("components")
-async def test_changed_experiment_stops_and_both_choices_work(experiment: Experiment) -> None:
-    job = experiment.job
-    experiment.apply("--lr", "0.01", "--pause", resumeArgs=RESUME_ARGS)
-    await eventually("a stored checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
-    for option, warnings in (("--new-run", []), ("--same-run", ["NothingToTrain", "SettingsChanged"])):
-        experiment.delete()
-        experiment.apply("--lr", "0.1", resumeArgs=RESUME_ARGS)
-        status = await job.wait_for_status("the changed job stops", state="Failed", reason="RunHasOtherSettings")
-        assert "`--lr 0.01 --pause` is now `--lr 0.1`" in status["message"]
-        experiment.run_choice(option)
-        status = await job.wait_for_status("it completes", state="Complete")
-        reasons = [warning["reason"] for warning in status.get("warnings", ())]
-        assert [reason for reason in reasons if reason != "ResourcePressure"] == warnings  # That one is about the host.
+async def test_unfinished_run_is_continued_as_advised_after_the_new_run_has_saved(
+    experiment: Experiment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, s3 = experiment.job, experiment.s3
+
+    async def submit_and_save() -> None:
+        experiment.apply("--pause", resumeArgs=RESUME_ARGS)
+        await eventually("a stored checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
+
+    def run_without_pod(_cluster: object, run: RunLocation, program: Any, arguments: Any, _print: object) -> int:
+        command = [sys.executable, "-m", "ciuic_store", program[-1], run.uri, *arguments, f"--endpoint={s3.endpoint}"]
+        return subprocess.call(command, env=os.environ | s3.environment())
+
+    await submit_and_save()
+    experiment.delete()
+    await submit_and_save()
+    assert "restored" not in job.status()["checkpoints"]
+    (remedy,) = (warning["remedy"] for warning in job.status()["warnings"] if warning["reason"] == "RunNotContinued")
+    fork, setting, _ = re.findall("`([^`]*)`", remedy)
+    monkeypatch.setattr("ciuic_cli.commands.checkpoints.run_in_pod", run_without_pod)
+    result = CliRunner().invoke(app, [*fork.split()[2:], f"--kubeconfig={job.api.kubeconfig}"])
+    assert result.exit_code == 0, result
+    experiment.delete()
+    experiment.apply(resumeArgs=RESUME_ARGS, run=setting.removeprefix("checkpoint.run: "))
+    status = await job.wait_for_status("it completes", state="Complete")
+    assert status["checkpoints"]["restored"] == {"step": 5, "attempt": 1}
 
 
 NIGHTLY = """
@@ -121,7 +134,7 @@ while "completes" not in pathlib.Path(sys.argv[1]).read_text():
 
 
 @pytest.mark.suite("components")
-async def test_completed_run_is_kept_and_only_an_unfinished_or_named_one_continues(experiment: Experiment) -> None:
+async def test_completed_run_is_kept_and_only_a_named_one_continues(experiment: Experiment) -> None:
     job, s3, data = experiment.job, experiment.s3, experiment.directory / "data"
     store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
     settings = store | {"directory": str(experiment.directory / "output"), "completionMarker": "DONE"}
@@ -163,9 +176,9 @@ async def test_completed_run_is_kept_and_only_an_unfinished_or_named_one_continu
     experiment.delete()
     submit("wednesday saves")
     await eventually("a stored checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
-    assert "restored" not in job.status()["checkpoints"] and job.status()["checkpoints"]["runStart"] == 2
+    assert "restored" not in job.status()["checkpoints"] and job.status()["checkpoints"]["runStart"] == 3
     experiment.delete()
-    submit("thursday completes")
+    submit("thursday completes", run=f"{job.namespace}/{job.name}")
     assert (await complete())["checkpoints"]["restored"] == {"step": 5, "attempt": 3}
     assert (download_model(), download_model("--attempt", "1")) == ("wednesday", "monday")
     listed = json.loads(run_plugin("checkpoints", "list", job.name, "-o", "json"))["checkpoints"]
@@ -214,7 +227,7 @@ async def test_directory_that_only_the_script_knows_is_restored_in_new_pods_and_
     def submit() -> None:
         store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
         command = [sys.executable, "-c", FRAMEWORK, str(output)]
-        job.apply(nodes=1, command=command, prefork="Never", checkpoint=store)
+        job.apply(nodes=1, command=command, prefork="Never", checkpoint=store | {"run": "named"})
 
     async def wait_for_restore() -> None:
         def has_restored() -> bool:

@@ -2,7 +2,7 @@
 
 import zlib
 
-from ciuic_api.names import default_run
+from ciuic_api.names import MAX_JOB_NAME, default_run
 from ciuic_api.reasons import Reason, suggest_run_choices
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, JobStatus, State
 from ciuic_api.status.waits import WaitKind
@@ -76,7 +76,7 @@ def prepare_first_attempt(world: World) -> Plan | None:
             world, Reason.RUN_OWNED, Notice(message, remedy="Choose another checkpoint.run or delete that job.")
         )
     is_own_run = run.owner is not None and run.owner.uid == job.uid  # The job's status was deleted.
-    if run.has_completed and not job.has_explicit_run and not is_own_run:
+    if not is_own_run and _needs_new_run(job, run):
         return _start_new_run(world, run)
     if run.manifests or run.refused:
         training = job.spec.training
@@ -90,16 +90,41 @@ def prepare_first_attempt(world: World) -> Plan | None:
     return _number_first_attempt(world, run)
 
 
+def _needs_new_run(job: Job, run: RunState) -> bool:
+    """Return whether an earlier job has left a run that this one must not continue."""
+    if job.has_explicit_run:
+        return False
+    if job.capabilities.has_managed_loop:  # All of its settings are in the spec, so they can be compared.
+        return run.has_completed
+    return run.owner is not None or bool(run.manifests or run.refused)
+
+
 def _start_new_run(world: World, run: RunState) -> Plan:
-    """Leave a completed run as it is. The data may have changed, which the fingerprint cannot show."""
-    job, attempt = world.job, _find_unused_attempt(world, run)
+    """Leave the earlier run as it is. Data, code or configuration files may have changed, which no spec shows."""
+    attempt = _find_unused_attempt(world, run)
     message = (
-        "An earlier job with this name has completed, so this job starts a new run from step 0. The earlier checkpoints and"
-        f" outputs are kept, with attempts below {attempt}. To continue a completed run instead, set checkpoint.run to"
-        f" {default_run(job.namespace, job.name)} when you submit the job."
+        "An earlier job had this name, and checkpoint.run is not set, so this job starts a new run. The earlier"
+        f" checkpoints and outputs are kept, with attempts below {attempt}."
     )
-    status = update_status(job.status, attempt=attempt, run_start=attempt)
+    status = update_status(world.job.status, attempt=attempt, run_start=attempt)
+    if run.manifests and not run.has_completed:
+        notice = _describe_unfinished_run(world.job, run.manifests[0])
+        status = set_warning(world, status, Reason.RUN_NOT_CONTINUED, notice)
     return make_plan(world, status, State.PENDING, Reason.STARTING_NEW_RUN, message, urgent=True)
+
+
+def _describe_unfinished_run(job: Job, newest: CheckpointId) -> Notice:
+    """Advise a fork, because the default name of the run refers to the new run from now on."""
+    suffix = f"-a{newest.attempt}"
+    name = job.name[: MAX_JOB_NAME - len(suffix)] + suffix
+    run = default_run(job.namespace, name)
+    cause = f"An earlier job with this name did not finish, and this job does not continue from its checkpoint {newest.step}."
+    remedy = (
+        f"To continue from it, run `kubectl deepseek checkpoints fork {job.name} {run} --step {newest} -n {job.namespace}`."
+        f" Then delete this job, and submit it again with `checkpoint.run: {run}`, or with"
+        f" `run --name {name} --resume {name}`."
+    )
+    return Notice(cause, remedy=remedy)
 
 
 def _offer_run_choices(world: World, run: RunState) -> Plan:

@@ -10,8 +10,8 @@ of a warning changes, which is why a detector returns `KEEP` instead of a new me
 To add a warning, add its entry to the catalog, write its detector here, and list that in `DETECTORS`.
 
 Some warnings have no detector here, because they belong to a decision: `progress` sets CheckpointStale, `hang` sets
-NoProgress, `waits` sets WaitOverdue, `startup` sets SettingsChanged, `completion` sets NothingToTrain and
-ExitedWithoutTraining, and `unmanaged` sets Unmanaged.
+NoProgress, `waits` sets WaitOverdue, `startup` sets SettingsChanged and RunNotContinued, `completion` sets
+NothingToTrain and ExitedWithoutTraining, and `unmanaged` sets Unmanaged.
 """
 
 import math

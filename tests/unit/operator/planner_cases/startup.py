@@ -37,6 +37,7 @@ from tests.unit.operator.planner_cases.fixtures import (
     runs,
 )
 
+UNFINISHED_RUN = run_state(0, owner=None, manifests=(checkpoint(8),))
 COMPLETED_RUN = run_state(
     0, owner=None, has_completed=True, manifests=(checkpoint(8),), changed_settings=("image: changed",)
 )
@@ -358,6 +359,36 @@ CASES: tuple[Case, ...] = (
                 True,
                 Reason.WAITING_FOR_AGENTS,
                 lambda p: (p.status.attempt, p.status.run_start, p.status.parent) == (2, None, 1),
+            ),
+        )
+    ),
+    *(
+        Case(
+            f"a script {name}",
+            world(
+                replace(job(NEW_STATUS, training=None, command=["train"]), has_explicit_run=has_explicit_run),
+                PODS,
+                {0: quiesced_report(0, 0, run=run), 1: quiesced_report(1, 0)},
+            ),
+            reason,
+            check,
+        )
+        for name, has_explicit_run, run, reason, check in (
+            (
+                "leaves an unfinished run, and says how to continue it",
+                False,
+                UNFINISHED_RUN,
+                Reason.STARTING_NEW_RUN,
+                lambda p: p.status.parent is None and "fork tiny team/tiny-a1 --step 8.a1" in str(p.status.warnings),
+            ),
+            ("leaves a completed run", False, COMPLETED_RUN, Reason.STARTING_NEW_RUN, lambda p: not p.status.warnings),
+            ("continues a named run", True, UNFINISHED_RUN, Reason.WAITING_FOR_AGENTS, lambda p: p.status.parent == 1),
+            (
+                "continues its own run after its status was deleted",
+                False,
+                run_state(0, manifests=(checkpoint(8),)),
+                Reason.WAITING_FOR_AGENTS,
+                lambda p: p.status.parent == 1,
             ),
         )
     ),
