@@ -93,10 +93,9 @@ def _derive_values() -> Iterator[tuple[str, Any]]:
         spec = JobSpec.model_validate({"nodes": 1, "training": {"steps": 1, "model": {"preset": preset}}})
         assert spec.training is not None
         yield f"key.{preset}", build_compatibility_key(spec.training)
-    script = {"command": ["python", "train.py", "--lr", "0.1", "--name=x"]}
-    for kind, fields in (("trainer", {"training": {"steps": 1}}), ("script", script)):
-        for field, items in build_fingerprint(JobSpec.model_validate({"nodes": 1, **fields}), "image").items():
-            yield f"fingerprint.{kind}.{field}", list(items)
+    spec = JobSpec.model_validate({"nodes": 1, "training": {"steps": 1}})
+    for field, items in build_fingerprint(spec, "image").items():
+        yield f"fingerprint.trainer.{field}", list(items)
     yield "agent.path", messages.PATH
     yield "agent.headers", [messages.HEADER_NAMESPACE, messages.HEADER_JOB, messages.HEADER_JOB_UID]
 

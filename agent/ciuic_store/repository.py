@@ -4,7 +4,7 @@ claims/                                       the jobs that have owned the run
 starts/<attempt>                              a new run began here, and lower attempts belong to earlier runs
 pins/                                         the checkpoints that users, forks, exports and jobs keep from being deleted
 code/                                         the code snapshots of jobs with `spec.code`, and their package versions
-fingerprint.json                              the settings of the last job that started its ranks; it can be overwritten
+fingerprint.json                              the settings with which the built-in trainer last started; it can be overwritten
 attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
 steps/<step>.a<attempt>.<uid>/rank-%05d       a shard
 steps/<step>.a<attempt>.<uid>/rank-%05d.json  the shard's size and checksums; written after the shard

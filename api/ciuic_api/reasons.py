@@ -1012,10 +1012,6 @@ class Reason(enum.StrEnum):
         Text(
             "The job resumes a checkpoint that was saved with other settings.", "任务从以不同设置保存的检查点继续训练。"
         ),
-        effect=Text(
-            "State in the checkpoint, such as the optimizer's learning rate, can override the new settings.",
-            "检查点中的状态（如优化器的学习率）可能覆盖新的设置。",
-        ),
         remedy=Text(
             "Check in the log that the new values apply. To start from step 0, use a new job name, and do not name a job or"
             " run to resume.",

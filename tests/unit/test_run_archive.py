@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.pod_log import Position
-from ciuic_api.spec.fingerprint import MAX_ARCHIVED_CHARACTERS, build_archived_spec, mask_secret_options
 from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.masking import MAX_ARCHIVED_CHARACTERS, build_archived_spec, mask_secret_options
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store import redaction, run_archive
 from ciuic_store.backends.base import ObjectInfo

@@ -210,11 +210,18 @@ class RunScanner:
             automatic_manifests=tuple(checkpoint for checkpoint in valid if self._checked[checkpoint].is_automatic),
             refused=tuple(_truncate_errors(errors)),
             compatibility_key=compatibility_key,
-            changed_settings=describe_differences(store.read_fingerprint(), self._config.fingerprint),
+            changed_settings=self._compare_settings(store, is_from_script=bool(valid) and not compatibility_key),
             scanned_attempt=attempt,
             claimed_attempt=self._claimed_attempt,
             highest_attempt=store.highest_attempt() if attempt == 0 else 0,
         )
+
+    def _compare_settings(self, store: CheckpointRepository, *, is_from_script: bool) -> tuple[str, ...]:
+        if not self._config.fingerprint:
+            return ()
+        if is_from_script:
+            return ("command was replaced with training",)
+        return describe_differences(store.read_fingerprint(), self._config.fingerprint)
 
     def _check_manifests(
         self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int, run_start: int

@@ -31,7 +31,7 @@ class Code(Schema):
             max_length=71,
         ),
     ]
-    """The SHA-256 digest of the uncompressed snapshot. It is part of the run's fingerprint."""
+    """The SHA-256 digest of the uncompressed snapshot."""
     requirements: Annotated[
         str | None,
         checked(

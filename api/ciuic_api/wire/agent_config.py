@@ -88,7 +88,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     compatibility_key: str = ""
     """The job's checkpoint compatibility key. Checkpoints with an incompatible key are rejected."""
     fingerprint: dict[str, tuple[str, ...]] = {}
-    """The settings that make the job one experiment. See `fingerprint`."""
+    """The settings of the built-in trainer that make the job one experiment. See `fingerprint`."""
     command: tuple[str, ...] = ()
     """The command of a custom training script. It is empty for the built-in trainer."""
     code_digest: str | None = None

@@ -1,6 +1,6 @@
 """The fingerprint of a run: the settings that make it one experiment, field by field.
 
-It is a storage format. Each field is a list of items, such as `--lr 0.01`. A field that either side lacks counts as equal, so
+It is a storage format. Each field is a list of items, such as variables. A field that either side lacks counts as equal, so
 a later version can add or drop fields without stopping existing runs. An unset field is therefore present and empty.
 """
 
@@ -15,7 +15,7 @@ MAX_SIDE_CHARACTERS = 120
 
 
 def describe_differences(stored: Fingerprint, current: Fingerprint) -> tuple[str, ...]:
-    """Describe the first few differences, such as "command: `--lr 0.01` is now `--lr 0.001`". `stored` is untrusted."""
+    """Describe the first few differences, such as "training.weightDecay: `0.1` is now `0.2`". `stored` is untrusted."""
     differences = []
     for field, new in current.items():
         old = stored.get(field, new)[:MAX_COMPARED_ITEMS]
@@ -31,11 +31,6 @@ def describe_differences(stored: Fingerprint, current: Fingerprint) -> tuple[str
     if omitted > 0:
         differences[MAX_DIFFERENCES:] = [f"and {omitted} more"]
     return tuple(differences)
-
-
-def omit_field(differences: Sequence[str], field: str) -> tuple[str, ...]:
-    """Return the results of `describe_differences` that are about other fields."""
-    return tuple(difference for difference in differences if difference.partition(":")[0] != field)
 
 
 def _quote(items: Sequence[str]) -> str:

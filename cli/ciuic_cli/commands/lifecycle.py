@@ -1,8 +1,6 @@
 """The `wait`, `stop`, `resume`, `restart` and `avoid-node` subcommands."""
 
-import io
 import time
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Annotated
 
@@ -15,7 +13,6 @@ from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
-from ciuic_api.wire.agent_config import get_code_key
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_cli.common.console import out, print_hint, print_result
 from ciuic_cli.views.status import RESUME_COLORS
@@ -31,7 +28,6 @@ from deepseekjob.cluster.job_summary import (
 )
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
-from deepseekjob.cluster.store import open_run_store
 from deepseekjob.errors import ApiRejectedError, ClientError
 from deepseekjob.manifests.rejections import explain_rejection
 
@@ -309,17 +305,6 @@ def _report_resume(cluster: Cluster, name: str, resume: ResumeStatus) -> None:
     raise typer.Exit(1)
 
 
-def _copy_code(cluster: Cluster, job: Json, run: str) -> None:
-    """Copy the job's code snapshot, if it has one, to the run in which its pods will look for it."""
-    location, code = RunLocation.from_job(job), job["spec"].get("code")
-    if location is None or code is None:
-        return
-    source = get_code_key(location.prefix, code["digest"])
-    target = get_code_key(replace(location, run=run).prefix, code["digest"])
-    with open_run_store(cluster, location) as store:
-        store.upload(target, io.BytesIO(store.get(source)[0]))
-
-
 def _choose_run(cluster: Cluster, job: Json, *, new_run: bool, same_run: bool) -> None:
     """Name the run of a job that has found the checkpoints of another experiment. An explicit run always resumes."""
     metadata = job["metadata"]
@@ -337,7 +322,6 @@ def _choose_run(cluster: Cluster, job: Json, *, new_run: bool, same_run: bool) -
     run = default_run(metadata["namespace"], name)
     if new_run:
         run += f"-{datetime.now(UTC):%Y%m%d-%H%M%S}"
-        _copy_code(cluster, job, run)
     try:
         cluster.set_run(job, run)
     except ApiRejectedError as error:

@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 
 from ciuic_api.names import ANNOTATION_OWNER
-from ciuic_api.spec.fingerprint import mask_secret_options
 from ciuic_api.spec.job import Accelerator
+from ciuic_api.spec.masking import mask_secret_options
 from ciuic_store.backends.base import Store, StoreError
 from ciuic_store.redaction import redact
 from ciuic_store.run_archive import RunSummary

@@ -56,7 +56,7 @@ def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClas
         raise ClientError(f"only one of job {name} and the new job uses the built-in trainer; remove --resume")
 
     settings = job["spec"].setdefault("checkpoint", {})
-    settings["run"] = target.run  # A job with an explicit run resumes although its code has changed.
+    settings["run"] = target.run  # Otherwise the job would start a new run.
     saved = _get_checkpoint_settings(earlier_spec)
     inherited = {key: saved[key] for key in INHERITED_FIELDS if key in saved and key not in settings}
     if MASK in str(inherited):
@@ -161,8 +161,8 @@ def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
         is_copied = new.list_checkpoints() == [manifest.checkpoint]
         if is_copied and new.find_writer(manifest.checkpoint) == old.find_writer(manifest.checkpoint):
             return
-        # With the fingerprint, the job warns about settings that the checkpoint may override.
-        new.put_fingerprint(old.read_fingerprint())
+        if manifest.compatibility_key:  # The built-in trainer warns about changed settings.
+            new.put_fingerprint(old.read_fingerprint())
     report_hint(f"Copying checkpoint {manifest.checkpoint.step} ({format_bytes(manifest.size_bytes)}).")
     arguments, lines = [target.uri, f"--checkpoint={manifest.checkpoint}"], [""]
     if run_in_pod(cluster, source, (*STORE_COMMAND, "fork"), arguments, lines.append):

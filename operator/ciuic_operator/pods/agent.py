@@ -17,8 +17,9 @@ from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import PVC_SCHEME, AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.datasets import parse_dataset
-from ciuic_api.spec.fingerprint import build_archived_spec, build_fingerprint
+from ciuic_api.spec.fingerprint import build_fingerprint
 from ciuic_api.spec.job import JobSpec, Prefork, StartupHook
+from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
 from ciuic_api.spec.pod.settings import HugePages, NumaBinding, RdmaMode

@@ -3,16 +3,12 @@
 import copy
 import re
 import shlex
-from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from ciuic_api.spec.job_class import JobClass
 from ciuic_api.status.problems import NO_OUTPUTS
-from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_store.backends.factory import open_store
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.errors import ClientError
@@ -132,16 +128,13 @@ def test_empty_age_purges_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "--older-than is ''" in str(result.exception) and not api.requests
 
 
-def test_new_run_gets_the_code_of_the_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    api = FakeApi(responses("running") | {f"PATCH {TINY}": (200, {})})
-    job = api.responses[f"GET {TINY}"][1]
-    job["spec"] |= {"code": {"digest": "sha256:ab"}, "checkpoint": {"path": "pvc://claim/runs"}}
-    update_status(job, state="Failed", reason="RunHasOtherSettings")
-    store = open_store(StoreConfig(bucket="claim", prefix="runs", directory=str(tmp_path)))
-    store.put(f"runs/{job['metadata']['namespace']}/tiny/code/ab.tar.gz", b"code")
-    monkeypatch.setattr("ciuic_cli.commands.lifecycle.open_run_store", lambda *_: nullcontext(store))
-    assert run(monkeypatch, api, "restart", "tiny", "--new-run").exit_code == 0
-    assert [path.read_bytes() for path in tmp_path.glob("runs/*/tiny-*/code/ab.tar.gz")] == [b"code"]
+@pytest.mark.parametrize(("option", "suffix"), [("--new-run", r"-\d{8}-\d{6}"), ("--same-run", "")])
+def test_choice_after_other_settings_names_the_run(monkeypatch: pytest.MonkeyPatch, option: str, suffix: str) -> None:
+    api, runs = FakeApi(responses("running")), []
+    update_status(api.responses[f"GET {TINY}"][1], state="Failed", reason="RunHasOtherSettings")
+    monkeypatch.setattr("deepseekjob.cluster.kube.Cluster.set_run", lambda _cluster, _job, name: runs.append(name))
+    assert run(monkeypatch, api, "restart", "tiny", option).exit_code == 0
+    assert re.fullmatch(f"[^/]+/tiny{suffix}", runs[0])
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 from yarl import URL
 
-from ciuic_api.spec.fingerprint import mask_secret_options
+from ciuic_api.spec.masking import mask_secret_options
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Throttle, Tier

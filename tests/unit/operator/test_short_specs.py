@@ -5,11 +5,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from ciuic_api.spec.fingerprint import build_fingerprint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.validation import find_missing_store_error, find_pod_errors
 from ciuic_api.wire import agent_config
-from ciuic_api.wire.fingerprint import describe_differences
 from ciuic_operator.model.revision import compute_revision, list_changed_fields
 from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
@@ -77,16 +75,12 @@ def test_edits_are_detected_but_notation_is_not() -> None:
     assert list_changed_fields(before, compute_revision(parse(env=ENV, code=CODE), 2)) == ["code", "env", "resources"]
 
 
-def test_code_gets_a_workspace_and_is_part_of_the_fingerprint() -> None:
+def test_code_gets_a_workspace() -> None:
     trainer = build_pod(code=CODE)["containers"][0]
     config = agent_config.decode(trainer["env"][-1]["value"])
     assert (config.code_digest, config.requirements) == (CODE["digest"], "requirements.txt")
     assert config.working_directory == trainer["workingDir"] == "/workspace"
     assert "/workspace" in [mount["mountPath"] for mount in trainer["volumeMounts"]]
-    edited = build_fingerprint(parse(code={"digest": f"sha256:{'b' * 64}"}), None)
-    assert describe_differences(config.fingerprint, edited) == (
-        f"code: `sha256:{'a' * 16}` is now `sha256:{'b' * 16}`",
-    )
     assert "spec.code is read from the store" in str(find_missing_store_error(parse(code=CODE)))
 
 

@@ -7,7 +7,6 @@ from ciuic_api.reasons import Reason, suggest_run_choices
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
-from ciuic_api.wire.fingerprint import omit_field
 from ciuic_api.wire.lineage import MAX_SKIPS, Attempt, CheckpointId, collect_skips_since, select_run_id, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Preparation, Report, RunState, StoreState
 from ciuic_operator.model.plan import (
@@ -142,16 +141,11 @@ def _check_changed_settings(world: World, run: RunState | None, restored: Checkp
         return None
     if run is None:
         return KEEP
-    differences = run.changed_settings
-    if job.has_explicit_run:  # Corrected code is the usual reason to continue another job's run.
-        differences = omit_field(differences, "code")
-    # The built-in trainer applies its spec to a checkpoint, and the user who has edited the job knows about the change.
-    if not differences or (job.capabilities.has_managed_loop and job.status.goodput is not None):
+    # The user who has edited a job that has trained knows about the change.
+    if not run.changed_settings or job.status.goodput is not None:
         return KEEP
-    changes = "; ".join(differences)
+    changes = "; ".join(run.changed_settings)
     cause = f"The restored checkpoint was saved with other settings ({changes})."
-    if not job.capabilities.has_managed_loop:
-        cause += " Its state, such as the optimizer's learning rate, can override the new values."
     return Notice(cause, findings=(f"{zlib.crc32(changes.encode()):08x}",))
 
 

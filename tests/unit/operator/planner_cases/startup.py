@@ -190,7 +190,7 @@ CASES: tuple[Case, ...] = (
     ),
     *(
         Case(
-            f"an explicit run warns about {changes}, except the code",
+            f"an explicit run warns about the changes {changes}",
             world(
                 replace(
                     job(status(State.PENDING, 4, ranks_started=False, parent=3, reason="WaitingForAgents")),
@@ -206,8 +206,8 @@ CASES: tuple[Case, ...] = (
             check,
         )
         for changes, check in (
-            (("code: new",), lambda p: not p.status.warnings),
-            (("code: new", "image: new"), lambda p: "(image: new)" in str(p.status.warnings)),
+            ((), lambda p: not p.status.warnings),
+            (("image: new",), lambda p: "(image: new)" in str(p.status.warnings)),
         )
     ),
     Case(
