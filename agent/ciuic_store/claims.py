@@ -74,6 +74,11 @@ class ClaimLog:
         """Return the run's owner. If there are only bids, returns a bidder, preferably not the job `own_uid`."""
         return self._find_owner(self.list_claims(), own_uid)
 
+    def list_owners(self) -> dict[int, Owner]:
+        """Return the owner or a bidder of each generation, oldest first."""
+        newest = {claim.generation: claim for claim in self.list_claims()}
+        return {generation: self._read(claim.key) for generation, claim in newest.items()}
+
     def claim(self, claimant: Owner, take_over: str) -> Owner | None:
         """Claim the run. Returns None on success, or the other job or later attempt that prevents it.
 

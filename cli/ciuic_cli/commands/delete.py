@@ -25,6 +25,7 @@ from deepseekjob import Job
 from deepseekjob.cluster.job_summary import may_have_outputs, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
+from deepseekjob.cluster.ownership import Part
 from deepseekjob.cluster.purge import PurgePlan, PurgeRefusedError, list_owned_runs, plan_purge, purge_run
 from deepseekjob.cluster.store import locate_deleted_run, locate_run, open_run_store
 from deepseekjob.cluster.store_pod import read_published
@@ -41,7 +42,7 @@ AGE_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 def delete_jobs(
     job_names: JobNames = None,
     selector: Selector = "",
-    purge: Annotated[bool, typer.Option("--purge", help="Also delete the runs from the store.")] = False,
+    purge: Annotated[bool, typer.Option("--purge", help="Also delete what the jobs have stored.")] = False,
     older_than: Annotated[
         str | None,
         typer.Option(help="Instead of a name: purge the runs of deleted jobs that have not changed for 30d, 12h, etc."),
@@ -173,11 +174,11 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
             if owner.uid in existing:
                 continue
             try:
-                plan = plan_purge(store, location, owner.name, None, cluster_uid, jobs)
+                plan = plan_purge(store, location, owner.name, None, cluster_uid, jobs, earlier_jobs=True)
             except PurgeRefusedError as error:
                 print_hint(f"Skipped: {error}")
                 continue
-            if plan.modified < cutoff:
+            if plan.objects and plan.modified < cutoff:
                 plans.append(plan)
         if not plans:
             print_result(f"{base.path} has no run of a deleted job that is old enough to be purged.")
@@ -186,12 +187,15 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
             (
                 plan.location.run,
                 f"{plan.modified:%Y-%m-%d %H:%M}",
-                len(plan.parts["manifests"]),
+                len(plan.ownership.uids),
+                len(plan.parts[Part.MANIFESTS]),
+                _format_size(plan.parts[Part.MODEL] + plan.parts[Part.OUTPUTS]),
                 _format_size(plan.objects),
             )
             for plan in plans
         ]
-        out.print(render_section(base.path, ("RUN", "LAST CHANGE (UTC)", "CHECKPOINTS", "SIZE"), rows))
+        columns = ("RUN", "LAST CHANGE (UTC)", "JOBS", "CHECKPOINTS", "MODELS AND OUTPUTS", "SIZE")
+        out.print(render_section(base.path, columns, rows))
         _confirm(format_count(len(plans), "run"), is_confirmed)
         for plan in plans:
             try:
@@ -205,15 +209,26 @@ def _format_size(objects: Sequence[ObjectInfo]) -> str:
 
 
 def _print_plan(plan: PurgePlan) -> None:
-    parts, shown = plan.parts, ("steps", "outputs", "code")
+    parts, job = plan.parts, plan.summary
+    if job is not None and 0 < job.created <= time.time():  # Tenants can write the summary.
+        created = datetime.fromtimestamp(job.created, UTC)
+        result = "completed" if job.state == State.COMPLETE else "not completed"
+        print_result(f"Job {plan.owner.name} was created on {created:%Y-%m-%d at %H:%M} UTC and has {result}.")
+    records = (Part.MANIFESTS, Part.RECORDS, Part.STARTS, Part.SUMMARIES, Part.CLAIMS)
     rows = [
-        (format_count(len(parts["manifests"]), "checkpoint"), parts["steps"]),
-        ("outputs", parts["outputs"]),
-        ("uploaded code", parts["code"]),
-        ("logs, metrics and records", [entry for part in parts if part not in shown for entry in parts[part]]),
+        ("the exported model", parts[Part.MODEL]),
+        ("outputs, including any final model", parts[Part.OUTPUTS]),
+        (f"{format_count(len(parts[Part.MANIFESTS]), 'checkpoint')} and saved files", parts[Part.CHECKPOINT_DATA]),
+        ("uploaded code", parts[Part.CODE]),
+        ("logs, metrics and records", [entry for part in records for entry in parts[part]]),
     ]
     table = ((content, len(objects), _format_size(objects)) for content, objects in rows if objects)
     out.print(render_section(plan.location.uri, ("TO DELETE", "OBJECTS", "SIZE"), table))
+    if others := plan.ownership.other_uids:
+        print_result(
+            f"The files of {format_count(len(others), 'other job')} in this place are kept. A further purge would delete"
+            " those of the newest one."
+        )
 
 
 def _confirm(subject: str, is_confirmed: bool) -> None:
@@ -231,7 +246,8 @@ def _purge(cluster: Cluster, store: Store, confirmed: PurgePlan) -> None:
     _wait_for_pods(cluster, owner.uid)
     jobs = cluster.list_jobs()
     # The pods have written their last files, and one of them may have served the store.
-    plan = call_with_retries(partial(plan_purge, store, location, owner.name, owner.uid, owner.cluster, jobs))
+    select = partial(plan_purge, earlier_jobs=len(confirmed.ownership.uids) > 1)
+    plan = call_with_retries(partial(select, store, location, owner.name, owner.uid, owner.cluster, jobs))
     with Progress(console=err, transient=True, disable=not err.is_terminal) as bar:
         purge_run(store, plan, partial(bar.advance, bar.add_task("Deleting", total=len(plan.objects))))
     print_result(f"Purged {location.uri}: {format_count(len(plan.objects), 'object')}, {_format_size(plan.objects)}.")

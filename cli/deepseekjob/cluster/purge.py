@@ -1,13 +1,14 @@
-"""Deletes whole runs from a store.
+"""Deletes what a job has stored.
 
 A job can name any path, so its spec proves nothing. `plan_purge` accepts a run only if the store itself records it as that job's,
-and selects only the directories that agents write. Datasets, files of other origin and runs nested in this one stay.
+and selects only what `ownership` assigns to the job. The results of earlier jobs, files of other origin and nested runs stay.
 
 `purge_run` deletes the manifests first and the claims last. An interrupted purge thus leaves no checkpoint that seems intact, and
 the run still has its owner, so the command can be repeated.
 """
 
 import json
+import math
 import re
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,21 +19,24 @@ from functools import partial
 from ciuic_api.wire.agent_config import get_code_key, get_datasets_prefix
 from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.base import ObjectInfo, Store, StoreRejectedError, call_with_retries
-from ciuic_store.claims import ClaimLog
+from ciuic_store.claims import Claim, ClaimLog
 from ciuic_store.local_files import is_plain_path
 from ciuic_store.pins import PinSet
-from ciuic_store.run_archive import MAX_CONCURRENCY, RunArchive
+from ciuic_store.run_archive import MAX_CONCURRENCY, RunArchive, RunSummary
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import report_warning
 
 from .kube import Json
 from .location import RunLocation
+from .ownership import Ownership, Part, find_ownership
 
-PARTS = (
-    *("manifests", "steps", "outputs", "export", "diagnostics", "logs", "code", "directories", "pins", "attempts"),
-    *("fingerprint.json", "starts", "archive", "claims"),
+RUN_DIRECTORIES = frozenset(
+    {
+        *("manifests", "steps", "chunks", "mirror", "outputs", "export", "diagnostics", "logs", "code", "directories"),
+        *("pins", "attempts", "starts", "archive", "claims"),
+    }
 )
-"""What agents write to a run, in the order of its deletion. See `ciuic_store.repository`."""
+"""The search for runs does not descend into these directories of a run."""
 BATCH_OBJECTS = 500
 MAX_SEARCHED_DIRECTORIES = 20_000
 _NESTED_CLAIM = re.compile(r"(.+/)claims/g\d+\.[\w.-]+\.json")
@@ -42,15 +46,18 @@ class PurgeRefusedError(ClientError):
     """The run belongs to another job, is in use, or has a pinned checkpoint."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class PurgePlan:
     location: RunLocation
     owner: Owner
-    parts: dict[str, list[ObjectInfo]]
-    """The objects to delete, by their entry in PARTS."""
-    kept: list[ObjectInfo]
+    summary: RunSummary | None
+    ownership: Ownership
+    known_claims: Sequence[Claim]
     other_runs: tuple[str, ...]
     """The key prefixes of the runs that are nested in this one."""
+    parts: dict[Part, list[ObjectInfo]]
+    """The objects to delete."""
+    kept: list[ObjectInfo]
 
     @property
     def objects(self) -> list[ObjectInfo]:
@@ -60,13 +67,20 @@ class PurgePlan:
     def modified(self) -> datetime:
         return max(entry.modified for entry in self.objects)
 
+    def find_part(self, key: str) -> Part | None:
+        """Return the kind of an object, or None if it stays."""
+        path = key.removeprefix(f"{self.location.prefix}/")
+        if path == key or key.startswith(self.other_runs) or not is_plain_path(path.removesuffix("/")):
+            return None
+        return self.ownership.find_part(path)
+
 
 def read_owner(store: Store, location: RunLocation, cluster_uid: str) -> Owner | None:
-    """Return the job that the store records for a run. Raises StoreError."""
-    if owner := ClaimLog(store, location.prefix).read_owner(""):
-        return owner
+    """Return the newest job that the store records for a run. Raises StoreError."""
+    log, summaries = ClaimLog(store, location.prefix), RunArchive(store, location.prefix).list_summaries()
+    if owner := log.read_owner(""):
+        return _find_newest_namesake(owner, log.list_claims(), summaries)
     # A job that fails before its first attempt leaves its code and its log, but no claim. Checkpoints would be those of a fork.
-    summaries = RunArchive(store, location.prefix).list_summaries()
     if len({(summary.namespace, summary.name) for summary in summaries}) > 1:
         return None
     if store.list(f"{location.prefix}/manifests/"):
@@ -83,13 +97,33 @@ def read_owner(store: Store, location: RunLocation, cluster_uid: str) -> Owner |
     return None
 
 
+def _find_newest_namesake(owner: Owner, claims: Sequence[Claim], summaries: Sequence[RunSummary]) -> Owner:
+    """Return a later job with the owner's name that has ended before its claim, or else the owner."""
+    created = {job.uid: job.created for job in summaries if (job.namespace, job.name) == (owner.namespace, owner.name)}
+    newest = max(created.keys() - {claim.uid for claim in claims}, key=created.__getitem__, default=None)
+    if newest is None or created[newest] <= created.get(owner.uid, math.inf):
+        return owner
+    return Owner(uid=newest, cluster=owner.cluster, namespace=owner.namespace, name=owner.name)
+
+
 def plan_purge(
-    store: Store, location: RunLocation, name: str, uid: str | None, cluster_uid: str, jobs: Sequence[Json]
+    store: Store,
+    location: RunLocation,
+    name: str,
+    uid: str | None,
+    cluster_uid: str,
+    jobs: Sequence[Json],
+    *,
+    earlier_jobs: bool = False,
 ) -> PurgePlan:
     """Select the objects of the job `name`, whose UID is None if it was deleted. Raises PurgeRefusedError or StoreError.
 
     `jobs` are all jobs of the namespace. A job elsewhere that uses the run has replaced this one as its owner.
+    `earlier_jobs` adds the objects of the namespace's earlier jobs below the same prefix.
     """
+    claims = ClaimLog(
+        store, location.prefix
+    ).list_claims()  # This comes first, so that any later claim stops the purge.
     uri, owner = location.uri, read_owner(store, location, cluster_uid)
     if owner is None:
         raise PurgeRefusedError(
@@ -106,28 +140,58 @@ def plan_purge(
             f"{uri} belongs to another job that is also named {name}; `delete` without --purge removes only the job"
         )
     _require_unused(location, owner, [job for job in jobs if job["metadata"]["uid"] != uid])
+    plan = _select_objects(store, location, owner, claims, jobs, earlier_jobs=earlier_jobs)
     for pin in PinSet(store, location.prefix).read().values():
-        if pin.kind is None and pin.is_active(datetime.now(UTC)):
+        if pin.kind is None and pin.is_active(datetime.now(UTC)) and plan.ownership.has_attempt(pin.checkpoint.attempt):
             raise PurgeRefusedError(
                 f"checkpoint {pin.checkpoint} of {uri} is {pin.describe()}; `kubectl deepseek checkpoints unpin` removes"
                 " the pin"
             )
-    return _select_objects(store, location, owner, jobs)
+    return plan
 
 
-def _select_objects(store: Store, location: RunLocation, owner: Owner, jobs: Sequence[Json]) -> PurgePlan:
-    """Divide the objects below a run into those that its agents have written and those that stay."""
-    uri, root = location.uri, f"{location.prefix}/"
-    listed = [entry for entry in store.list(root) if entry.key.startswith(root)]
-    nested = {match[1] for entry in listed if (match := _NESTED_CLAIM.fullmatch(entry.key))}
+def _list_namespace_jobs(owner: Owner, owners: Sequence[Owner], summaries: Sequence[RunSummary]) -> set[str]:
+    """Return the UIDs of the jobs that have used a prefix since the owner's namespace has had it."""
+    claimants = {other.uid for other in owners}
+    uids = {job.uid for job in summaries if job.namespace == owner.namespace and job.uid not in claimants}
+    for other in reversed(owners):
+        if (other.cluster, other.namespace) != (owner.cluster, owner.namespace):
+            break
+        uids.add(other.uid)
+    return uids
+
+
+def _select_objects(
+    store: Store,
+    location: RunLocation,
+    owner: Owner,
+    claims: Sequence[Claim],
+    jobs: Sequence[Json],
+    *,
+    earlier_jobs: bool,
+) -> PurgePlan:
+    """Divide the objects below a prefix into those to delete and those that stay."""
+    uri, root, log = location.uri, f"{location.prefix}/", ClaimLog(store, location.prefix)
+    owners = log.list_owners()
+    summaries = RunArchive(store, location.prefix).list_summaries()
+    uids = {owner.uid}
+    if earlier_jobs:
+        uids |= _list_namespace_jobs(owner, list(owners.values()), summaries)
+    listed = {entry.key.removeprefix(root): entry for entry in store.list(root) if entry.key.startswith(root)}
+    nested = {root + match[1] for path in listed if (match := _NESTED_CLAIM.fullmatch(path))}
     nested |= {f"{other.prefix}/" for _, other in _list_locations(jobs) if other.uri.startswith(f"{uri}/")}
-    other_runs = tuple(nested - {root})
-    plan = PurgePlan(location, owner, {part: [] for part in PARTS}, [], other_runs)
-    for entry in listed:
-        path = entry.key.removeprefix(root)
-        is_foreign = entry.key.startswith(other_runs) or not is_plain_path(path.removesuffix("/"))
-        part = path.partition("/")[0]
-        if part in PARTS and not is_foreign:
+    plan = PurgePlan(
+        location=location,
+        owner=owner,
+        summary=next((job for job in summaries if job.uid == owner.uid), None),
+        ownership=find_ownership(uids, listed, claims, owners, summaries),
+        known_claims=claims,
+        other_runs=tuple(nested - {root}),
+        parts={part: [] for part in Part},
+        kept=[],
+    )
+    for entry in listed.values():
+        if part := plan.find_part(entry.key):
             plan.parts[part].append(entry)
         else:
             plan.kept.append(entry)
@@ -161,14 +225,14 @@ def list_owned_runs(store: Store, base: RunLocation, cluster_uid: str) -> list[t
         owner = None
         try:
             names = set(store.list_directories(f"{location.prefix}/".lstrip("/"))) - {datasets}
-            if location.run and not names.isdisjoint(PARTS):
+            if location.run and not names.isdisjoint(RUN_DIRECTORIES):
                 owner = read_owner(store, location, cluster_uid)
         except StoreRejectedError:  # The keys may cover only the namespace's directory.
             if location is base:
                 raise
             return None, []
         if owner is not None:
-            names -= set(PARTS)
+            names -= RUN_DIRECTORIES
         return owner, [f"{location.run}/{name}".lstrip("/") for name in sorted(names) if is_plain_path(name)]
 
     runs, pending, remaining = [], [base, replace(base, run="")], MAX_SEARCHED_DIRECTORIES
@@ -191,14 +255,14 @@ def list_owned_runs(store: Store, base: RunLocation, cluster_uid: str) -> list[t
 def purge_run(store: Store, plan: PurgePlan, report_objects: Callable[[int], object]) -> None:
     """Delete the objects of a plan. Raises StoreError, or PurgeRefusedError if a job claims the run in the meantime."""
     root, claims = f"{plan.location.prefix}/", ClaimLog(store, plan.location.prefix)
-    planned = {entry.key for entry in plan.parts["claims"]}
+    planned = {claim.key for claim in plan.known_claims}
 
     def delete(key: str) -> None:
         call_with_retries(partial(store.delete, key))
 
     for part, entries in plan.parts.items():
         keys, concurrency = [entry.key for entry in entries], MAX_CONCURRENCY
-        if part == "claims":  # The newest claim names the owner, so it is the last to go.
+        if part is Part.CLAIMS:  # The newest claim names the owner, so it is the last to go.
             order = {claim.key: index for index, claim in enumerate(claims.list_claims())}
             keys, concurrency = sorted(keys, key=lambda key: order.get(key, -1)), 1
         for start in range(0, len(keys), BATCH_OBJECTS):
@@ -206,8 +270,7 @@ def purge_run(store: Store, plan: PurgePlan, report_objects: Callable[[int], obj
                 raise PurgeRefusedError(f"a job has started in {plan.location.uri} during the purge, which was stopped")
             with ThreadPoolExecutor(concurrency, "purge") as pool:
                 report_objects(len(list(pool.map(delete, keys[start : start + BATCH_OBJECTS]))))
-        if part == "steps":
+        if part is Part.CHECKPOINT_DATA:
             for upload in store.list_incomplete_uploads(root):
-                path = upload.key.removeprefix(root)
-                if path.partition("/")[0] in PARTS and not upload.key.startswith(plan.other_runs):
+                if plan.find_part(upload.key):
                     store.abort(upload)

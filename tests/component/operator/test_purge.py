@@ -26,6 +26,7 @@ from tests.support.processes.runs import FIRST, save
 from tests.support.processes.s3_server import S3Server
 from tests.support.waiting import eventually
 
+CODE = f"code/{'a' * 64}.tar.gz"
 SCRIPT = """
 import os, pathlib
 output = pathlib.Path(os.environ["CIUIC_CHECKPOINT_DIR"])
@@ -53,7 +54,7 @@ class Runs:
         repository = CheckpointRepository(self.store, prefix, compatibility_key="", job_uid=owner.uid)
         repository.claim(owner, "")
         save(repository, 10, FIRST)
-        repository.put_file("code/ab.tar.gz", b"code")
+        repository.put_file(CODE, b"code")
         return repository
 
     def list_objects(self, run: str = "") -> list[str]:
@@ -107,23 +108,26 @@ async def test_expired_job_leaves_its_run_until_it_is_purged(
     preview = bucket.delete("tiny")
     assert "1 checkpoint" in preview and "add --yes" in preview and bucket.list_objects() == stored
     assert "Purged" in bucket.delete("tiny", "--yes")
-    assert bucket.list_objects() == [], "agents have written a directory that PARTS does not name"
+    assert bucket.list_objects() == [], "agents have written a key that `ownership` does not know"
 
 
 def test_job_is_deleted_with_only_its_own_objects(runs: Runs, job: LiveJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job.apply(checkpoint=runs.checkpoint)
-    repository = runs.add("tiny", uid=job.body()["metadata"]["uid"])
+    uid = job.body()["metadata"]["uid"]
+    repository = runs.add("tiny", uid=uid)
     own = set(runs.list_objects())
     for name in ("datasets/a/tokens", "notes.txt"):
         repository.put_file(name, b"shared")
     runs.add("nested", f"{job.namespace}/tiny/logs")
     runs.add("tiny-2")
     others = set(runs.list_objects()) - own
-    runs.store._client.create_multipart_upload(Bucket=runs.s3.bucket, Key=f"runs/{job.namespace}/tiny/steps/20/rank")
+    runs.store._client.create_multipart_upload(
+        Bucket=runs.s3.bucket, Key=f"runs/{job.namespace}/tiny/steps/20.a1.{uid}/rank"
+    )
     assert "add --yes to delete job tiny" in runs.delete("tiny") and job.body()
 
     def write_last_file(*_: object) -> None:
-        repository.put_file("outputs/a1/late", b"written during the pod's grace period")
+        repository.put_file(repository.name_output(1, "late"), b"written during the pod's grace period")
 
     monkeypatch.setattr("ciuic_cli.commands.delete._wait_for_pods", write_last_file)
     assert "others may use: datasets, logs, notes.txt" in runs.delete("tiny", "--yes")
@@ -183,7 +187,7 @@ def test_purge_stops_when_a_job_claims_the_run(runs: Runs, monkeypatch: pytest.M
         delete(store, key)
 
     monkeypatch.setattr(S3Store, "delete", claim)
-    assert "a job has started" in runs.delete("tiny", "--yes") and "tiny/code/ab.tar.gz" in runs.list_objects()
+    assert "a job has started" in runs.delete("tiny", "--yes") and f"tiny/{CODE}" in runs.list_objects()
 
 
 def test_jobs_that_never_trained_can_be_purged(runs: Runs, job: LiveJob) -> None:
@@ -208,7 +212,7 @@ def test_old_runs_of_deleted_jobs_are_purged(runs: Runs, job: LiveJob) -> None:
     recent = runs.add("recent")
     for path in runs.s3.find_files("*"):
         os.utime(path, (time.time() - 31 * 86400,) * 2)
-    recent.put_file("logs/events", b"new")
+    recent.put_file("logs/attempt-1/events", b"new")
     assert "add --yes to delete 4 runs" in runs.delete("--older-than=30d")
     assert "no run of a deleted job" in runs.delete("--older-than=32d", "--yes")
     runs.delete("--older-than=30d", "--yes")
