@@ -67,7 +67,8 @@ def prepare_timme(root: Path) -> str:
     timm.write_images(root / "images/validation", 4)
     (root / "tiny.yaml").write_text(timm.CONFIG)
     return (
-        "--checkpoint-directory out -- python -m timme.apps.train_cls --config=tiny.yaml --data.path=images"
+        f"--checkpoint-directory out --checkpoint-pattern {timm.PATTERN}"
+        " -- python -m timme.apps.train_cls --config=tiny.yaml --data.path=images"
         " --device.device=cpu --loader.batch_size=2 --loader.workers=1 --scheduler.epochs=1000 --misc.output=out"
         " --model.resume=$(CIUIC_RESUME_FROM)"
     )

@@ -11,6 +11,7 @@ from benchmarks.compatibility.framework import OUTPUT, SAVE_STEPS, STEPS, Framew
 from tests.support import environments, simulated_gpus
 
 BATCH_SIZE = 2
+PATTERN = "last.pth.tar"
 CONFIG = "model: {model: vit_tiny_patch16_224, num_classes: 2, model_kwargs: {depth: 1}}"
 # The script saves no random state, so only a run without augmentation can be repeated exactly. Without both compilation
 # and gradient checkpointing, this version raises UnboundLocalError at the end of any run with several ranks.
@@ -41,7 +42,11 @@ def prepare(directory: Path) -> Program:
     spec = {
         "command": ["torchrun", "--nproc-per-node=1", "-m", "timme.apps.train_cls"],
         "args": [*ARGUMENTS.split(), f"--data.path={directory}"],
-        "checkpoint": {"directory": str(OUTPUT), "resumeArgs": ["--model.resume", "$(CIUIC_RESUME_FROM)"]},
+        "checkpoint": {
+            "directory": str(OUTPUT),
+            "pattern": PATTERN,
+            "resumeArgs": ["--model.resume", "$(CIUIC_RESUME_FROM)"],
+        },
     }
     variables = simulated_gpus.build_variables(directory / "nccl")  # With several ranks, the script always uses NCCL.
     variables["TIMM_FUSED_ATTN"] = "0"  # The kernel for 32 bits is not simulated.

@@ -95,6 +95,10 @@ def run_project(
     checkpoint_directory: Annotated[
         str | None, typer.Option(help="Directory in which the script saves (default: detected for known frameworks).")
     ] = None,
+    checkpoint_pattern: Annotated[
+        str | None,
+        typer.Option(metavar="GLOB", help="Names of the checkpoints in that directory, such as 'step-*' or last.pt."),
+    ] = None,
     requirements: Annotated[
         Path | None, typer.Option(help="pip requirements file, pyproject.toml or setup.py (default: detected).")
     ] = None,
@@ -163,6 +167,7 @@ def run_project(
         data=data or (),
         mounts=mounts or (),
         checkpoint_directory=checkpoint_directory,
+        checkpoint_pattern=checkpoint_pattern,
         requirements=requirements,
         extras=extras or (),
         no_requirements=no_requirements,

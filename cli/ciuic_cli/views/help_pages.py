@@ -41,7 +41,14 @@ RUN_PANELS = {
         "--mount",
         "--extra",
     ),
-    "Limits and recovery": ("--time", "--max-restarts", "--resume", "--resume-args", "--checkpoint-directory"),
+    "Limits and recovery": (
+        "--time",
+        "--max-restarts",
+        "--resume",
+        "--resume-args",
+        "--checkpoint-directory",
+        "--checkpoint-pattern",
+    ),
     "Store": ("--store", "--store-secret", "--store-endpoint"),
 }
 """An option that is not listed here appears in the first panel."""

@@ -34,7 +34,14 @@ from deepseekjob.manifests.submission import apply_document, assign_namespace
 from deepseekjob.manifests.validation import Submission, read_submission, validate_job
 from deepseekjob.notices import report_hint, report_warning
 
-from .command import check_command, interpret_command, relocate_paths, suggest_upload, warn_about_missing_arguments
+from .command import (
+    check_command,
+    interpret_command,
+    relocate_paths,
+    suggest_checkpoint_pattern,
+    suggest_upload,
+    warn_about_missing_arguments,
+)
 from .continuation import Continuation, copy_checkpoint, plan_continuation
 from .datasets import DatasetPlan, check_buckets, plan_datasets, upload_datasets
 from .manifest import apply_task, build_project_job, find_task_class, generate_name
@@ -162,6 +169,7 @@ def _plan_project(cluster: Cluster, task: Task, job_file: Submission, snapshot: 
     report_local_checkpoints(files, spec)
     report_omissions(files)
     warn_about_missing_arguments(spec, files)
+    suggest_checkpoint_pattern(spec)
     return JobPlan(
         cluster=cluster,
         job=job,
@@ -195,6 +203,7 @@ def _plan_file(cluster: Cluster, task: Task, given: Json) -> JobPlan:
     if job != given:
         validate_job(job, "the job")
     suggest_upload(Path(task.directory), job["spec"])
+    suggest_checkpoint_pattern(job["spec"])
     return JobPlan(
         cluster=cluster,
         job=job,

@@ -143,6 +143,10 @@ def _set_recovery(spec: Json, task: Task) -> None:
         spec["checkpoint"] = own | store
     if task.checkpoint_directory:
         spec.setdefault("checkpoint", {})["directory"] = resolve_pod_path(task.checkpoint_directory)
+    if task.checkpoint_pattern is not None:
+        if "directory" not in spec.get("checkpoint", {}):
+            raise ClientError("--checkpoint-pattern names the checkpoints in a directory; add --checkpoint-directory")
+        spec["checkpoint"]["pattern"] = task.checkpoint_pattern
     if task.resume_args:
         spec.setdefault("checkpoint", {})["resumeArgs"] = list(task.resume_args)
     if task.time_limit is not None:

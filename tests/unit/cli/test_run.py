@@ -252,3 +252,14 @@ def test_secret_exists_before_its_job_and_not_without_it(project: Project) -> No
 def test_value_in_place_of_a_name_is_not_repeated(project: Project, argument: str) -> None:
     message = str(project.run(f"--secret {argument} -- python train.py").exception)
     assert "not shown" in message and "MadeUp" not in message
+
+
+@pytest.mark.parametrize(
+    "command", ["--resume-args '$(CIUIC_RESUME_FROM)' -- python train.py", "-- python train.py '$(CIUIC_RESUME_FROM)'"]
+)
+def test_path_of_the_restored_checkpoint_needs_a_pattern(project: Project, command: str) -> None:
+    directory, pattern = "--checkpoint-directory out", "--checkpoint-pattern 'step-*'"
+    assert "stays empty" in project.run(f"--dry-run {directory} {command}").stderr
+    assert "stays empty" not in project.run(f"--dry-run {directory} {pattern} {command}").stderr
+    assert project.plan(f"{directory} {pattern} {command}")["spec"]["checkpoint"]["pattern"] == "step-*"
+    assert "add --checkpoint-directory" in str(project.run(f"--dry-run {pattern} {command}").exception)
