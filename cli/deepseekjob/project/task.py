@@ -58,7 +58,7 @@ class Task:
     checkpoint_directory: str | None = None
     """The directory in which the script saves its checkpoints, relative to the project. It is restored after a restart."""
     checkpoint_pattern: str | None = None
-    """The names of the checkpoints in that directory, such as `step-*`. `CIUIC_RESUME_FROM` is then the path of the restored one."""
+    """The names of the checkpoints in that directory, such as `step-*`. `CIUIC_RESUME_FROM` then names the restored one."""
     requirements: str | Path | None = None
     """The file to install: a pip requirements file, pyproject.toml or setup.py. By default, it is detected."""
     extras: Sequence[str] = ()

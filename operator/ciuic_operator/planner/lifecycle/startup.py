@@ -95,6 +95,8 @@ def _needs_new_run(job: Job, run: RunState) -> bool:
         return False
     if job.capabilities.has_managed_loop:  # All of its settings are in the spec, so they can be compared.
         return run.has_completed
+    if run.owner is not None and run.owner.uid == job.take_over:  # The annotation names the run, too.
+        return run.has_completed
     return run.owner is not None or bool(run.manifests or run.refused)
 
 

@@ -366,7 +366,10 @@ CASES: tuple[Case, ...] = (
         Case(
             f"a script {name}",
             world(
-                replace(job(NEW_STATUS, training=None, command=["train"]), has_explicit_run=has_explicit_run),
+                replace(
+                    job(NEW_STATUS, command=["train"], checkpoint={"path": "s3://bucket/runs"}),
+                    has_explicit_run=has_explicit_run,
+                ),
                 PODS,
                 {0: quiesced_report(0, 0, run=run), 1: quiesced_report(1, 0)},
             ),
