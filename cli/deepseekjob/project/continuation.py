@@ -67,6 +67,8 @@ def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClas
         _check_shared_directory(earlier, effective["spec"], settings["directory"])
     _warn_about_size(name, earlier_spec, job["spec"])
     hint = f"The job continues from checkpoint {manifest.checkpoint.step} of job {name}"
+    if earlier is not None and read_status(earlier).state not in (*TERMINAL, State.SUSPENDED):
+        hint += " or a newer one"
     if inherited:
         hint += ", and takes its " + ", ".join(f"checkpoint.{key}" for key in inherited)
     report_hint(f"{hint}.")
@@ -163,7 +165,9 @@ def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
             return
         if manifest.compatibility_key:  # The built-in trainer warns about changed settings.
             new.put_fingerprint(old.read_fingerprint())
-    report_hint(f"Copying checkpoint {manifest.checkpoint.step} ({format_bytes(manifest.size_bytes)}).")
-    arguments, lines = [target.uri, f"--checkpoint={manifest.checkpoint}"], [""]
+    report_hint(f"Copying the newest checkpoint (about {format_bytes(manifest.size_bytes)}).")
+    # The pod selects and pins it, because a running job may have deleted the planned one by the time that the pod starts.
+    arguments, lines = [target.uri, f"--checkpoint={LATEST}"], [""]
     if run_in_pod(cluster, source, (*STORE_COMMAND, "fork"), arguments, lines.append):
         raise ClientError(f"the checkpoint was not copied, so no job was created: {lines[-1]}")
+    report_hint(lines[-1])
