@@ -1532,7 +1532,7 @@ spec:
                 properties:
                   digest:
                     type: string
-                    description: The SHA-256 digest of the uncompressed snapshot. It is part of the run's fingerprint.
+                    description: The SHA-256 digest of the uncompressed snapshot.
                     maxLength: 71
                     x-kubernetes-validations:
                     - message: 'code.digest must be sha256: followed by 64 hexadecimal digits; `kubectl deepseek run` sets
@@ -1693,9 +1693,9 @@ spec:
                   run:
                     type: string
                     description: The name of the training run that owns the checkpoints. A run outlives the job, so a new
-                      job can resume it. Defaults to `<namespace>/<name>`. With the default name, a new job starts a new run
-                      if the earlier job has completed, and stops if an unfinished run was trained with other settings. With
-                      an explicit name, it always continues.
+                      job can resume it. Defaults to `<namespace>/<name>`. A new job that sets this field continues the run.
+                      Without it, a new job with a `command` starts a new run and leaves the earlier one in the store. The
+                      built-in trainer then continues an unfinished run, or stops if that was trained with other settings.
                     minLength: 1
                     maxLength: 256
                     x-kubernetes-validations:
@@ -2433,7 +2433,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 50
+                      maxItems: 51
                       items:
                         type: string
                         enum:
@@ -2466,6 +2466,7 @@ spec:
                         - ResumeAbandoned
                         - OutputsNotSaved
                         - CodeChanged
+                        - RunNotContinued
                         - SettingsChanged
                         - NothingToTrain
                         - ExitedWithoutTraining
@@ -3107,7 +3108,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 44
+                maxItems: 45
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.
@@ -3297,8 +3298,8 @@ spec:
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                   runStart:
                     type: integer
-                    description: The first attempt of the job's run. Absent unless that run was started because an earlier
-                      one of its name had completed. The checkpoints and outputs of lower attempts are kept.
+                    description: The first attempt of the job's run. Absent unless an earlier run has the same name. The checkpoints
+                      and outputs of lower attempts are kept.
                   stored:
                     type: object
                     description: The committed checkpoints of the run in the store, as the job last saw them.
@@ -4207,22 +4208,27 @@ spec:
           fieldPath: .spec
         - rule: (has(self.spec.className) == has(oldSelf.spec.className) && (!has(self.spec.className) || self.spec.className
             == oldSelf.spec.className)) || has(oldSelf.status) && has(oldSelf.status.internal) && has(oldSelf.status.internal.classError)
-          message: className cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: className cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with a
+            command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: has(self.spec.nodes) == has(oldSelf.spec.nodes) && (!has(self.spec.nodes) || self.spec.nodes == oldSelf.spec.nodes)
-          message: nodes cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: nodes cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with a command
+            and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: has(self.spec.ranksPerNode) == has(oldSelf.spec.ranksPerNode) && (!has(self.spec.ranksPerNode) || self.spec.ranksPerNode
             == oldSelf.spec.ranksPerNode)
-          message: ranksPerNode cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: ranksPerNode cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with
+            a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: has(self.spec.accelerator) == has(oldSelf.spec.accelerator) && (!has(self.spec.accelerator) || self.spec.accelerator
             == oldSelf.spec.accelerator)
-          message: accelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: accelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with
+            a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: has(self.spec.customAccelerator) == has(oldSelf.spec.customAccelerator) && (!has(self.spec.customAccelerator)
             || self.spec.customAccelerator == oldSelf.spec.customAccelerator)
-          message: customAccelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: customAccelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints;
+            with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.training) && has(self.spec.training.model)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.model))
             && (!(has(self.spec.training) && has(self.spec.training.model)) || self.spec.training.model == oldSelf.spec.training.model)
@@ -4331,315 +4337,317 @@ spec:
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.directory))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) || self.spec.checkpoint.directory == oldSelf.spec.checkpoint.directory)
-          message: checkpoint.directory cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: checkpoint.directory cannot be changed; delete the job and apply it again (it resumes from its checkpoints;
+            with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3)
-          message: checkpoint.s3 cannot be changed; delete the job and apply it again (it resumes from its checkpoints)
+          message: checkpoint.s3 cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with
+            a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.elastic) && has(self.spec.elastic.minNodes)) == (has(oldSelf.spec.elastic) && has(oldSelf.spec.elastic.minNodes))
             && (!(has(self.spec.elastic) && has(self.spec.elastic.minNodes)) || self.spec.elastic.minNodes == oldSelf.spec.elastic.minNodes))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: elastic.minNodes cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.code) == has(oldSelf.spec.code) && (!has(self.spec.code) || self.spec.code == oldSelf.spec.code))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: code cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.datasets) == has(oldSelf.spec.datasets) && (!has(self.spec.datasets) || self.spec.datasets
             == oldSelf.spec.datasets)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: datasets cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.packageIndex) == has(oldSelf.spec.packageIndex) && (!has(self.spec.packageIndex) || self.spec.packageIndex
             == oldSelf.spec.packageIndex)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
             'Complete'
           message: packageIndex cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.env) == has(oldSelf.spec.env) && (!has(self.spec.env) || self.spec.env == oldSelf.spec.env))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: env cannot be changed after the job has completed; delete the job and apply it again (it resumes from its
-            checkpoints)
+            checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.resources) == has(oldSelf.spec.resources) && (!has(self.spec.resources) || self.spec.resources
             == oldSelf.spec.resources)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: resources cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.disabledAdapters) == has(oldSelf.spec.disabledAdapters) && (!has(self.spec.disabledAdapters)
             || self.spec.disabledAdapters == oldSelf.spec.disabledAdapters)) || !has(oldSelf.status) || !has(oldSelf.status.state)
             || oldSelf.status.state != 'Complete'
           message: disabledAdapters cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: image cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.podTemplate) == has(oldSelf.spec.podTemplate) && (!has(self.spec.podTemplate) || self.spec.podTemplate
             == oldSelf.spec.podTemplate)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
             'Complete'
           message: podTemplate cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: command cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: args cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.launchMode) == has(oldSelf.spec.launchMode) && (!has(self.spec.launchMode) || self.spec.launchMode
             == oldSelf.spec.launchMode)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
             'Complete'
           message: launchMode cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.prefork) == has(oldSelf.spec.prefork) && (!has(self.spec.prefork) || self.spec.prefork == oldSelf.spec.prefork))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: prefork cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.startupHook) == has(oldSelf.spec.startupHook) && (!has(self.spec.startupHook) || self.spec.startupHook
             == oldSelf.spec.startupHook)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
             'Complete'
           message: startupHook cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.network) == has(oldSelf.spec.network) && (!has(self.spec.network) || self.spec.network == oldSelf.spec.network))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: network cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.memory) == has(oldSelf.spec.memory) && (!has(self.spec.memory) || self.spec.memory == oldSelf.spec.memory))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: memory cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.cache) == has(oldSelf.spec.cache) && (!has(self.spec.cache) || self.spec.cache == oldSelf.spec.cache))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: cache cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints)
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.everySteps))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) || self.spec.checkpoint.everySteps ==
             oldSelf.spec.checkpoint.everySteps)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: checkpoint.everySteps cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.transferConcurrency)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency))
             || self.spec.checkpoint.transferConcurrency == oldSelf.spec.checkpoint.transferConcurrency)) || !has(oldSelf.status)
             || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: checkpoint.transferConcurrency cannot be changed after the job has completed; delete the job and apply
-            it again (it resumes from its checkpoints)
+            it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.secretName))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) || self.spec.checkpoint.secretName ==
             oldSelf.spec.checkpoint.secretName)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: checkpoint.secretName cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.memory))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) || self.spec.checkpoint.memory == oldSelf.spec.checkpoint.memory))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: checkpoint.memory cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints)
+            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.pattern))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) || self.spec.checkpoint.pattern == oldSelf.spec.checkpoint.pattern))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: checkpoint.pattern cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints)
+            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.exclude)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.exclude))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.exclude)) || self.spec.checkpoint.exclude == oldSelf.spec.checkpoint.exclude))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: checkpoint.exclude cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints)
+            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.completionMarker)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.completionMarker)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.completionMarker))
             || self.spec.checkpoint.completionMarker == oldSelf.spec.checkpoint.completionMarker)) || !has(oldSelf.status)
             || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: checkpoint.completionMarker cannot be changed after the job has completed; delete the job and apply it
-            again (it resumes from its checkpoints)
+            again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.resumeArgs)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.resumeArgs))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.resumeArgs)) || self.spec.checkpoint.resumeArgs ==
             oldSelf.spec.checkpoint.resumeArgs)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: checkpoint.resumeArgs cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.automaticSaves)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.automaticSaves)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.automaticSaves))
             || self.spec.checkpoint.automaticSaves == oldSelf.spec.checkpoint.automaticSaves)) || !has(oldSelf.status) ||
             !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: checkpoint.automaticSaves cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.steps)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.steps))
             && (!(has(self.spec.training) && has(self.spec.training.steps)) || self.spec.training.steps == oldSelf.spec.training.steps))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.steps cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.epochs)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.epochs))
             && (!(has(self.spec.training) && has(self.spec.training.epochs)) || self.spec.training.epochs == oldSelf.spec.training.epochs))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.epochs cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.data)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data))
             && (!(has(self.spec.training) && has(self.spec.training.data)) || self.spec.training.data == oldSelf.spec.training.data))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.data cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.microBatchSize)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.microBatchSize))
             && (!(has(self.spec.training) && has(self.spec.training.microBatchSize)) || self.spec.training.microBatchSize
             == oldSelf.spec.training.microBatchSize)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: training.microBatchSize cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.activationCheckpointing)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.activationCheckpointing)) && (!(has(self.spec.training) && has(self.spec.training.activationCheckpointing))
             || self.spec.training.activationCheckpointing == oldSelf.spec.training.activationCheckpointing)) || !has(oldSelf.status)
             || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.activationCheckpointing cannot be changed after the job has completed; delete the job and apply
-            it again (it resumes from its checkpoints)
+            it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.documentMasking)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.documentMasking))
             && (!(has(self.spec.training) && has(self.spec.training.documentMasking)) || self.spec.training.documentMasking
             == oldSelf.spec.training.documentMasking)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: training.documentMasking cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.rankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.rankWeights))
             && (!(has(self.spec.training) && has(self.spec.training.rankWeights)) || self.spec.training.rankWeights == oldSelf.spec.training.rankWeights))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.rankWeights cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints)
+            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.accumulation)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.accumulation))
             && (!(has(self.spec.training) && has(self.spec.training.accumulation)) || self.spec.training.accumulation == oldSelf.spec.training.accumulation))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.accumulation cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.precision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.precision))
             && (!(has(self.spec.training) && has(self.spec.training.precision)) || self.spec.training.precision == oldSelf.spec.training.precision))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.precision cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints)
+            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.linearPrecision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.linearPrecision))
             && (!(has(self.spec.training) && has(self.spec.training.linearPrecision)) || self.spec.training.linearPrecision
             == oldSelf.spec.training.linearPrecision)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: training.linearPrecision cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.learningRate)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.learningRate))
             && (!(has(self.spec.training) && has(self.spec.training.learningRate)) || self.spec.training.learningRate == oldSelf.spec.training.learningRate))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.learningRate cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.weightDecay)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.weightDecay))
             && (!(has(self.spec.training) && has(self.spec.training.weightDecay)) || self.spec.training.weightDecay == oldSelf.spec.training.weightDecay))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.weightDecay cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints)
+            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.adam)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.adam))
             && (!(has(self.spec.training) && has(self.spec.training.adam)) || self.spec.training.adam == oldSelf.spec.training.adam))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.adam cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientClipping)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.gradientClipping))
             && (!(has(self.spec.training) && has(self.spec.training.gradientClipping)) || self.spec.training.gradientClipping
             == oldSelf.spec.training.gradientClipping)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: training.gradientClipping cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.auxLossCoefficient)) == (has(oldSelf.spec.training) &&
             has(oldSelf.spec.training.auxLossCoefficient)) && (!(has(self.spec.training) && has(self.spec.training.auxLossCoefficient))
             || self.spec.training.auxLossCoefficient == oldSelf.spec.training.auxLossCoefficient)) || !has(oldSelf.status)
             || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.auxLossCoefficient cannot be changed after the job has completed; delete the job and apply it
-            again (it resumes from its checkpoints)
+            again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.expertParallel)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.expertParallel))
             && (!(has(self.spec.training) && has(self.spec.training.expertParallel)) || self.spec.training.expertParallel
             == oldSelf.spec.training.expertParallel)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: training.expertParallel cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.guards)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.guards))
             && (!(has(self.spec.training) && has(self.spec.training.guards)) || self.spec.training.guards == oldSelf.spec.training.guards))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.guards cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deterministic)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deterministic))
             && (!(has(self.spec.training) && has(self.spec.training.deterministic)) || self.spec.training.deterministic ==
             oldSelf.spec.training.deterministic)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
             != 'Complete'
           message: training.deterministic cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints)
+            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.eval)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.eval))
             && (!(has(self.spec.training) && has(self.spec.training.eval)) || self.spec.training.eval == oldSelf.spec.training.eval))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.eval cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.checkpointEveryEpochs)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.checkpointEveryEpochs)) && (!(has(self.spec.training) && has(self.spec.training.checkpointEveryEpochs))
             || self.spec.training.checkpointEveryEpochs == oldSelf.spec.training.checkpointEveryEpochs)) || !has(oldSelf.status)
             || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.checkpointEveryEpochs cannot be changed after the job has completed; delete the job and apply
-            it again (it resumes from its checkpoints)
+            it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.export)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.export))
             && (!(has(self.spec.training) && has(self.spec.training.export)) || self.spec.training.export == oldSelf.spec.training.export))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.export cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.profile)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.profile))
             && (!(has(self.spec.training) && has(self.spec.training.profile)) || self.spec.training.profile == oldSelf.spec.training.profile))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.profile cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints)
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.trackers)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.trackers))
             && (!(has(self.spec.training) && has(self.spec.training.trackers)) || self.spec.training.trackers == oldSelf.spec.training.trackers))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.trackers cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints)
+            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deepspeed))
             && (!(has(self.spec.training) && has(self.spec.training.deepspeed)) || self.spec.training.deepspeed == oldSelf.spec.training.deepspeed))
             || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
           message: training.deepspeed cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints)
+            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
 ---
 apiVersion: apiextensions.k8s.io/v1
