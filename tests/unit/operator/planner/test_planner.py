@@ -112,6 +112,7 @@ def needs_built_in_trainer(case: Case) -> bool:
 
 def test_scripts_with_a_store_get_the_same_decisions_and_alerts() -> None:
     def decide(observed: World) -> tuple[Reason, list[str]]:
+        observed = replace(observed, job=replace(observed.job, has_explicit_run=True))  # Default runs differ by design.
         plan = planner.plan(observed)
         alerts = detect_alerts(replace(observed.job, status=plan.status), observed.job.status, observed.now)
         return plan.reason, [str(alert.kind) for alert in alerts]

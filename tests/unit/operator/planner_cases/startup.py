@@ -7,6 +7,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import UploadState
 from ciuic_api.wire.preflight import PreflightProblem
 from tests.support.builders import (
+    KINDS,
     PODS,
     Owner,
     Preflight,
@@ -367,7 +368,7 @@ CASES: tuple[Case, ...] = (
             f"a script {name}",
             world(
                 replace(
-                    job(NEW_STATUS, command=["train"], checkpoint={"path": "s3://bucket/runs"}),
+                    job(NEW_STATUS, **KINDS["script with a directory"]),
                     has_explicit_run=has_explicit_run,
                 ),
                 PODS,
@@ -394,6 +395,21 @@ CASES: tuple[Case, ...] = (
                 lambda p: p.status.parent == 1,
             ),
         )
+    ),
+    Case(
+        "a script continues the run that it takes over",
+        world(
+            job(NEW_STATUS, take_over="old", **KINDS["script with a directory"]),
+            PODS,
+            {
+                0: quiesced_report(
+                    0, 0, run=run_state(0, owner=Owner(uid="old", cluster="other"), manifests=(checkpoint(8),))
+                ),
+                1: quiesced_report(1, 0),
+            },
+        ),
+        Reason.WAITING_FOR_AGENTS,
+        lambda p: p.status.parent == 1,
     ),
     Case(
         "checkpoints of another model",
