@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic import progress
-from ciuic.ipc.processes import Stage
+from ciuic.ipc.processes import Evidence
 from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, Source
 from ciuic.ipc.rank_env import ATTEMPT, PROGRESS_FILE
 from ciuic.protocol.named_values import STANDARD_NAMES, is_valid_name
@@ -256,7 +256,7 @@ class Heartbeats:
 
     def _connect(self) -> None:
         """Open the rank's progress record, if this process is the rank's worker."""
-        if self._writer is not None or not registration.get().advance(Stage.TRAINING):
+        if self._writer is not None or not registration.get().advance(Evidence.TRAINING):
             return
         if PROGRESS_FILE in os.environ:
             with closing(ProgressReader(Path(os.environ[PROGRESS_FILE]))) as reader:

@@ -28,7 +28,7 @@ from ciuic import progress
 from ciuic.ipc import flight_recorder, processes, ray_cluster
 from ciuic.ipc import progress as progress_files
 from ciuic.ipc.attempt_directory import SITE_DIR, Fact, get_attempt_dir
-from ciuic.ipc.processes import Stage
+from ciuic.ipc.processes import Evidence
 from ciuic.ipc.rank_env import PROGRESS_FILE
 from ciuic.ipc.ray_cluster import JOB_SUPERVISOR, MAX_NAME_CHARACTERS, RayProcess, Role
 from ciuic.system import procfs, ptrace
@@ -161,8 +161,8 @@ class Member(registration.Registration):
         self.update(group=group, rank=rank)
         flight_recorder.start_dump_server(os.environ, take_over=True)
 
-    def advance(self, stage: Stage) -> bool:
-        if stage is Stage.TRAINING and self._monitor is None:
+    def advance(self, evidence: Evidence) -> bool:
+        if evidence is Evidence.TRAINING and self._monitor is None:
             self.update()
         return self._monitor is not None
 

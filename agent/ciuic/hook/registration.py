@@ -22,7 +22,7 @@ from pathlib import Path
 from ciuic import progress
 from ciuic.ipc import fault_injection, flight_recorder, launchers, processes
 from ciuic.ipc.attempt_directory import Fact
-from ciuic.ipc.processes import ProcessRecord, Program, Role, Stage, Worker
+from ciuic.ipc.processes import Evidence, ProcessRecord, Program, Role, Worker
 from ciuic.ipc.rank_env import PROGRESS_FILE
 from ciuic.system import procfs, ptrace
 
@@ -91,7 +91,7 @@ class Registration:
         self._exit_recorder = exits.ExitRecorder(directory)
         self._pid = os.getpid()
         self._lock = threading.RLock()
-        self._stage = 0
+        self._evidence = 0
         self._group: tuple[int, int] | None = None
         self._worker: Worker | None = None
         self._sampler: ActivitySampler | None = None
@@ -114,15 +114,15 @@ class Registration:
             self._worker = None
 
     def _vacate(self, local_rank: int) -> None:
-        processes.publish(self._directory, worker=Worker(Stage.NONE, local_rank, claimed_at=time.monotonic()))
+        processes.publish(self._directory, worker=Worker(Evidence.NONE, local_rank, claimed_at=time.monotonic()))
 
     def has_training_ancestor(self) -> bool:
         """Return whether a training worker has started this process, for example to evaluate a checkpoint."""
-        return self._has_ancestor_at(Stage.TRAINING)
+        return self._has_ancestor_with(Evidence.TRAINING)
 
-    def _has_ancestor_at(self, stage: Stage) -> bool:
+    def _has_ancestor_with(self, evidence: Evidence) -> bool:
         workers = processes.read_workers(self._directory).values()
-        pids = {record.pid for record in workers if record.worker.stage >= stage}
+        pids = {record.pid for record in workers if record.worker.evidence >= evidence}
         return bool(pids) and not pids.isdisjoint(procfs.list_ancestors(self._pid))
 
     def register_program(self, is_tool: bool) -> None:
@@ -139,11 +139,11 @@ class Registration:
             self._name_launcher("a Python program")
         if is_per_node() and Fact.LAUNCHER.read(self._directory):
             self._check_world_size(self._position[1])
-        self.advance(Stage.STARTED)
+        self.advance(Evidence.STARTED)
 
     def register_launcher(self, name: str) -> None:
         """Record that this process is a launcher, so neither it nor the front ends above it are workers."""
-        if self._stage == Stage.TRAINING or self.has_training_ancestor():
+        if self._evidence == Evidence.TRAINING or self.has_training_ancestor():
             return
         if is_per_node() and (shell_scripts.count_launchers() or 0) > 1:
             Fact.SEVERAL_LAUNCHERS.record(self._directory)
@@ -171,7 +171,7 @@ class Registration:
         if self._is_spawned_worker(rank, world_size):
             self._report_launcher_above(SPAWN_LAUNCHER)
             self._check_world_size(world_size)
-        elif is_per_node() and host == self._topology.master_addr and not self._has_ancestor_at(Stage.JOINED):
+        elif is_per_node() and host == self._topology.master_addr and not self._has_ancestor_with(Evidence.JOINED):
             self._check_world_size(world_size)
 
     def join(self, rank: int, world_size: int) -> None:
@@ -179,13 +179,13 @@ class Registration:
         self.prepare_to_join("", rank, world_size)
         self._group = rank, world_size
         if self._is_job_size(world_size) or self._position is not None or self._worker is not None:
-            self._stage = max(self._stage, Stage.JOINED)
+            self._evidence = max(self._evidence, Evidence.JOINED)
             self._claim_rank()
 
-    def advance(self, stage: Stage) -> bool:
-        """Record that this process has reached a stage, and return whether it is a worker."""
-        if stage > self._stage:
-            self._stage = stage
+    def advance(self, evidence: Evidence) -> bool:
+        """Record new evidence about this process, and return whether it is a worker."""
+        if evidence > self._evidence:
+            self._evidence = evidence
             self._claim_rank()
         return self._worker is not None
 
@@ -194,8 +194,10 @@ class Registration:
         if self.has_training_ancestor():
             return
         rank, world_size = self._group or _read_position() or (0, 1)
-        is_proven = self._stage == Stage.TRAINING or (self._stage == Stage.JOINED and self._is_job_size(world_size))
-        if is_proven and (is_per_node() or self._stage == Stage.TRAINING):
+        is_proven = self._evidence == Evidence.TRAINING or (
+            self._evidence == Evidence.JOINED and self._is_job_size(world_size)
+        )
+        if is_proven and (is_per_node() or self._evidence == Evidence.TRAINING):
             self._check_worker_size(world_size)
         environs = read_rank_environs(self._directory)
         local_rank = _read_number("LOCAL_RANK", rank % max(1, len(environs)))
@@ -203,9 +205,11 @@ class Registration:
             local_rank = self._worker.local_rank  # Some scripts reset LOCAL_RANK after selecting a device.
 
         with self._lock_workers() as registered:
-            worker = Worker(Stage(self._stage), local_rank, rank, world_size, claimed_at=time.monotonic())
+            worker = Worker(Evidence(self._evidence), local_rank, rank, world_size, claimed_at=time.monotonic())
             holder = registered.get(local_rank, ProcessRecord(self._pid))
-            is_taken = holder.pid != self._pid and holder.worker.stage >= worker.stage and procfs.is_running(holder.pid)
+            is_taken = (
+                holder.pid != self._pid and holder.worker.evidence >= worker.evidence and procfs.is_running(holder.pid)
+            )
             if is_taken:
                 self._worker = None
                 return
@@ -231,7 +235,7 @@ class Registration:
             )
         if _get_multiprocessing_target() is None:
             self._exit_recorder.assume_role(Role.WORKER, self._find_local_rank())
-        elif worker.stage is Stage.TRAINING and (parent := exits.find_recorded_ancestor(self._directory)):
+        elif worker.evidence is Evidence.TRAINING and (parent := exits.find_recorded_ancestor(self._directory)):
             # A pool may terminate its processes, so only their parent knows whether the work has failed.
             processes.publish(self._directory, trains_for=parent.pid)
 
@@ -264,7 +268,7 @@ class Registration:
         if target is None or self._topology is None or world_size == 1 or self._position == (rank, world_size):
             return False
         is_for_training = target == "torch.multiprocessing.spawn" or world_size % self._topology.world_size == 0
-        return is_for_training and not self._has_ancestor_at(Stage.JOINED)
+        return is_for_training and not self._has_ancestor_with(Evidence.JOINED)
 
     def _report_launcher_above(self, name: str) -> None:
         self._name_launcher(name)

@@ -118,7 +118,9 @@ def _watch_rendezvous(module: Any) -> None:
 
 def _watch_progress_api() -> None:
     for function in ("step", "restored"):
-        before_call(progress, function, lambda *_args, **_kwargs: registration.get().advance(processes.Stage.TRAINING))
+        before_call(
+            progress, function, lambda *_args, **_kwargs: registration.get().advance(processes.Evidence.TRAINING)
+        )
     wrap(progress, "step", _report_step)
 
 
@@ -171,7 +173,7 @@ def _install(directory: Path) -> None:
     numa_binding.install()
     if not mpi_variables:
         previous = earlier_workers.get(process.local_rank or 0)
-        is_first_stage = previous is None or previous.worker.stage is processes.Stage.STARTED
+        is_first_stage = previous is None or previous.worker.evidence is processes.Evidence.STARTED
         fork_point.install(directory, _register_forked_worker, is_first_stage=is_first_stage)
 
 

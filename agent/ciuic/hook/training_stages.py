@@ -197,7 +197,7 @@ def read_local_rank() -> int | None:
     if ray_cluster.MEMBER_ENV in os.environ:
         return None
     worker = processes.read_record(get_attempt_dir(), os.getpid()).worker
-    if worker.stage:
+    if worker.evidence:
         return worker.local_rank
     text = os.environ.get("LOCAL_RANK", "")
     return int(text) if text.isdecimal() else None

@@ -93,4 +93,4 @@ def get_imports_file(directory: Path, name: object) -> Path:
 def has_trained(attempt_dir: Path, pid: int) -> bool:
     """Return whether a process is a worker that has begun to train. Only then does its parent outlive its failure."""
     workers = processes.read_workers(attempt_dir).values()
-    return any(record.pid == pid and record.worker.stage is processes.Stage.TRAINING for record in workers)
+    return any(record.pid == pid and record.worker.evidence is processes.Evidence.TRAINING for record in workers)

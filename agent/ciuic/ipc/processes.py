@@ -56,8 +56,8 @@ class Program:
     is_background: bool = False
 
 
-class Stage(enum.IntEnum):
-    """The evidence that a process is a worker. A process at a later stage replaces one at an earlier stage."""
+class Evidence(enum.IntEnum):
+    """The evidence that a process is a worker. A process with stronger evidence replaces one with weaker evidence."""
 
     NONE = 0
     STARTED = 1
@@ -69,9 +69,9 @@ class Stage(enum.IntEnum):
 
 @dataclass(frozen=True)
 class Worker:
-    """A claim to do the work of one rank. The latest claim holds, and one at `Stage.NONE` leaves the rank without a worker."""
+    """A claim to do the work of one rank. The latest claim holds, and one at `Evidence.NONE` leaves the rank without a worker."""
 
-    stage: Stage = Stage.NONE
+    evidence: Evidence = Evidence.NONE
     local_rank: int = 0
     rank: int = 0
     world_size: int = 0
@@ -188,14 +188,14 @@ def select_claims(records: Iterable[ProcessRecord]) -> dict[int, ProcessRecord]:
 def read_workers(directory: Path) -> dict[int, ProcessRecord]:
     """Return the latest worker of each local rank, including workers that have exited."""
     claims = select_claims(read_records(directory))
-    return {local_rank: record for local_rank, record in claims.items() if record.worker.stage}
+    return {local_rank: record for local_rank, record in claims.items() if record.worker.evidence}
 
 
 def read_adapters(directory: Path) -> tuple[AdapterUse, ...]:
     """Return the pod's adapters. Only a worker can show that one is unknown, since a tool may run in another environment."""
     uses: list[AdapterUse] = []
     for record in read_records(directory):
-        uses += [use for use in record.adapters if record.worker.stage or use.state is not AdapterState.UNKNOWN]
+        uses += [use for use in record.adapters if record.worker.evidence or use.state is not AdapterState.UNKNOWN]
     return merge_adapter_uses(uses)
 
 

@@ -40,7 +40,7 @@ from ciuic.ipc.attempt_directory import Fact, write_instruction
 from ciuic.ipc.checkpoint_directory import Observations
 from ciuic.ipc.files import read_file
 from ciuic.ipc.fork_points import ForkPlan, Request
-from ciuic.ipc.processes import ProcessRecord, Stage
+from ciuic.ipc.processes import Evidence, ProcessRecord
 from ciuic.system import procfs
 from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
 from ciuic_agent.ranks.processes import (
@@ -296,7 +296,7 @@ class CommandParents:
         """Record the exits that parents hide from the command, which would otherwise end."""
         is_kept = bool(Fact.KEEPS_PARENTS.read(self._attempt_dir))
         for rank, record in zip(ranks, self._read_workers(len(ranks)), strict=False):
-            if record.fork_point is None or record.worker.stage is not Stage.TRAINING:
+            if record.fork_point is None or record.worker.evidence is not Evidence.TRAINING:
                 continue
             if rank.has_parent or not procfs.is_running(record.fork_point.parent_pid):
                 continue
@@ -347,7 +347,7 @@ class CommandParents:
                 return f"Rank {rank.rank} has no fork point, because {redact(fork_point.obstacle)}."
             if rank.terminated or not procfs.is_running(fork_point.parent_pid):
                 return f"The program of rank {rank.rank} has ended."
-            if record.worker.stage is not Stage.TRAINING:
+            if record.worker.evidence is not Evidence.TRAINING:
                 return f"Rank {rank.rank} did not train in the process that has its fork point."
             if resume_args and fork_point.arguments[-len(resume_args) :] != resume_args:
                 return "The command does not pass checkpoint.resumeArgs on to the script unchanged."

@@ -18,7 +18,7 @@ import psutil
 
 from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import Fact
-from ciuic.ipc.processes import ProcessRecord, Role, Stage, Worker
+from ciuic.ipc.processes import Evidence, ProcessRecord, Role, Worker
 from ciuic.system import procfs
 from ciuic_agent.ranks import shell
 from ciuic_agent.ranks.hidden_failures import ProgramExits, add_error, log_hidden_failure
@@ -142,7 +142,7 @@ class WorkerDiscovery:
         local_rank, rank, size = (int(environ[name]) for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"))
         is_tolerated = processes.read_record(self.attempt_dir, parent.pid).is_tolerated
         return ProcessRecord(
-            process.pid, worker=Worker(Stage.STARTED, local_rank, rank, size), is_tolerated=is_tolerated
+            process.pid, worker=Worker(Evidence.STARTED, local_rank, rank, size), is_tolerated=is_tolerated
         )
 
     def _has_hook(self, pid: int) -> bool:
