@@ -50,7 +50,7 @@ class Reporter:
         self._sequence += 1
         now = time.monotonic()
         # Uploads run concurrently, so the order matters: completion, then the last commit, then the scan.
-        # Otherwise a report could claim that uploads are done and still omit the last checkpoint.
+        # Otherwise a report could say that uploads are done and still omit the last checkpoint.
         uploads_done = self._are_uploads_done()
         blocked_volume = self._check_volumes(now)
         upload = checkpoints.get_upload_state(blocked_volume)

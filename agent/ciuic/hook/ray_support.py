@@ -134,7 +134,7 @@ def _get_member() -> Member:
 
 
 class Member(registration.Registration):
-    """The registration of a process in the Ray cluster. It claims no rank."""
+    """The registration of a process in the Ray cluster. It holds no rank."""
 
     def __init__(self, directory: Path, position: registration.Position | None) -> None:
         super().__init__(directory, position)

@@ -81,7 +81,7 @@ def get() -> Registration:
 
 
 class Registration:
-    """The claim of one process to a local rank."""
+    """The registration of one process for a local rank."""
 
     def __init__(self, directory: Path, position: Position | None) -> None:
         self._directory = directory
@@ -114,7 +114,7 @@ class Registration:
             self._worker = None
 
     def _vacate(self, local_rank: int) -> None:
-        processes.publish(self._directory, worker=Worker(Evidence.NONE, local_rank, claimed_at=time.monotonic()))
+        processes.publish(self._directory, worker=Worker(Evidence.NONE, local_rank, registered_at=time.monotonic()))
 
     def has_training_ancestor(self) -> bool:
         """Return whether a training worker has started this process, for example to evaluate a checkpoint."""
@@ -180,17 +180,17 @@ class Registration:
         self._group = rank, world_size
         if self._is_job_size(world_size) or self._position is not None or self._worker is not None:
             self._evidence = max(self._evidence, Evidence.JOINED)
-            self._claim_rank()
+            self._take_rank()
 
     def advance(self, evidence: Evidence) -> bool:
         """Record new evidence about this process, and return whether it is a worker."""
         if evidence > self._evidence:
             self._evidence = evidence
-            self._claim_rank()
+            self._take_rank()
         return self._worker is not None
 
-    def _claim_rank(self) -> None:
-        """Take the local rank, or renew the claim, whenever there is new evidence that this process is a worker."""
+    def _take_rank(self) -> None:
+        """Take the local rank, or register again, whenever there is new evidence that this process is a worker."""
         if self.has_training_ancestor():
             return
         rank, world_size = self._group or _read_position() or (0, 1)
@@ -205,7 +205,7 @@ class Registration:
             local_rank = self._worker.local_rank  # Some scripts reset LOCAL_RANK after selecting a device.
 
         with self._lock_workers() as registered:
-            worker = Worker(Evidence(self._evidence), local_rank, rank, world_size, claimed_at=time.monotonic())
+            worker = Worker(Evidence(self._evidence), local_rank, rank, world_size, registered_at=time.monotonic())
             holder = registered.get(local_rank, ProcessRecord(self._pid))
             is_taken = (
                 holder.pid != self._pid and holder.worker.evidence >= worker.evidence and procfs.is_running(holder.pid)

@@ -46,7 +46,7 @@ class _RunIds:
     def __init__(self, has_stable_rank: bool) -> None:
         self._has_stable_rank = has_stable_rank
 
-    def claim(self, library: str, project: object, name: object) -> str | None:
+    def reserve(self, library: str, project: object, name: object) -> str | None:
         """Return the ID of a tracker run, or None if there is no training run or this attempt has used the ID before."""
         if not os.environ.get(RUN_ID):
             return None
@@ -88,7 +88,7 @@ class _InitFunction:
         if resume is not None and str(resume).lower() not in _RESUMING_MODES:
             return
         name = arguments.get("name") or arguments.get("experiment_name")
-        if run_id := self._ids.claim(self.library, arguments.get("project"), name):
+        if run_id := self._ids.reserve(self.library, arguments.get("project"), name):
             arguments.update(id=run_id, resume="allow")
 
     def _read_setting(self, arguments: Mapping[str, Any], name: str) -> object:
@@ -147,7 +147,7 @@ class _Mlflow:
         experiment = get_argument(args, kwargs, 0, "experiment_id")
         tags = get_argument(args, kwargs, 2, "tags") or {}
         name = get_argument(args, kwargs, 3, "run_name") or tags.get("mlflow.runName")
-        run_id = None if "mlflow.parentRunId" in tags else self._ids.claim("mlflow", experiment, name)
+        run_id = None if "mlflow.parentRunId" in tags else self._ids.reserve("mlflow", experiment, name)
         if run_id is None:
             return original(client, *args, **kwargs)
         try:

@@ -69,14 +69,14 @@ class Evidence(enum.IntEnum):
 
 @dataclass(frozen=True)
 class Worker:
-    """A claim to do the work of one rank. The latest claim holds, and one at `Evidence.NONE` leaves the rank without a worker."""
+    """A registration for one rank. The latest one holds, and one with `Evidence.NONE` leaves the rank without a worker."""
 
     evidence: Evidence = Evidence.NONE
     local_rank: int = 0
     rank: int = 0
     world_size: int = 0
     """The size of the process group, or WORLD_SIZE before there is a group, or 0 if neither is known."""
-    claimed_at: float = 0.0
+    registered_at: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -176,19 +176,19 @@ def read_records(directory: Path) -> list[ProcessRecord]:
     return [read_record(directory, pid) for pid in list_pids(directory)]
 
 
-def select_claims(records: Iterable[ProcessRecord]) -> dict[int, ProcessRecord]:
-    """Return the record with the latest claim to each local rank."""
-    claims = {}
-    for record in sorted(records, key=lambda record: record.worker.claimed_at):
-        if record.worker.claimed_at:
-            claims[record.worker.local_rank] = record
-    return claims
+def select_rank_holders(records: Iterable[ProcessRecord]) -> dict[int, ProcessRecord]:
+    """Return the record with the latest registration for each local rank."""
+    holders = {}
+    for record in sorted(records, key=lambda record: record.worker.registered_at):
+        if record.worker.registered_at:
+            holders[record.worker.local_rank] = record
+    return holders
 
 
 def read_workers(directory: Path) -> dict[int, ProcessRecord]:
     """Return the latest worker of each local rank, including workers that have exited."""
-    claims = select_claims(read_records(directory))
-    return {local_rank: record for local_rank, record in claims.items() if record.worker.evidence}
+    holders = select_rank_holders(read_records(directory))
+    return {local_rank: record for local_rank, record in holders.items() if record.worker.evidence}
 
 
 def read_adapters(directory: Path) -> tuple[AdapterUse, ...]:

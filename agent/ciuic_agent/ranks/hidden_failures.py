@@ -66,7 +66,7 @@ class ProgramExits:
         found = {pid: find_exit(self._directory, pid, now) for pid in processes.list_pids(self._directory)}
         records = processes.read_records(self._directory)
         self._trainers.update(record.trains_for for record in records)
-        holders = {record.pid for record in processes.select_claims(records).values()}
+        holders = {record.pid for record in processes.select_rank_holders(records).values()}
         newly_ended, seen, self._ended = [], self._ended, set()
         for record in records:
             ended = found.get(record.pid)

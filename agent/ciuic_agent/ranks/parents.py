@@ -266,8 +266,8 @@ class CommandParents:
         """Return whether a warm-up is under way. It ends once all parents wait at their fork points, or one cannot."""
         if not self._survivors.is_warming_up or not self._kept_pids:
             return self._survivors.is_warming_up
-        claims = processes.select_claims(processes.read_records(self._attempt_dir))
-        reached = [record.fork_point for _, record in sorted(claims.items()) if record.fork_point is not None]
+        holders = processes.select_rank_holders(processes.read_records(self._attempt_dir))
+        reached = [record.fork_point for _, record in sorted(holders.items()) if record.fork_point is not None]
         obstacles = [fork_point.obstacle for fork_point in reached if fork_point.obstacle]
         if obstacles:
             self.release(f"The command could not start in advance, because {redact(obstacles[0])}.")

@@ -27,7 +27,7 @@ UNUSED_PID = 2**30
 RECORD = ProcessRecord(
     pid=UNUSED_PID,
     program=Program(Role.WORKER, started_at=1.0),
-    worker=Worker(Evidence.TRAINING, local_rank=1, claimed_at=2.0),
+    worker=Worker(Evidence.TRAINING, local_rank=1, registered_at=2.0),
     fork_point=ForkPoint(7, arguments=("train.py",)),
     checkpoints=Observations(
         updated_at=3.0,
@@ -111,7 +111,9 @@ def test_only_the_reply_to_the_latest_request_ends_a_wait(tmp_path: Path) -> Non
 
 def test_records_of_ended_processes_are_deleted_unless_they_matter(tmp_path: Path) -> None:
     for number in range(1, 10):
-        write_record(tmp_path, ProcessRecord(UNUSED_PID + number, worker=Worker(Evidence.STARTED, claimed_at=number)))
+        write_record(
+            tmp_path, ProcessRecord(UNUSED_PID + number, worker=Worker(Evidence.STARTED, registered_at=number))
+        )
     write_record(tmp_path, ProcessRecord(UNUSED_PID, checkpoints=RECORD.checkpoints))
     processes.publish(tmp_path, program=Program(Role.PROGRAM))
     program_exits = ProgramExits(tmp_path, 1)
