@@ -62,9 +62,9 @@ class Job:
     def get_own_pause_seconds(self, rates: Rates) -> float:
         return self.planning_seconds + (self.rank_gb + self.gathered_gb) / rates.saves[self.file_format].ordinary
 
-    def get_staged_pause_seconds(self, rates: Rates) -> float:
+    def get_pooled_pause_seconds(self, rates: Rates) -> float:
         """Return the pause of an automatic save, in which the framework plans as usual and each rank writes once."""
-        return self.planning_seconds + self.rank_gb / rates.saves[self.file_format].staged
+        return self.planning_seconds + self.rank_gb / rates.saves[self.file_format].pooled
 
 
 JOBS = (
@@ -171,7 +171,7 @@ def model_best_peer(job: Job, rates: Rates, failure_seconds: float) -> Outcome:
 
 def plan_automatic_saves(job: Job, rates: Rates, failure_seconds: float) -> MemorySaves:
     """Return the saves of a DeepSeekJob with default settings that has learned its failure rate."""
-    pause = job.get_staged_pause_seconds(rates)
+    pause = job.get_pooled_pause_seconds(rates)
     expected_seconds = min(job.published_failure_seconds, failure_seconds / SUDDEN_SHARE)
     interval = choose_interval_seconds(pause, expected_seconds, AutomaticSaves().overhead_percent / 100)
     return MemorySaves(pause, interval, OWN_SAVE_GAP * interval)

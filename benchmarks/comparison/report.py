@@ -197,21 +197,21 @@ def render_model(rates: Rates) -> str:
 def render_inputs(rates: Rates) -> str:
     def format_rates(job: model.Job) -> str:
         rate = rates.saves[job.file_format]
-        return f"{rate.ordinary:.2f}; {rate.staged:.2f} GB/s"
+        return f"{rate.ordinary:.2f}; {rate.pooled:.2f} GB/s"
 
     lines: dict[tuple[str, str], Callable[[model.Job], object]] = {
         ("Framework", "chosen"): lambda job: job.framework,
         ("Pods x GPUs", "chosen"): lambda job: f"{job.pods} x {job.ranks_per_pod}",
         ("State per pod", "scaled"): lambda job: f"{job.pod_gb:.0f} GB",
         ("Weights that the script's save also gathers", "scaled"): lambda job: f"{job.gathered_gb} GB",
-        ("A rank's ordinary save; its staged save", "measured"): format_rates,
+        ("A rank's ordinary save; its pooled save", "measured"): format_rates,
         ("Copy between two pods", "measured"): lambda _: f"{rates.peer:.2f} GB/s",
         ("Loaded from the files of other pods", "assumed"): lambda job: f"{job.foreign_gb} GB",
         ("Planning of a save", "assumed"): lambda job: f"{job.planning_seconds} s",
         ("Imports", "assumed"): lambda job: f"{job.import_seconds} s",
         ("NCCL, model setup and the first step", "assumed"): lambda job: f"{job.setup_seconds} s",
         ("Pause of the script's save", "calculated"): lambda job: f"{job.get_own_pause_seconds(rates):.1f} s",
-        ("Pause of an automatic save", "calculated"): lambda job: f"{job.get_staged_pause_seconds(rates):.1f} s",
+        ("Pause of an automatic save", "calculated"): lambda job: f"{job.get_pooled_pause_seconds(rates):.1f} s",
     }
     rows = [(*labels, *map(describe, model.JOBS)) for labels, describe in lines.items()]
     assumptions = f"""These values are assumed too:
@@ -237,9 +237,9 @@ def render_ettr_chart(rates: Rates) -> str:
 def read_rates() -> Rates:
     """Return the results that the benchmarks `save-pauses` and `transfers` have recorded."""
     saves = {}
-    for name, ordinary, _, staged, _ in benchmark_report.read_rows("The pause of an automatic save"):
+    for name, ordinary, _, pooled, _ in benchmark_report.read_rows("The pause of an automatic save"):
         size = save_pauses.SIZE_GB
-        saves[name.strip("`")] = SaveRate(ordinary=size / float(ordinary), staged=size / float(staged))
+        saves[name.strip("`")] = SaveRate(ordinary=size / float(ordinary), pooled=size / float(pooled))
     megabytes_per_second = benchmark_report.read_rows("Shard transfers: peer")[0][1]
     return Rates(saves=saves, peer=float(megabytes_per_second) / 1000)
 

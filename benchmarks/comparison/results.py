@@ -48,7 +48,7 @@ class SaveRate(BaseModel):
     """The speed at which one process saves, in GB/s."""
 
     ordinary: float
-    staged: float
+    pooled: float
 
 
 class Rates(BaseModel):

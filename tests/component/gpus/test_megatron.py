@@ -62,12 +62,12 @@ def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: t
     assert [Path(item.path) for item in third.saves] == [save / "iter_0000005", save / "iter_0000006"]
 
 
-def test_the_torch_format_is_staged_and_fetched_when_a_rank_loads_it(tmp_path: Path) -> None:
+def test_the_torch_format_is_pooled_and_fetched_when_a_rank_loads_it(tmp_path: Path) -> None:
     program, save = prepare_megatron(tmp_path), tmp_path / "automatic/2/iter_0000002"
     arguments = ["--ckpt-format", "torch", "--pipeline-model-parallel-size", "2", "--save", str(tmp_path / "save")]
     arguments += ["--save-interval", "4", "--train-iters", "4"]
     first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 2, tmp_path / "automatic"), arguments)
-    assert "cannot be staged" not in first.output
+    assert "cannot be pooled" not in first.output
 
     remote_files = move_to_store(save, tmp_path / "store", "mp_rank_00_001/*")
     (save / "mp_rank_00_001").rmdir()

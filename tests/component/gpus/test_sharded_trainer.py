@@ -1,4 +1,4 @@
-"""Resumes the Trainer with ZeRO-3 and FSDP from staged automatic saves, whose shards it must fetch from another pod."""
+"""Resumes the Trainer with ZeRO-3 and FSDP from pooled automatic saves, whose shards it must fetch from another pod."""
 
 import re
 import sys
@@ -23,8 +23,8 @@ def test_automatic_save_resumes_exactly_without_exported_weights(tmp_path: Path,
     program = Program(Path(sys.executable), (str(SCRIPTS / "sharded_trainer.py"),), variables)
     arguments, save = [strategy, str(tmp_path / "output")], tmp_path / "automatic/2/checkpoint-2"
     first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 2, tmp_path / "automatic"), arguments)
-    assert "cannot be staged" not in first.output and not any(save.glob("*.safetensors"))
-    assert max(save.rglob("*.*"), key=lambda path: path.stat().st_size).stat().st_nlink == 2, "it is staged"
+    assert "cannot be pooled" not in first.output and not any(save.glob("*.safetensors"))
+    assert max(save.rglob("*.*"), key=lambda path: path.stat().st_size).stat().st_nlink == 2, "it is pooled"
 
     remote_files = move_to_store(save, tmp_path / "store", remote)
     restored = replace(first.describe_restored(4), checkpoint=str(save), step=2)

@@ -1,4 +1,4 @@
-"""Kills the third staged save of a process at each line that it runs, and loads what is left."""
+"""Kills the third pooled save of a process at each line that it runs, and loads what is left."""
 
 import itertools
 import os
@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
-from ciuic.hook.saves import save_requests, staging
+from ciuic.hook.saves import file_pool, save_requests
 from ciuic.hook.saves.meetings import Meetings
 from ciuic.ipc.save_requests import Orders
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
@@ -20,7 +20,7 @@ from ciuic_store.archive import Part, list_versions
 from tests.support.builders import agent_config
 
 CONFIG = agent_config(nodes=1, ranks_per_node=1)
-TRACED_FILES = (save_requests.__file__, staging.__file__)
+TRACED_FILES = (save_requests.__file__, file_pool.__file__)
 
 
 def create_tensors(step: int) -> dict[str, torch.Tensor]:

@@ -16,9 +16,9 @@ from typing import Any
 from unittest import mock
 
 from ciuic.hook.checkpoints import checkpoints
+from ciuic.hook.saves.file_pool import pooled_writer
 from ciuic.hook.saves.save_hooks import find_user_code
 from ciuic.hook.saves.save_requests import Saver, save_requests
-from ciuic.hook.saves.staging import stager
 
 
 def _save_to_full_disk(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -72,7 +72,7 @@ class Requester:
         is_full = str(step) == os.environ.get("FULL_DISK_STEP")
         with ExitStack() as stack:
             stack.enter_context(checkpoints.hiding_saves())
-            stack.enter_context(stager.staging(directory, directory.with_name("pool")))
+            stack.enter_context(pooled_writer.pooling(directory, directory.with_name("pool")))
             if is_full and os.environ["RANK"] == "0":
                 stack.enter_context(mock.patch("torch.save", partial(_save_to_full_disk, torch.save)))
             try:

@@ -33,9 +33,9 @@ from ciuic.ipc.progress import Phase
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import after_call, before_call, get_argument, guarded, log, wrap
+from ..saves.file_pool import pooled_writer
 from ..saves.save_hooks import list_state_hooks
 from ..saves.save_requests import Saver, save_requests
-from ..saves.staging import stager
 from . import pytorch, remote_files, saving
 from .adapter import BuiltInAdapter
 from .pipeline_metrics import pipeline_metrics
@@ -78,7 +78,7 @@ def _get_local_path(location: object) -> str | None:
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     writer = get_argument(args, kwargs, 1, "storage_writer")
     path = _get_local_path(getattr(writer, "path", None))
-    if stager.is_staged(path):
+    if pooled_writer.is_pooled(path):
         with saving.replacing(writer, sync_files=False):  # An automatic save does not outlive its node anyway.
             return original(*args, **kwargs)
     if path is None or os.path.normpath(path) in _asynchronous_saves:
@@ -172,10 +172,10 @@ def _fetch_plan(directory: Path, locations: Any, plan: Any) -> dict[Any, Any]:
 
 
 def _open_stream(original: Callable[..., Any], file_system: Any, path: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Stage a file of an automatic save, or download a whole file for a reader whose plan was not observed."""
+    """Pool a file of an automatic save, or download a whole file for a reader whose plan was not observed."""
     mode = get_argument(args, kwargs, 0, "mode", "")
-    if mode == "wb" and stager.is_staged(path):
-        return stager.open(path)
+    if mode == "wb" and pooled_writer.is_pooled(path):
+        return pooled_writer.open(path)
     if "r" in mode:
         path = remote_files.fetch_file(path)
     return original(file_system, path, *args, **kwargs)

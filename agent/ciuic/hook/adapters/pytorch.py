@@ -23,7 +23,7 @@ from ..divergence import divergence
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from ..pending_files import pending_files
-from ..saves.staging import stager
+from ..saves.file_pool import pooled_writer
 from ..step_timing import find_backward_function, step_timer
 from . import remote_files
 from .adapter import BuiltInAdapter
@@ -128,14 +128,14 @@ def _attach_optimizers(torch: Any) -> None:
 
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Wrap `torch.save`. A file of an automatic save is staged, and any other is reported as a save or a part of one."""
+    """Wrap `torch.save`. A file of an automatic save is pooled, and any other is reported as a save or a part of one."""
     content, path = get_argument(args, kwargs, 0, "obj"), get_argument(args, kwargs, 1, "f")
     if is_compiling():
         return original(*args, **kwargs)
     has_known_options = len(args) <= 2 and kwargs.keys() <= {"obj", "f", "pickle_protocol", _ZIP_OPTION}
     has_default_format = has_known_options and kwargs.get(_ZIP_OPTION, True)
-    stager.refuse_nested_save()
-    if has_default_format and stager.save_object(original, content, path, kwargs.get("pickle_protocol", 2)):
+    pooled_writer.refuse_nested_save()
+    if has_default_format and pooled_writer.save_object(original, content, path, kwargs.get("pickle_protocol", 2)):
         return None
     if _is_new_file_of_script(path):
         path = path.name
@@ -170,7 +170,7 @@ def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 def _save_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     tensors, path = get_argument(args, kwargs, 0, "tensors"), get_argument(args, kwargs, 1, "filename")
-    if stager.save_tensors(tensors, path, get_argument(args, kwargs, 2, "metadata")):
+    if pooled_writer.save_tensors(tensors, path, get_argument(args, kwargs, 2, "metadata")):
         return None
     return original(*args, **kwargs)
 

@@ -46,9 +46,9 @@ from ..heartbeats import heartbeats
 from ..launcher_support import count_job_ranks, read_topology
 from ..patching import after_fork, find_distributed, guarded, log
 from ..training_stages import CauseAndRemedy
+from .file_pool import pooled_writer
 from .meetings import Meetings, Tally
 from .save_hooks import find_user_code
-from .staging import stager
 
 REQUEST_TIMEOUTS_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """A rank waits this long at consecutive steps for the others to get an order. A user's request then fails."""
@@ -477,7 +477,7 @@ class _Loop:
             directory.mkdir(parents=True, exist_ok=True)
             _delete_older_saves(directory.parents[1])
             checkpoints.read_state()
-            with checkpoints.hiding_saves(), stager.staging(directory, directory.parents[1] / records.POOL_DIR):
+            with checkpoints.hiding_saves(), pooled_writer.pooling(directory, directory.parents[1] / records.POOL_DIR):
                 path = self._saver.save_automatically(directory)
         except Exception as error:  # noqa: BLE001 - the script has not asked for this save
             votes = {"error": f"{error!r}"[:MAX_ERROR_CHARACTERS]}

@@ -1,6 +1,6 @@
 """Shortens an automatic save to one copy of each tensor, into memory that an earlier save has allocated.
 
-Most of an ordinary save is spent on allocating pages and on checksums. A *staged* file overwrites a file of the save before the
+Most of an ordinary save is spent on allocating pages and on checksums. A *pooled* file overwrites a file of the save before the
 last one, and leaves the checksum to the agent. It is in the framework's own format, so it is loaded as usual.
 
 Each process keeps a hard link to its files in a pool. One whose other links are gone is free. The process holds neither a
@@ -8,7 +8,7 @@ mapping nor a descriptor between saves, so the agent can return the memory to th
 
 Invariants
 ----------
-- Only files below the directory of the running automatic save are staged. Whatever cannot be staged is written as usual.
+- Only files below the directory of the running automatic save are pooled. Whatever cannot be pooled is written as usual.
 - A file is complete when its call returns, so no later step can change it.
 - A process reuses only its own files. The script may still map those that it was restored from.
 """
@@ -47,7 +47,7 @@ _SAFETENSORS_TYPES = {
 }
 
 
-class StagedFile(io.BufferedWriter):
+class PooledFile(io.BufferedWriter):
     """A file that is overwritten in place, and cut off at its position when it is closed."""
 
     def close(self) -> None:
@@ -61,7 +61,7 @@ class StagedFile(io.BufferedWriter):
 class _Skeleton:
     """Receives the output of `torch.save` without tensor data, and notes the gaps that are left for it."""
 
-    def __init__(self, file: StagedFile) -> None:
+    def __init__(self, file: PooledFile) -> None:
         self.write, self.flush, self._file = file.write, file.flush, file
         self.gaps: list[tuple[int, int]] = []
 
@@ -87,8 +87,8 @@ class _StorageFinder(pickle.Pickler):
         return 0
 
 
-class Stager:
-    """The staged files of this process. A framework's writer threads may use it at the same time."""
+class PooledWriter:
+    """The pooled files of this process. A framework's writer threads may use it at the same time."""
 
     def __init__(self) -> None:
         self.reset()
@@ -101,19 +101,19 @@ class Stager:
         self._thread = threading.local()
 
     @contextmanager
-    def staging(self, directory: Path, pool: Path) -> Iterator[None]:
-        """Stage the files that a block writes below `directory`. `pool` is on the same volume."""
+    def pooling(self, directory: Path, pool: Path) -> Iterator[None]:
+        """Pool the files that a block writes below `directory`. `pool` is on the same volume."""
         self._directory, self._pool = directory, pool
         try:
             yield
         finally:
             self._directory = None
 
-    def is_staged(self, path: object) -> bool:
+    def is_pooled(self, path: object) -> bool:
         return self._directory is not None and isinstance(path, (str, Path)) and self._directory in Path(path).parents
 
-    def open(self, path: str | Path) -> StagedFile:
-        """Open a staged path for writing, with the pages of a free file whose name differed only in its numbers."""
+    def open(self, path: str | Path) -> PooledFile:
+        """Open a pooled path for writing, with the pages of a free file whose name differed only in its numbers."""
         key = zlib.crc32(re.sub(r"\d+", "", str(path)).encode())
         pool = self._pool / f"{self._owner}-{key}"
         with self._lock, suppress(OSError):  # The agent may delete the pool at any time.
@@ -123,10 +123,10 @@ class Stager:
             file = min(free, key=lambda file: file.stat().st_mtime_ns, default=pool / uuid.uuid4().hex)
             file.touch()
             os.link(file, path)
-        return StagedFile(io.FileIO(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "w"))
+        return PooledFile(io.FileIO(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "w"))
 
     def refuse_nested_save(self) -> None:
-        """End the staging of an object that calls `torch.save` while it is pickled. That call would lack its data."""
+        """End the pooled save of an object that calls `torch.save` while it is pickled. That call would lack its data."""
         if getattr(self._thread, "is_pickling", False):
             raise pickle.PicklingError("an object calls torch.save while it is saved")
 
@@ -134,24 +134,24 @@ class Stager:
         """Do the work of `torch.save`, or return False if the caller must. `target` is a path or an open file."""
         if self._directory is None:
             return False
-        if self.is_staged(target):
+        if self.is_pooled(target):
             with self.open(target) as file:
                 return self.save_object(save, content, file, protocol)
-        stream = target if isinstance(target, StagedFile) else getattr(target, "raw", None)  # DCP wraps its streams.
-        if not isinstance(stream, StagedFile):
+        stream = target if isinstance(target, PooledFile) else getattr(target, "raw", None)  # DCP wraps its streams.
+        if not isinstance(stream, PooledFile):
             return False
         start, self._thread.is_pickling = stream.tell(), True
         try:
             self._write_object(save, content, stream, protocol)
         except Exception as error:  # noqa: BLE001 - the ordinary save raises it again if it is a real one
-            _log_once(f"an automatic save takes longer, because a file cannot be staged: {type(error).__name__}")
+            _log_once(f"an automatic save takes longer, because a file cannot be pooled: {type(error).__name__}")
             stream.seek(start)
             return False
         finally:
             self._thread.is_pickling = False
         return True
 
-    def _write_object(self, save: Callable[..., None], content: object, file: StagedFile, protocol: int) -> None:
+    def _write_object(self, save: Callable[..., None], content: object, file: PooledFile, protocol: int) -> None:
         torch: Any = sys.modules["torch"]
         finder, skeleton = _StorageFinder(protocol), _Skeleton(file)
         finder.dump(content)
@@ -168,7 +168,7 @@ class Stager:
 
     def save_tensors(self, tensors: Mapping[str, Any], path: Any, metadata: Mapping[str, str] | None) -> bool:
         """Do the work of `safetensors.torch.save_file`, or return False if the caller must."""
-        if not self.is_staged(path) or not all(map(_is_plain, tensors.values())):
+        if not self.is_pooled(path) or not all(map(_is_plain, tensors.values())):
             return False
         # Wider types come first, so that every tensor is aligned.
         ordered = sorted(tensors.items(), key=lambda item: -item[1].element_size())
@@ -196,7 +196,7 @@ def _is_plain(tensor: Any) -> bool:
     return str(tensor.dtype) in _SAFETENSORS_TYPES and tensor.device.type != "meta" and bool(tensor.is_contiguous())
 
 
-def _write_bytes(data: Any, file: StagedFile) -> None:
+def _write_bytes(data: Any, file: PooledFile) -> None:
     """Write a flat tensor of bytes. Like `Tensor.cpu`, this follows the work on the current stream."""
     if not data.is_cuda:
         _write_host_bytes(data.cpu(), file)
@@ -213,11 +213,11 @@ def _write_bytes(data: Any, file: StagedFile) -> None:
     _write_host_bytes(previous, file)
 
 
-def _write_host_bytes(data: Any, file: StagedFile) -> None:
+def _write_host_bytes(data: Any, file: PooledFile) -> None:
     # `Tensor.numpy` would forbid resizing the storage for good, which FSDP and offloading do.
     file.write((ctypes.c_char * len(data)).from_address(data.data_ptr()))
 
 
 _log_once = functools.cache(log)
-stager = Stager()
-after_fork(stager.reset)
+pooled_writer = PooledWriter()
+after_fork(pooled_writer.reset)

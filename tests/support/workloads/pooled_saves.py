@@ -1,4 +1,4 @@
-"""Stages saves in each format, and checks that the ordinary loaders return what was saved. Usage: `staged_saves.py DEVICE`."""
+"""Writes pooled saves in each format, and checks that the ordinary loaders return what was saved. Usage: `pooled_saves.py DEVICE`."""
 
 import io
 import os
@@ -12,10 +12,10 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch.distributed.checkpoint import state_dict_loader, state_dict_saver
 
-from ciuic.hook.saves import staging
-from ciuic.hook.saves.staging import stager
+from ciuic.hook.saves import file_pool
+from ciuic.hook.saves.file_pool import pooled_writer
 
-staging.CHUNK_BYTES = 4096
+file_pool.CHUNK_BYTES = 4096
 device, root = sys.argv[1], Path(f"rank-{os.environ.get('RANK')}").absolute()
 
 
@@ -49,7 +49,7 @@ for step, size in enumerate((5000, 5000, 3000, 9000)):
     directory, tensors = root / str(step), create_tensors(size)
     directory.mkdir(parents=True)
     views = {"empty": torch.zeros(0), "view": tensors["half"].t()[1:], **tensors, "tied": tensors["first"]}
-    with stager.staging(directory, root / "pool"):
+    with pooled_writer.pooling(directory, root / "pool"):
         torch.save(views, directory / "state.pt")
         torch.save([SavesItself(tensors["first"])], directory / "nested.pt")
         save_file(tensors, directory / "model.safetensors", {"format": "pt"})
