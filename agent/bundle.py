@@ -48,12 +48,12 @@ def add_programs() -> None:
 
 
 def add_standard_library() -> None:
-    staging = LIB / "stdlib"
-    shutil.copytree(sysconfig.get_path("stdlib"), staging, ignore=UNUSED_STDLIB)
-    (staging / "lib-dynload").rename(LIB / "lib-dynload")
-    replace_sources_with_bytecode(staging)
-    archive = shutil.make_archive(str(staging), "zip", staging)
-    shutil.rmtree(staging)
+    unpacked = LIB / "stdlib"
+    shutil.copytree(sysconfig.get_path("stdlib"), unpacked, ignore=UNUSED_STDLIB)
+    (unpacked / "lib-dynload").rename(LIB / "lib-dynload")
+    replace_sources_with_bytecode(unpacked)
+    archive = shutil.make_archive(str(unpacked), "zip", unpacked)
+    shutil.rmtree(unpacked)
     # A ._pth file fixes sys.path and turns on isolated mode.
     search_path = (archive, LIB / "lib-dynload", SITE_PACKAGES, ROOT / "packages", LIB / "pip.zip")
     (ROOT / "bin/python._pth").write_text("".join(f"{entry}\n" for entry in search_path))
@@ -61,15 +61,15 @@ def add_standard_library() -> None:
 
 def pack_pip() -> None:
     """Put pip in one file. The image's interpreter runs it, and falls back to the sources if it has another version."""
-    staging = LIB / "pip"
-    staging.mkdir()
-    shutil.move(SITE_PACKAGES / "pip", staging / "pip")  # A directory of a lower image layer cannot be renamed.
-    for path in list(staging.rglob("*.exe")):
+    unpacked = LIB / "pip"
+    unpacked.mkdir()
+    shutil.move(SITE_PACKAGES / "pip", unpacked / "pip")  # A directory of a lower image layer cannot be renamed.
+    for path in list(unpacked.rglob("*.exe")):
         path.unlink()
     unchecked = py_compile.PycInvalidationMode.UNCHECKED_HASH
-    compileall.compile_dir(staging, quiet=1, legacy=True, invalidation_mode=unchecked)
-    shutil.make_archive(str(staging), "zip", staging)
-    shutil.rmtree(staging)
+    compileall.compile_dir(unpacked, quiet=1, legacy=True, invalidation_mode=unchecked)
+    shutil.make_archive(str(unpacked), "zip", unpacked)
+    shutil.rmtree(unpacked)
 
 
 def shrink_packages() -> None:

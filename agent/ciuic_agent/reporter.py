@@ -124,7 +124,7 @@ class Reporter:
             ranks.launch,
             ranks.is_importing(time.monotonic()),
             ranks.ray and ranks.ray.death_count,
-            ranks.read_startup_stage(),
+            ranks.read_startup_state(),
             self._checkpoints.restorer.checkpoint_failure,
             runner.setup_failure,
             runner.project and runner.project.state,

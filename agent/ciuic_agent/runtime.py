@@ -47,7 +47,7 @@ from ciuic_agent.container import TERMINATION_LOG, redact_termination_message, r
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.operator_client import OperatorClient
 from ciuic_agent.pod_state import AttemptMarker, PodState
-from ciuic_agent.ranks.reporting import StartupStage, decode_rank_message
+from ciuic_agent.ranks.reporting import StartupState, decode_rank_message
 from ciuic_agent.reporter import Reporter
 from ciuic_agent.threads import Wakeup, keep_running
 from ciuic_api.names import SPARE
@@ -211,7 +211,7 @@ class Runtime:
 
     def _choose_poll_seconds(self) -> float:
         ranks = self.runner.ranks
-        is_starting = ranks.processes.count_alive() > 0 and ranks.read_startup_stage() is not StartupStage.TRAINING
+        is_starting = ranks.processes.count_alive() > 0 and ranks.read_startup_state() is not StartupState.TRAINING
         if is_starting or ranks.is_importing(time.monotonic()) or ranks.processes.is_reading_final_output():
             return FAST_POLL_SECONDS
         return POLL_SECONDS

@@ -23,8 +23,8 @@ from ciuic_store.run_options import (
     add_destination_option,
     add_run_options,
     locate_url,
+    open_export,
     open_run,
-    stage_export,
 )
 from ciuic_store.selection import (
     ExportError,
@@ -119,7 +119,7 @@ def _copy_checkpoint(run: CheckpointRepository, manifest: Manifest, options: arg
 def export_files(options: argparse.Namespace) -> None:
     """Write the files that a custom script saved to a new directory or S3 prefix."""
     run = open_run(options)
-    with hold_checkpoint(run, options.checkpoint, "export") as manifest, stage_export(options) as directory:
+    with hold_checkpoint(run, options.checkpoint, "export") as manifest, open_export(options) as directory:
         if manifest.compatibility_key:
             raise ExportError("the built-in trainer wrote this checkpoint; export it with ciuic-export")
         write_files(list_saved_files(run.open_reader(manifest)), directory)

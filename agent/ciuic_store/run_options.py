@@ -44,15 +44,15 @@ def add_destination_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("destination", metavar="DESTINATION", help="a path or a URI; it must not exist yet")
 
 
-def stage_export(options: argparse.Namespace) -> AbstractContextManager[Path]:
+def open_export(options: argparse.Namespace) -> AbstractContextManager[Path]:
     """Provide an empty directory, whose files appear at `options.destination` if the block succeeds. Raises ExportError."""
     if "://" in options.destination:
-        return _stage_upload(options)
-    return _stage_directory(Path(options.destination))
+        return _open_remote_export(options)
+    return _open_local_export(Path(options.destination))
 
 
 @contextmanager
-def _stage_upload(options: argparse.Namespace) -> Iterator[Path]:
+def _open_remote_export(options: argparse.Namespace) -> Iterator[Path]:
     config = locate_url(options, options.destination)
     store = open_store(config)
     if store.list(f"{config.prefix}/"):
@@ -67,7 +67,7 @@ def _stage_upload(options: argparse.Namespace) -> Iterator[Path]:
 
 
 @contextmanager
-def _stage_directory(directory: Path) -> Iterator[Path]:
+def _open_local_export(directory: Path) -> Iterator[Path]:
     if directory.exists():
         raise ExportError(f"{directory} already exists; specify a new directory")
     try:
@@ -78,10 +78,10 @@ def _stage_directory(directory: Path) -> Iterator[Path]:
             f"user {os.getuid()} may not create {directory}; make its parent writable for this user"
         ) from error
     with temporary as scratch:
-        staging = Path(scratch, "files")
-        staging.mkdir()
-        yield staging
-        staging.rename(directory)
+        unfinished = Path(scratch, "files")
+        unfinished.mkdir()
+        yield unfinished
+        unfinished.rename(directory)
 
 
 def open_run(options: argparse.Namespace) -> CheckpointRepository:

@@ -244,7 +244,7 @@ def _has_other_work(watch: _Watch) -> bool:
         or checkpoints.to_job_step(0)
         or (has_siblings and find_distributed() is None)
         or record.is_tolerated
-        or shell_scripts.has_several_stages()
+        or shell_scripts.has_several_programs()
         or exits.is_launcher_called_by_program(directory)
     )
 

@@ -92,7 +92,7 @@ def _record_world_size(directory: Path, topology: Topology, world_size: int) -> 
 
 
 def _may_be_smoke_test(directory: Path) -> bool:
-    """Return whether the command may still start the job's workers after this stage."""
+    """Return whether the command may still start the job's workers after this program."""
     if not is_per_node() or Fact.LAUNCHER.read(directory):
         return bool(Fact.SEVERAL_LAUNCHERS.read(directory))
     return bool(shell_scripts.count_launchers() or (Fact.KEEPS_MODE.read(directory) and shell_scripts.has_shell()))
@@ -131,7 +131,7 @@ def _wait_for_rank_files(directory: Path, count: int) -> None:
 
 
 def hold_worker(cause: str) -> None:
-    """Keep this process from training until the agent kills it. If it exited, its script would run the next stage."""
+    """Keep this process from training until the agent kills it. If it exited, its script would run the next program."""
     log(f"this worker waits for the operator, because {cause}")
     time.sleep(HOLD_SECONDS)
     os._exit(1)

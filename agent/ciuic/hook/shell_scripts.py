@@ -187,7 +187,7 @@ def count_launchers() -> int:
     return sum(bool(_LAUNCHER.match(" ".join(command.words))) for command in _list_commands())
 
 
-def has_several_stages() -> bool:
+def has_several_programs() -> bool:
     """Return whether the shell scripts run several Python programs or launchers, or one of them in a loop."""
     count = 0
     for command in _list_commands():

@@ -6,7 +6,7 @@ Invariants:
 
 - Nothing is extracted before the archive's digest has been verified.
 - Nothing is written through a symbolic link, whether the archive or the command has created it.
-- A file is replaced and never written in place, because a staged checkpoint may have a hard link to it.
+- A file is replaced and never written in place, because a checkpoint may have a hard link to it.
 - An uploaded file never takes the place of saved progress, although it may be a checkpoint from a test on the user's machine.
 """
 

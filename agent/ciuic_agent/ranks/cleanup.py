@@ -55,10 +55,10 @@ class SharedMemoryCleaner:
         with suppress(OSError):
             names = {path.name for path in self._directory.iterdir()}
             if not self._initial_list.exists():
-                staged = self._initial_list.with_suffix(".new")
-                staged.parent.mkdir(parents=True, exist_ok=True)
-                staged.write_bytes(os.fsencode("/".join(names)))
-                staged.replace(self._initial_list)
+                temporary = self._initial_list.with_suffix(".new")
+                temporary.parent.mkdir(parents=True, exist_ok=True)
+                temporary.write_bytes(os.fsencode("/".join(names)))
+                temporary.replace(self._initial_list)
             names -= set(os.fsdecode(self._initial_list.read_bytes()).split("/"))
             paths = [self._directory / name for name in names]
             remove_unused_files(paths, keep_before)

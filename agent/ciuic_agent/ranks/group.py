@@ -37,12 +37,12 @@ from ciuic_agent.ranks.ray_cluster import RayCluster
 from ciuic_agent.ranks.reporting import (
     MetricsTracker,
     RankInfo,
-    StartupStage,
+    StartupState,
     add_group_timeout,
     add_step_origin,
     describe_progress,
     find_first_failure,
-    find_startup_stage,
+    find_startup_state,
     has_stepped,
     read_rank_states,
     summarize_phase_times,
@@ -110,7 +110,7 @@ class RankGroup:
         """The activity of each rank. It is empty if the ranks announce all of their work as phases."""
         self._command_activity = ActivityTracker()
         self._metrics_tracker = MetricsTracker(0)
-        self._startup_stage = StartupStage.LOADING
+        self._startup_state = StartupState.LOADING
         self._memory_at_start = cgroup_memory.MemoryStats()
         """The cgroup memory counters from when the ranks started, used to detect later OOM kills."""
         self.log = LogWatcher(time.monotonic, wake)
@@ -242,7 +242,7 @@ class RankGroup:
             self._activity = {rank.number: ActivityTracker() for rank in specs}
         self._memory_at_start = cgroup_memory.read_memory_stats()
         self._metrics_tracker = MetricsTracker(directive.restore.checkpoint.step if directive.restore else 0)
-        self._startup_stage = StartupStage.LOADING
+        self._startup_state = StartupState.LOADING
         self.log.begin_attempt()
         self._readers = self._own_readers = {rank.number: ProgressReader(rank.progress_file) for rank in specs}
         if directive.keeps_mode:
@@ -474,13 +474,13 @@ class RankGroup:
         state = RankState(rank=last.rank, no_output_seconds=max(0.0, now - active_at))
         return self._command_activity.update(state, pid, Activity(), active_at, now).no_output_seconds
 
-    def read_startup_stage(self) -> StartupStage:
-        """Return the furthest startup stage that all local ranks have reached. Loading later batches does not reset it."""
-        if self._startup_stage is not StartupStage.TRAINING:
-            self._startup_stage = max(
-                self._startup_stage, find_startup_stage(self._readers.values(), self._metrics_tracker.restored_step)
+    def read_startup_state(self) -> StartupState:
+        """Return the furthest startup state that all local ranks have reached. Loading later batches does not reset it."""
+        if self._startup_state is not StartupState.TRAINING:
+            self._startup_state = max(
+                self._startup_state, find_startup_state(self._readers.values(), self._metrics_tracker.restored_step)
             )
-        return self._startup_stage
+        return self._startup_state
 
     def get_exit_codes(self) -> tuple[int | None, ...]:
         return tuple(rank.exit_code for rank in self._ranks)

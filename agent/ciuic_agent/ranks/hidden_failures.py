@@ -2,7 +2,7 @@
 
 The startup hook records the role and the end of the command's Python programs. These count as failures:
 
-- A worker or a launcher has failed, in any stage of the command.
+- A worker or a launcher has failed, in any program of the command.
 - The command has ended without any worker, and its last program has failed. That is how a crash during imports looks.
 
 Other programs may fail, and so may any process whose failure the shell tolerates, as in `torchrun a.py || true`. Without a

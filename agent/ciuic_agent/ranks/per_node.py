@@ -270,7 +270,7 @@ class LauncherProcesses(RankProcesses):
 
     def kill(self) -> None:
         self._is_stopping = True
-        # A shell that outlived its worker for a moment would start its next stage, so ancestors are killed first.
+        # A shell that outlived its worker for a moment would start its next program, so ancestors are killed first.
         for pid in sorted(self.list_pids(), key=lambda pid: len(procfs.list_ancestors(pid))):
             send_signal(pid, signal.SIGKILL)
 

@@ -116,8 +116,8 @@ def has_stepped(progress: Progress, restored_step: int) -> bool:
     return progress.step > progress.first_step and not is_restored_step
 
 
-class StartupStage(enum.IntEnum):
-    """The stages that ranks pass through between process start and their first completed training step."""
+class StartupState(enum.IntEnum):
+    """The states that ranks pass through between process start and their first completed training step."""
 
     LOADING = 0
     FIRST_STEP = 1
@@ -125,15 +125,15 @@ class StartupStage(enum.IntEnum):
     """Every local rank has completed a training step."""
 
 
-def find_startup_stage(readers: Iterable[ProgressReader], restored_step: int) -> StartupStage:
-    """Return the startup stage of the slowest rank. Ranks that do not report progress are ignored."""
+def find_startup_state(readers: Iterable[ProgressReader], restored_step: int) -> StartupState:
+    """Return the startup state of the slowest rank. Ranks that do not report progress are ignored."""
     records = [reader.read() for reader in readers]
     reporting = [record for record in records if record is not None and record.phase is not Phase.SCRIPT]
     if all(has_stepped(record, restored_step) for record in reporting):
-        return StartupStage.TRAINING
+        return StartupState.TRAINING
     if any(record.phase in LOADING_PHASES for record in reporting):
-        return StartupStage.LOADING
-    return StartupStage.FIRST_STEP
+        return StartupState.LOADING
+    return StartupState.FIRST_STEP
 
 
 def find_first_failure(

@@ -102,10 +102,10 @@ class RemoteStore(Store):
         self._call(object, "abort", upload)
 
     def _upload(self, key: str, body: RangeReader) -> None:
-        with self._lock:  # The server has one staging file.
+        with self._lock:  # The server has one spool file.
             for start in range(0, body.size_bytes, CHUNK_BYTES):
                 chunk = body.read_range(range(start, min(start + CHUNK_BYTES, body.size_bytes)))
-                self._call(object, "stage", start, chunk)
+                self._call(object, "spool", start, chunk)
             self._call(object, "upload", key, body.size_bytes)
 
     def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
@@ -150,21 +150,21 @@ def serve(
 ) -> None:
     """Answer requests until their stream ends."""
     store: Store | None = None
-    with tempfile.TemporaryFile() as staging:
+    with tempfile.TemporaryFile() as spool:
         while header := requests.read(LENGTH_BYTES):
             method, arguments = msgspec.msgpack.decode(requests.read(int.from_bytes(header)))
             on_request()
             response: tuple[str | None, object]
             try:
                 store = store or open_store()
-                response = None, _answer(store, staging, method, arguments)
+                response = None, _answer(store, spool, method, arguments)
             except (StoreError, OSError) as error:
                 response = type(error).__name__, str(error)
             responses.write(_encode_message(response))
             responses.flush()
 
 
-def _answer(store: Store, staging: IO[bytes], method: str, arguments: Sequence[Any]) -> object:
+def _answer(store: Store, spool: IO[bytes], method: str, arguments: Sequence[Any]) -> object:
     match method, *arguments:
         case name, key if name in FORWARDED_METHODS:
             return getattr(store, name)(key)
@@ -176,12 +176,12 @@ def _answer(store: Store, staging: IO[bytes], method: str, arguments: Sequence[A
             store.abort(msgspec.convert(upload, IncompleteUpload))
         case "read_range", key, start, stop:
             return b"".join(store.read_ranges([(key, range(start, stop))], lambda: True))
-        case "stage", offset, chunk:
-            staging.seek(offset)
-            staging.write(chunk)
+        case "spool", offset, chunk:
+            spool.seek(offset)
+            spool.write(chunk)
         case "upload", key, size_bytes:
-            staging.truncate(size_bytes)
-            store.upload(key, staging)
+            spool.truncate(size_bytes)
+            store.upload(key, spool)
         case ("ping",):
             pass
         case _:

@@ -1,4 +1,4 @@
-"""Tests of the startup stage that the agent derives from the ranks' progress."""
+"""Tests of the startup state that the agent derives from the ranks' progress."""
 
 import dataclasses
 from collections.abc import Callable
@@ -7,16 +7,16 @@ from typing import Any
 
 from ciuic.ipc import progress
 from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, Source, StepTiming, create
-from ciuic_agent.ranks.reporting import StartupStage, find_startup_stage
+from ciuic_agent.ranks.reporting import StartupState, find_startup_state
 
 
-def test_slowest_rank_determines_the_startup_stage(tmp_path: Path) -> None:
+def test_slowest_rank_determines_the_startup_state(tmp_path: Path) -> None:
     files = [tmp_path / str(number) for number in range(2)]
     for file in files:
         progress.create(file)
     readers = [ProgressReader(file) for file in files]
     quick, slow = (ProgressWriter(file, 2) for file in files)
-    stages = [find_startup_stage(readers, 7)]
+    states = [find_startup_state(readers, 7)]
     updates: tuple[Callable[[], None], ...] = (
         lambda: quick.restored(7),
         lambda: quick.enter(Phase.COMPILE),
@@ -28,16 +28,16 @@ def test_slowest_rank_determines_the_startup_stage(tmp_path: Path) -> None:
     )
     for update in updates:
         update()
-        stages.append(find_startup_stage(readers, 7))
-    assert stages == [StartupStage.LOADING] * 5 + [StartupStage.FIRST_STEP] + [StartupStage.TRAINING] * 2
+        states.append(find_startup_state(readers, 7))
+    assert states == [StartupState.LOADING] * 5 + [StartupState.FIRST_STEP] + [StartupState.TRAINING] * 2
 
 
 def test_script_without_progress_reports_counts_as_training(tmp_path: Path) -> None:
     progress.create(tmp_path / "rank")
     reader = ProgressReader(tmp_path / "rank")
-    assert find_startup_stage([reader], 0) is StartupStage.TRAINING
+    assert find_startup_state([reader], 0) is StartupState.TRAINING
     ProgressWriter(tmp_path / "rank", 1, phase=Phase.SCRIPT)
-    assert find_startup_stage([reader], 0) is StartupStage.TRAINING
+    assert find_startup_state([reader], 0) is StartupState.TRAINING
 
 
 def test_every_field_of_a_progress_record_is_stored(tmp_path: Path) -> None:

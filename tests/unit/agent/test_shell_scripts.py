@@ -79,6 +79,6 @@ def test_launchers_and_changing_values_are_found(
         ("for name in a b; do mkdir $name; done; deepspeed train.py", False),
     ],
 )
-def test_several_stages_are_recognized(script: str, expected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_programs_are_recognized(script: str, expected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell_scripts, "_list_scripts", lambda: {script: PROCESS})
-    assert shell_scripts.has_several_stages() is expected
+    assert shell_scripts.has_several_programs() is expected

@@ -30,8 +30,8 @@ from ciuic_store.run_options import (
     add_checkpoint_option,
     add_destination_option,
     add_run_options,
+    open_export,
     open_run,
-    stage_export,
 )
 from ciuic_store.selection import ExportError, hold_checkpoint
 from ciuic_store.snapshots.resharding import BUFFER_PREFIX, iter_partitions
@@ -90,7 +90,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         options = _parse_options(arguments)
         run = open_run(options)
-        with hold_checkpoint(run, options.checkpoint, "export") as manifest, stage_export(options) as staging:
+        with hold_checkpoint(run, options.checkpoint, "export") as manifest, open_export(options) as staging:
             description = _write_export(options, run, manifest, staging)
     except (ExportError, StoreError, ShardFormatError, ConfigurationError, OSError) as error:
         sys.exit(f"error: {error}")
