@@ -369,6 +369,7 @@ class Cluster:
             restart_request=self.restart_request,
             avoid_nodes=self.avoid_nodes,
             deleting=self.deleting,
+            has_explicit_run=True,  # A scenario with an earlier run expects the job to continue it.
             watchdog=True,
         )
 
