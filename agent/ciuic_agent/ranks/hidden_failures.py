@@ -2,7 +2,7 @@
 
 The startup hook records the role and the end of the command's Python programs. These count as failures:
 
-- A worker or a launcher has failed, in any stage of the command.
+- A worker or a launcher has failed, in any program of the command.
 - The command has ended without any worker, and its last program has failed. That is how a crash during imports looks.
 
 Other programs may fail, and so may any process whose failure the shell tolerates, as in `torchrun a.py || true`. Without a
@@ -66,7 +66,7 @@ class ProgramExits:
         found = {pid: find_exit(self._directory, pid, now) for pid in processes.list_pids(self._directory)}
         records = processes.read_records(self._directory)
         self._trainers.update(record.trains_for for record in records)
-        holders = {record.pid for record in processes.select_claims(records).values()}
+        holders = {record.pid for record in processes.select_rank_holders(records).values()}
         newly_ended, seen, self._ended = [], self._ended, set()
         for record in records:
             ended = found.get(record.pid)

@@ -40,7 +40,7 @@ from ciuic.ipc.attempt_directory import Fact, write_instruction
 from ciuic.ipc.checkpoint_directory import Observations
 from ciuic.ipc.files import read_file
 from ciuic.ipc.fork_points import ForkPlan, Request
-from ciuic.ipc.processes import ProcessRecord, Stage
+from ciuic.ipc.processes import Evidence, ProcessRecord
 from ciuic.system import procfs
 from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
 from ciuic_agent.ranks.processes import (
@@ -266,8 +266,8 @@ class CommandParents:
         """Return whether a warm-up is under way. It ends once all parents wait at their fork points, or one cannot."""
         if not self._survivors.is_warming_up or not self._kept_pids:
             return self._survivors.is_warming_up
-        claims = processes.select_claims(processes.read_records(self._attempt_dir))
-        reached = [record.fork_point for _, record in sorted(claims.items()) if record.fork_point is not None]
+        holders = processes.select_rank_holders(processes.read_records(self._attempt_dir))
+        reached = [record.fork_point for _, record in sorted(holders.items()) if record.fork_point is not None]
         obstacles = [fork_point.obstacle for fork_point in reached if fork_point.obstacle]
         if obstacles:
             self.release(f"The command could not start in advance, because {redact(obstacles[0])}.")
@@ -296,7 +296,7 @@ class CommandParents:
         """Record the exits that parents hide from the command, which would otherwise end."""
         is_kept = bool(Fact.KEEPS_PARENTS.read(self._attempt_dir))
         for rank, record in zip(ranks, self._read_workers(len(ranks)), strict=False):
-            if record.fork_point is None or record.worker.stage is not Stage.TRAINING:
+            if record.fork_point is None or record.worker.evidence is not Evidence.TRAINING:
                 continue
             if rank.has_parent or not procfs.is_running(record.fork_point.parent_pid):
                 continue
@@ -347,7 +347,7 @@ class CommandParents:
                 return f"Rank {rank.rank} has no fork point, because {redact(fork_point.obstacle)}."
             if rank.terminated or not procfs.is_running(fork_point.parent_pid):
                 return f"The program of rank {rank.rank} has ended."
-            if record.worker.stage is not Stage.TRAINING:
+            if record.worker.evidence is not Evidence.TRAINING:
                 return f"Rank {rank.rank} did not train in the process that has its fork point."
             if resume_args and fork_point.arguments[-len(resume_args) :] != resume_args:
                 return "The command does not pass checkpoint.resumeArgs on to the script unchanged."
