@@ -43,7 +43,6 @@ _CHECKPOINT_KEYS = {
 """A fork copies these with the UID of their first writer."""
 _JOB_KEYS = {
     rf"mirror/\d+\.{_UID}/.*": Part.RECORDS,
-    rf"directories/\d+\.{_UID}\.json": Part.RECORDS,
     rf"outputs/a\d+\.{_UID}/.*": Part.OUTPUTS,
     rf"archive/log/{_UID}/.*": Part.RECORDS,
     rf"archive/history/{_UID}\.json\.gz": Part.RECORDS,

@@ -32,7 +32,7 @@ from .ownership import Ownership, Part, find_ownership
 
 RUN_DIRECTORIES = frozenset(
     {
-        *("manifests", "steps", "chunks", "mirror", "outputs", "export", "diagnostics", "logs", "code", "directories"),
+        *("manifests", "steps", "chunks", "mirror", "outputs", "export", "diagnostics", "logs", "code"),
         *("pins", "attempts", "starts", "archive", "claims"),
     }
 )
