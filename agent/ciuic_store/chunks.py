@@ -99,7 +99,8 @@ class ChunkWriter:
         for name, entry in part.files.items():
             path = Path(part.root, name)
             stored = self._locate(path, entry)
-            if stored is None and entry.role is Role.SAVE:
+            may_be_state = entry.role.is_saved and not part.name and path.exists()
+            if stored is None and (entry.role is Role.SAVE or may_be_state):
                 raise FileChangedError(name)
             if stored is None and path.exists():
                 self.changed.append(name)

@@ -93,7 +93,13 @@ class Role(enum.IntEnum):
     """It was written together with the save, as a pointer is. It follows the save when that is undone."""
     LOG = 2
     """It grows by appending, and is stored up to its length."""
-    SAVE = 3
+    OLDER_SAVE = 3
+    SAVE = 4
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the file is only of use together with the others that have its step."""
+        return self >= Role.OLDER_SAVE
 
 
 class Extent(NamedTuple):

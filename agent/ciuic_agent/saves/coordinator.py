@@ -150,7 +150,7 @@ class Coordinator:
             self._stored = upload if pending else self._newest
             upload = max(pending, default=upload)
         deleted = {}
-        if self._stored is not None and self._stored not in views[0].deleted.values():
+        if self._stored is not None:
             deleted = {name: checkpoint for name, checkpoint in views[0].deleted.items() if checkpoint < self._stored}
         self.orders = replace(
             self.orders,

@@ -26,6 +26,7 @@ from ciuic_agent.saves.disk import Disk, move_file
 from ciuic_agent.saves.holdings import Holdings
 from ciuic_agent.saves.patterns import is_pointer
 from ciuic_agent.saves.plan import RestoredFile, RestorePlan, create_files
+from ciuic_agent.saves.tracker import has_been_appended_to
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError
@@ -133,6 +134,9 @@ class Preparer:
             must_rewind |= bool(replaced)
         elif replaced and not must_rewind:
             logger.info("leaving %s as it is, because the script has finished it after the checkpoint", replaced[0])
+        if has_other_disks:  # An older save may have been overwritten on only some disks.
+            older = [path for path, file in self._files.items() if file.entry.role is Role.OLDER_SAVE and file.is_own]
+            undone |= {path for path in older if os.path.lexists(path) and self._differs(path)}
         outdated = (path for path in self._files if self._is_outdated(path, unfinished | undone, must_rewind))
         return Outcome(self._name(outdated))
 
@@ -145,16 +149,17 @@ class Preparer:
 
     def _differs(self, path: str) -> bool:
         entry, present = self._files[path].entry, read_version(path)
-        # A pointer from 10 to 100 only looks like a log.
-        has_grown = entry.is_start_of(path, present) and entry.role is not Role.SAVE and not is_pointer(path)
+        has_grown = entry.role is not Role.SAVE and has_been_appended_to(path, entry, present)
         return present != entry.version and not has_grown
 
     def _is_outdated(self, path: str, moved: Set[str], must_rewind: bool) -> bool:
         assert self._plan is not None
         file = self._files[path]
+        if path in moved:
+            return True
         if not os.path.lexists(path):  # The script may have deleted it on purpose.
             is_required = self._plan.is_required(path) and (must_rewind or bool(self._plan.name))
-            return path in moved or not file.is_own or is_required or (must_rewind and is_pointer(path))
+            return not file.is_own or is_required or (must_rewind and is_pointer(path))
         follows_save = file.entry.role in (Role.SAVE, Role.COMPANION) or is_pointer(path)
         return follows_save and (must_rewind or not file.is_own) and self._differs(path)
 

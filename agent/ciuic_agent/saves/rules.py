@@ -44,8 +44,9 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_marker_last: bool = True
     step_before: int = 0
     """A step that was complete before the first change."""
+    step_at_first: int = 0
     step_after: int = 0
-    """The highest step of the pod's ranks when the last change was seen."""
+    """The highest step of the pod's ranks when the first and the last file were seen to change."""
     quiet_seconds: float = PATIENCE_SECONDS
     has_open_file: bool = False
     is_restless: bool = False
@@ -247,7 +248,9 @@ def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save |
         before, after = min(item.step_before for item in changes), max(item.step_after for item in changes)
         # Polling only gives a range. A script may also save before it reports the step.
         named = [number for number in list_numbers(names[:1]) if before <= number <= after + 1]
-        step = named[-1] if named else after
+        step = after
+        if names:
+            step = named[-1] if named else min(item.step_at_first for item in changes)
         if names and any(view.has_explicit_steps for view in views):
             saved_step = before
     return CompleteSave(

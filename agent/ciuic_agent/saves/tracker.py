@@ -13,13 +13,15 @@ The *group* is the set of files that have changed since the ranks last moved on.
 import enum
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from msgspec.structs import replace
 
-from ciuic_agent.saves.patterns import Declarations, is_pointer, is_within, is_within_any
+from ciuic_agent.saves.patterns import Declarations, is_within, is_within_any
 from ciuic_agent.saves.rules import PATIENCE_SECONDS, QUIET_SECONDS, Changes
-from ciuic_store.parts import NO_STEP, FileEntry, FileVersion, Role, read_sample, read_version
+from ciuic_store.parts import NO_STEP, SAMPLE_BYTES, FileEntry, FileVersion, Role, read_sample, read_version
 
 RESTLESS_CHANGES = 3
 SURVIVAL_SECONDS = 0.5
@@ -59,6 +61,8 @@ class _File:
     entry: FileEntry
     changed_at: float = -math.inf
     changed_step: int = NO_STEP
+    begun_step: int = NO_STEP
+    """The step at which the file was created or last replaced."""
     closed_at: float | None = -math.inf
     """The time since which this version has been seen closed."""
     access: Access | None = None
@@ -94,6 +98,8 @@ class Tracker:
         self._is_group_closed = True
         self._saves = [{path for path, entry in known.items() if entry.role is Role.SAVE}]
         """The files of the last two saves."""
+        self._repeated: set[str] = set()
+        """The files that more than one save has written."""
         self._alive_at = self._stepped_at = self._overwritten_at = -math.inf
         self._step_seconds = self._busy_seconds = 0.0
         self._step_before = self._busy_steps = 0
@@ -102,10 +108,7 @@ class Tracker:
     def adopt(self, path: str, version: FileVersion) -> None:
         """Make a file the job's without counting it as a change."""
         known = self.known.get(path)
-        if known is not None and known.version == version:
-            entry = FileEntry(version, step=known.step, sample=known.sample)
-        else:
-            entry = _read_entry(path, version)
+        entry = _carry(known) if known is not None and known.version == version else _read_entry(path, version)
         self.files[path] = _File(entry, is_log=known is not None and known.role is Role.LOG)
 
     def ignore(self, files: Listing) -> None:
@@ -127,7 +130,7 @@ class Tracker:
             if version != last and path in self.known and self.known[path].version == version:
                 self.adopt(path, version)  # A caching mount shows another pod's file late.
             elif version != last:
-                self._record_change(path, version)
+                self._record_change(path, version, before)
                 changed.add(path)
             if path in self.files and self._follow_access(path, self.files[path]):
                 changed.add(path)
@@ -141,23 +144,24 @@ class Tracker:
             self._changed = set(filter(self._is_declared, self._changed))
         if (scan.highest_step or 0) < (before.highest_step or 0):  # The next training counts from the beginning.
             for file in self.files.values():
-                file.changed_step = file.opened_step = NO_STEP
+                file.changed_step = file.begun_step = file.opened_step = NO_STEP
         if scan.lowest_step == before.lowest_step:
             return False
         self._step_seconds, self._stepped_at = scan.now - self._stepped_at, scan.now
         return True
 
-    def _record_change(self, path: str, version: FileVersion) -> None:
+    def _record_change(self, path: str, version: FileVersion, before: Scan) -> None:
         scan, file, entry = self.scan, self.files.get(path), _read_entry(path, version)
         if file is None:
-            file = self.files[path] = _File(entry)
-        elif not file.entry.is_start_of(path, version) or is_pointer(path) or self._is_declared(path):
-            file.is_log = False
+            file = self.files[path] = _File(entry, begun_step=_or_no_step(scan.highest_step))
+        elif not has_been_appended_to(path, file.entry, version) or self._is_declared(path):
+            file.is_log, file.begun_step = False, _or_no_step(scan.highest_step)
             file.rewrites += file.closed_at is not None
             if not file.is_restless:
                 self._overwritten_at = scan.now
         elif file.closed_at is not None and file.entry.version.size_bytes:
-            file.is_log = True
+            # Within one step, another pod may be writing a save.
+            file.is_log |= before.lowest_step is None or before.lowest_step > file.begun_step
         if file.closed_at is not None:
             file.access = None
         file.entry, file.closed_at, self.has_written = entry, None, True
@@ -295,6 +299,7 @@ class Tracker:
             is_marker_last=not markers
             or any(self.files[path].entry.version.modified_ns == last_ns for path in markers),
             step_before=self._step_before,
+            step_at_first=max(0, min(self.files[path].changed_step for path in paths & self._group or paths)),
             step_after=max(0, *(file.changed_step for file in files)),
             quiet_seconds=min(PATIENCE_SECONDS, scan.now - changed_at),
             has_open_file=not scan.open_files.keys().isdisjoint(paths),
@@ -302,7 +307,7 @@ class Tracker:
             and (are_all_restless or (is_busy and not all(map(self._has_settled, files)))),
             is_calm=self._is_calm(is_still=changed_at < scan.now),
             are_finished=bool(scan.reported or markers) or all(map(self._is_finished, files)),
-            lack_files=len(paths) < min(map(len, self._saves)) or self.is_half_overwritten(),
+            lack_files=len(paths) < min(map(len, self._saves)) or bool(self.list_half_overwritten(set())),
         )
 
     def _is_calm(self, *, is_still: bool) -> bool:
@@ -327,7 +332,7 @@ class Tracker:
             elif self._is_being_written(path, file):
                 unfinished.add(path)
                 if path in self.known:
-                    entries[path] = replace(self.known[path], role=Role.OTHER)
+                    entries[path] = _carry(self.known[path])
             elif path in self._group and path in self._changed:
                 entries[path] = replace(file.entry, role=Role.COMPANION, step=step)
             else:
@@ -345,7 +350,7 @@ class Tracker:
             return None
         entries = {}
         for path, file in self.files.items():
-            is_of_save = path in self.known and self.known[path].role in (Role.SAVE, Role.COMPANION)
+            is_of_save = path in self.known and self.known[path].role not in (Role.OTHER, Role.LOG)
             is_of_next_save = path in self._changed and self._is_declared(path)
             has_rested = self._is_finished(file) or (file.is_restless and not self.scan.was_killed)
             if file.is_log:
@@ -360,14 +365,16 @@ class Tracker:
 
     def accept(self, entries: Mapping[str, FileEntry]) -> None:
         """Continue from a checkpoint. It has the files of all pods on the volume."""
+        saved = {path for path, entry in entries.items() if entry.role is Role.SAVE}
+        self._repeated = (self._repeated & entries.keys()) | (saved & self.known.keys())
         self.known = dict(entries)
-        self._saves = [*filter(None, self._saves[-1:]), {path for path in entries if entries[path].role is Role.SAVE}]
+        self._saves = [*filter(None, self._saves[-1:]), saved]
         self._busy_steps, self._busy_seconds = 0, 0.0
         for path, file in self.files.items():
             entry = entries.get(path)
             if entry is None or entry.version != file.entry.version:
                 continue
-            file.entry = replace(file.entry, step=entry.step)
+            file.entry, file.is_log = _carry(entry), file.is_log and not entry.role.is_saved
             if entry.role is Role.SAVE or self._declarations.find_entry(path) is None:
                 self._changed.discard(path)
         self._group &= self._changed
@@ -398,13 +405,24 @@ class Tracker:
         if not self.scan.was_killed or not self._replaces_stored_file(path) or self.scan.reported:
             return False
         size_bytes, known = file.entry.version.size_bytes, self.known[path]
-        return size_bytes < known.version.size_bytes and (known.role is Role.SAVE or not size_bytes)
+        return size_bytes < known.version.size_bytes and (known.role.is_saved or not size_bytes)
 
-    def is_half_overwritten(self) -> bool:
-        """Return whether the current step has replaced some of the files that each save writes, but not all."""
-        repeated = self._drop_restless(self._select_plain(set.intersection(*self._saves)))
-        begun = [path for path in repeated & self._changed if not self._has_settled(self.files[path])]
-        return bool(begun) and not repeated <= self._changed
+    def list_half_overwritten(self, torn: Set[str]) -> set[str]:
+        """Return the replaced files of each save that the current step has begun to overwrite, and has not finished."""
+        changed = self._drop_restless(self._changed)
+        replaced = {path for path in changed if path in self.known and self.known[path].role.is_saved}
+        steps = {self.known[path].step for path in replaced if not self._has_settled(self.files[path])}
+        overwritten: set[str] = set()
+        for step in steps:
+            save = {path for path, entry in self.known.items() if entry.step == step and entry.role.is_saved}
+            save = self._drop_restless(self._select_plain(save))
+            if repeated := save & self._repeated:
+                lacks_files = not repeated <= changed
+            else:  # Some files of the save may get new names each time.
+                lacks_files = len(changed & (save | self._group)) < len(save)
+            if lacks_files or not save.isdisjoint(torn):
+                overwritten |= save & changed
+        return overwritten
 
     def list_unstored(self) -> list[str]:
         """Return the files that have been open for so long that people must know."""
@@ -420,6 +438,21 @@ class Tracker:
             ):
                 unstored.append(path)
         return sorted(unstored)
+
+
+def has_been_appended_to(path: str, before: FileEntry, present: FileVersion | None) -> bool:
+    """A pointer that goes from `step-10` to `step-100` also keeps its start, but a log gains more than a few digits."""
+    if not before.is_start_of(path, present):
+        return False
+    with suppress(OSError), Path(path).open("rb") as file:
+        file.seek(max(0, before.version.size_bytes - 1))
+        return not file.read(SAMPLE_BYTES).isdigit()
+    return False
+
+
+def _carry(entry: FileEntry) -> FileEntry:
+    """Return the entry that an unchanged file has in later checkpoints."""
+    return FileEntry(entry.version, Role.OLDER_SAVE if entry.role.is_saved else Role.OTHER, entry.step, entry.sample)
 
 
 def _read_entry(path: str, version: FileVersion) -> FileEntry:

@@ -249,9 +249,9 @@ class Watcher:
             is_same_step = report.scope is Scope.FILES and report.observed_step in activity.steps
             if activity.is_saving_state and is_same_step:
                 journal.unfinished.update(report.paths)
-        journal.has_unfinished_save = activity.is_saving_state or (
-            tracker.is_half_overwritten() and not has_exited_cleanly
-        )
+        if not has_exited_cleanly:
+            journal.unfinished |= tracker.list_half_overwritten(journal.torn)
+        journal.has_unfinished_save = activity.is_saving_state
         journal.marks = tuple(dict.fromkeys((*journal.marks, *activity.marks)))[-2 * MAX_STAGES :]
         journal.unused -= {
             stage.directory for stage in activity.stages if f"finished/{stage.identity}" in journal.marks

@@ -21,7 +21,7 @@ from tests.component.agent.test_ranks import quiesce
 from tests.support.checkpoint_files import read_tree, write_file
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import JOB_UID, AgentProcess, attempt_link, quiesce_directive, start_directive
-from tests.support.processes.runs import corrupt_file, file
+from tests.support.processes.runs import corrupt_file
 from tests.support.processes.s3_server import S3Server
 from tests.support.stored_files import describe_part, read_stored_files
 from tests.support.waiting import eventually
@@ -370,7 +370,12 @@ async def test_marker_checkpoint_of_rank_zero_is_distributed_and_verified(job: J
             f"write('step-{step}/state', 'step {step};' * 2_200_000); {link}; write('step-{step}/DONE')", 0
         )
         await job.wait_for_commit(checkpoint)
-    corrupt_file(max(file(job.s3, "chunks/0").glob("20.*"), key=lambda path: path.stat().st_size))
+    corrupt_file(
+        max(
+            (job.s3.bucket_path / job.s3.config().prefix / "chunks/0").glob("20.*"),
+            key=lambda path: path.stat().st_size,
+        )
+    )
     job.create_pod(0, PLAIN, shared=False, completion_marker="DONE")
     await job.stop_ranks()
     await job.start(CheckpointId(20, 1))
@@ -440,7 +445,7 @@ async def test_best_checkpoint_is_stored_once_and_retained(job: Job) -> None:
         await job.wait_for_commit(f"{step}.a1")
     await job.pods[0].wait_for_log("deleted checkpoint 20.a1")
     assert {name.split("/")[1] for name in job.s3.objects() if name.startswith("steps/")} == {"30.a1", "40.a1"}
-    chunks = list(file(job.s3, "chunks/0").iterdir())
+    chunks = list((job.s3.bucket_path / job.s3.config().prefix / "chunks/0").iterdir())
     assert {path.name.split(".")[0] for path in chunks} == {"10", "30", "40"}
     assert sum(path.stat().st_size for path in chunks) < 3 * 2**20
     expected = read_tree(job.roots[0] / "checkpoint-10")
