@@ -1710,7 +1710,7 @@ spec:
                   directory:
                     type: string
                     description: The directory in which a `command` saves its checkpoints, on each pod's own disk or on a
-                      shared volume. Complete checkpoints are uploaded to `path`, and the newest one is restored before the
+                      shared volume. What the job writes there is mirrored to `path`, and a new pod gets it back before the
                       command starts. Any layout works. Defaults to the directory that a supported training framework saves
                       to.
                     maxLength: 1024
@@ -1721,8 +1721,8 @@ spec:
                     type: string
                     description: 'The files or directories in `directory` that are checkpoints: a glob pattern for a name,
                       such as `last.pt`, or for a relative path, such as `*/step-*`. Other files then never make a checkpoint.
-                      By default, checkpoints are recognized by comparing the script''s saves. Saves that a supported framework
-                      reports always count.'
+                      The match that was written last becomes `CIUIC_RESUME_FROM`. Saves that a supported framework reports
+                      always count.'
                     minLength: 1
                     maxLength: 256
                     x-kubernetes-validations:
@@ -1748,7 +1748,8 @@ spec:
                     type: string
                     description: 'The file that the script writes last in each save: a name or a glob pattern, such as `DONE`
                       or `step-*/meta.json`. It is matched against the file''s name and against its path relative to `directory`.
-                      By default, the end of a save is reported by the framework or inferred from the files.'
+                      Without `pattern`, the marker''s directory becomes `CIUIC_RESUME_FROM`. A file named `.complete` is
+                      a marker by default.'
                     minLength: 1
                     maxLength: 256
                     x-kubernetes-validations:
@@ -1758,8 +1759,8 @@ spec:
                   resumeArgs:
                     type: array
                     description: Arguments that are appended to the command only when a checkpoint was restored, such as `["--resume",
-                      "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. A script given to `sh -c` receives them
-                      as `"$@"`.
+                      "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. Both need a supported framework, `pattern`
+                      or `completionMarker`. A script given to `sh -c` receives them as `"$@"`.
                     minItems: 1
                     maxItems: 64
                     items:
@@ -3936,6 +3937,9 @@ spec:
                             type: string
                             description: The change that would allow them.
                             maxLength: 512
+                  discoveredDirectory:
+                    type: string
+                    description: The first checkpoint directory that the script has named.
                   countsSaves:
                     type: boolean
                     description: If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no

@@ -1,0 +1,209 @@
+"""A job whose script is played by a test, with real files, the agents' real code, a real store and a simulated clock.
+
+Nothing runs by itself: `wait` lets each agent poll and upload. What the hook and the kernel would report comes from `Script`.
+"""
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+
+from ciuic.ipc.checkpoint_directory import Save, Scope
+from ciuic_agent.checkpoints.source import Ending, SourceDamagedError
+from ciuic_agent.peers.group import PodGroup
+from ciuic_agent.saves.coordinator import Coordinator
+from ciuic_agent.saves.processes import Activity, ProcessObserver
+from ciuic_agent.saves.source import DirectorySaves
+from ciuic_agent.saves.tracker import Access
+from ciuic_agent.saves.watcher import Watcher
+from ciuic_agent.threads import run_concurrently
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic_api.wire.messages import Directive
+from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.repository import CheckpointRepository
+from tests.support.builders import agent_config
+from tests.support.checkpoint_files import read_tree
+from tests.support.stored_files import read_stored_files
+
+POLLS_PER_WAIT = 3
+
+
+class Script(ProcessObserver):
+    """The processes of one pod."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root, 1)
+        self.root, self.activity = root, Activity()
+        self.open_files: dict[str, Access] = {}
+        self.after_listing: Callable[[], object] = lambda: None
+
+    def read_activity(self, *, has_exited: bool) -> Activity:
+        return self.activity
+
+    def list_open_files(self, is_watched: Callable[[str], object]) -> dict[str, Access]:
+        self.after_listing()
+        return dict(self.open_files)
+
+    def report(self, **changes: Any) -> None:
+        self.activity = replace(self.activity, **changes)
+
+    def write(self, name: str, text: str = "data", mode: str = "w", *, keep_open: Access | None = None) -> None:
+        path = self.root / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open(mode) as file:
+            file.write(text)
+        os.utime(path, ns=(time.time_ns(),) * 2)  # The kernel's own times are too coarse for a simulated clock.
+        self.open_files.pop(str(path), None)
+        if keep_open is not None:
+            self.open_files[str(path)] = keep_open
+
+    def begin_save(self, name: str) -> None:
+        self.report(open_saves=(str(self.root / name),), is_saving=True, is_saving_state=True)
+
+    def finish_save(self, scope: Scope = Scope.FILES, *, is_declared: bool = False) -> None:
+        (path,), (step,) = self.activity.open_saves, self.activity.steps
+        earlier = [other for save in self.activity.saves if save.observed_step == step for other in save.paths]
+        save = Save(path, scope, None if scope is Scope.FILES else step, (), step, is_declared, (*earlier, path))
+        self.report(open_saves=(), is_saving=False, is_saving_state=False, saves=(save,))
+
+    @contextmanager
+    def saving(self, name: str, scope: Scope = Scope.FILES) -> Iterator[None]:
+        self.begin_save(name)
+        yield
+        self.finish_save(scope, is_declared=scope is not Scope.FILES)
+
+
+class _Group(PodGroup):
+    """Calls the other pods without a network."""
+
+    def __init__(self, pods: list["Pod"]) -> None:
+        super().__init__()
+        self._pods = pods
+
+    def call(self, slot: int, attempt: int, name: str, argument: object, kind: Any, timeout_seconds: float = 0) -> Any:
+        answer = self._pods[slot].group.answer(f"{attempt}/{name}", msgspec.json.encode(argument))
+        return msgspec.json.decode(answer, type=kind | None)
+
+
+class Pod:
+    def __init__(self, job: "SavingJob", root: Path) -> None:
+        self.root, self.script, self.group = root, Script(root), _Group(job.pods)
+        self.config = agent_config(**{"store": job.store, "checkpoint_directory": str(root)} | job.settings)
+        self.saves = DirectorySaves(self.config, job.run, self.group)
+
+    @property
+    def watcher(self) -> Watcher:
+        assert self.saves.attempt is not None
+        return self.saves.attempt.watcher
+
+    def read_files(self) -> dict[str, str]:
+        return {name: data.decode() for name, data in read_tree(self.root).items()}
+
+
+class SavingJob:
+    def __init__(self, base: Path, *, nodes: int = 1, is_shared: bool = False, **settings: Any) -> None:
+        """`settings` are fields of the agent's configuration. The first attempt starts at once."""
+        self.base, self.settings, self.now = base, {"nodes": nodes, **settings}, 0.0
+        (base / "store").mkdir(parents=True)
+        self.store = StoreConfig(bucket="store", prefix="run", directory=str(base / "store"), concurrency=1)
+        self.run = CheckpointRepository(
+            DirectoryStore(self.store), "run", compatibility_key="", job_uid=agent_config().job_uid
+        )
+        self.is_store_up = True
+        self.lineage: tuple[Attempt, ...] = ()
+        self.pods: list[Pod] = []
+        self.pods += [Pod(self, base / f"disk-{0 if is_shared else slot}/out") for slot in range(nodes)]
+        self.start()
+
+    @property
+    def script(self) -> Script:
+        return self.pods[0].script
+
+    def start(self, at_most_step: float = float("inf")) -> CheckpointId | None:
+        """Begin an attempt from the checkpoint that the operator would select, and return that."""
+        parent, attempt = len(self.lineage) or None, len(self.lineage) + 1
+        directives = [Directive(attempt=attempt, run=True, slot=slot, parent=parent) for slot in range(len(self.pods))]
+        local = set.intersection(
+            *(set(pod.saves.verify(item)) for pod, item in zip(self.pods, directives, strict=True))
+        )
+        candidates = filter_by_lineage(local.union(self.run.list_checkpoints()), attempt - 1, self.lineage)
+        checkpoint = next((item for item in candidates if item.step <= at_most_step), None)
+        self.lineage += (Attempt(attempt=attempt, parent=parent, restored=checkpoint),)
+
+        def prepare(directive: Directive) -> None:
+            pod = self.pods[directive.slot]
+            pod.group.listeners = cast(Any, {slot: other.saves.holdings for slot, other in enumerate(self.pods)})
+            directive = msgspec.structs.replace(directive, lineage=self.lineage)
+            pod.saves.prepare(pod.saves.begin_preparation(directive, lambda: True), checkpoint)
+            pod.saves.last_started, pod.script = pod.saves.attempt, Script(pod.root)
+            pod.watcher.processes, pod.watcher._clock = pod.script, lambda: self.now
+
+        run_concurrently(prepare, directives)
+        watchers = [pod.watcher for pod in self.pods]
+        self.coordinator = Coordinator(
+            self.pods[0].config, attempt, watchers, watchers[0].newest, clock=lambda: self.now
+        )
+        self.wait()
+        return checkpoint
+
+    def step(self, step: int, seconds: float = 3.0) -> None:
+        for pod in self.pods:
+            pod.script.report(steps=(step,))
+        self.wait(seconds)
+
+    def wait(self, seconds: float = 3.0, polls: int = POLLS_PER_WAIT) -> None:
+        for _ in range(polls):
+            self.now += seconds / polls
+            for pod in self.pods:
+                pod.watcher.poll()
+            self.coordinator.poll()
+        if self.is_store_up:
+            self.upload()
+
+    def upload(self) -> None:
+        for pod in self.pods:
+            for checkpoint in pod.saves.list_pending()[:1]:
+                try:
+                    with pod.saves.open_upload(checkpoint, lambda: True) as (shard,):
+                        self.run.put_shard(*shard)
+                except SourceDamagedError:
+                    pod.saves.abandon(checkpoint)
+                self.run.commit(checkpoint, self.lineage, len(self.pods))
+
+    def update_mirror(self) -> None:
+        for pod in self.pods:
+            assert pod.saves.attempt is not None
+            pod.saves.attempt.update = pod.watcher.describe_update()
+            pod.saves.upload_update(lambda: True)
+
+    def end(self, ending: Ending = Ending.KILLED) -> None:
+        for pod in self.pods:
+            pod.watcher.ending = ending
+        self.wait(0.1)
+        assert self.coordinator.orders.is_final
+
+    def replace_pod(self, slot: int = 0, *, keeps_disk: bool = False) -> None:
+        """Lose a pod without any notice. The ranks of the other pods are killed."""
+        root = self.pods[slot].root
+        for pod in self.pods[:slot] + self.pods[slot + 1 :]:
+            pod.watcher.ending = Ending.KILLED
+            pod.watcher.poll()
+        if not keeps_disk:
+            root.parent.rename(self.base / f"lost-{len(self.lineage)}")
+        self.pods[slot] = Pod(self, root)
+
+    def list_steps(self) -> list[int]:
+        return sorted(checkpoint.step for checkpoint in self.run.list_checkpoints())
+
+    def read_stored(self, checkpoint: CheckpointId | None = None) -> dict[str, str]:
+        files = read_stored_files(self.base / "store/run", str(checkpoint or max(self.run.list_checkpoints())))
+        return {name: data.decode() for name, data in files.items()}
+
+    def count_stored_bytes(self) -> int:
+        return sum(self.run.list_chunks().values())

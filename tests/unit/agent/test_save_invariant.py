@@ -1,0 +1,205 @@
+"""No file is lost, whatever a script calls its saves, however long they take, and wherever it is killed.
+
+- After a success, every file that the job has written is in the store.
+- After a failure, the files of each save are from one moment and none is torn, and a surviving disk lacks no finished result.
+"""
+
+import itertools
+import os
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ciuic.ipc.checkpoint_directory import Scope
+from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.saves.tracker import Access
+from tests.support.saving_job import SavingJob, Script
+
+SAVE_STEPS = (10, 20, 30)
+DECLARED = ("framework", "marker", "pattern")
+FIELDS = ("{step}", "{epoch}", "{batch}", "{parity}", "{loss:.2f}", "best", "log", "tmp", "_", "-7", ".pt", "模型")
+PROPERTY = settings(
+    max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", "60")),
+    deadline=None,
+    derandomize="HYPOTHESIS_EXAMPLES" not in os.environ,
+)
+
+
+@pytest.fixture(autouse=True)
+def no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+@dataclass(frozen=True)
+class Program:
+    method: str
+    name: str
+    nodes: int
+    is_shared: bool
+    write_seconds: int
+    pause_seconds: int
+    """The time between two files of a save, in which none is open."""
+
+    def name_save(self, step: int) -> str:
+        number = SAVE_STEPS.index(step)
+        return "save" + self.name.format(
+            step=step, epoch=number // 2, batch=50 + number % 2 * 50, parity=number % 2, loss=9 / step
+        )
+
+    def list_files(self, step: int, slot: int) -> list[str]:
+        return [f"{self.name_save(step)}/{kind}-{slot}" for kind in ("model", "optimizer")]
+
+    def describe_save(self, step: int) -> dict[str, str]:
+        return {name: f"{step} begin end" for slot in range(self.nodes) for name in self.list_files(step, slot)}
+
+
+PROGRAMS = st.builds(
+    Program,
+    method=st.sampled_from((*DECLARED, "hook", "mirror")),
+    name=st.lists(st.sampled_from(FIELDS), max_size=4).map("".join),
+    nodes=st.sampled_from((2, 1)),
+    is_shared=st.booleans(),
+    write_seconds=st.sampled_from((3, 65, 600)),
+    pause_seconds=st.sampled_from((3, 120)),
+)
+
+
+@dataclass
+class Run:
+    program: Program
+    job: SavingJob
+    results: dict[str, str] = field(default_factory=dict)
+    """The files of pod 0 that are no part of a save."""
+    saved_step: int = 0
+    """The last save after which the ranks have moved on."""
+
+    def play(self) -> Iterator[None]:
+        """Run the script, and yield after each write."""
+        job = self.job
+        for pod in job.pods:
+            pod.script.report(reports_saves=self.program.method == "framework", is_stage_running=True)
+        for step in SAVE_STEPS:
+            job.step(step - 5)
+            job.script.write("train.log", f"{step}\n", "a", keep_open=Access.APPEND)
+            job.script.write(f"result-{step}", "done")
+            self.results |= {f"result-{step}": "done", "train.log": (job.script.root / "train.log").read_text()}
+            yield
+            job.step(step - 1)
+            job.step(step, 9)
+            for slot, pod in reversed(list(enumerate(job.pods))):
+                yield from self._save(pod.script, step, slot)
+            if self.program.method == "marker":
+                job.script.write(f"{self.program.name_save(step)}/DONE", "")
+                yield
+            job.step(step + 1, 9)
+            job.step(step + 2, 9)
+            self.saved_step = step
+            yield
+
+    def _save(self, script: Script, step: int, slot: int) -> Iterator[None]:
+        program = self.program
+        if program.method == "framework":
+            script.begin_save(program.name_save(step))
+        for name in program.list_files(step, slot):
+            if program.method == "hook":
+                script.begin_save(name)
+            script.write(name, f"{step} begin", keep_open=Access.WRITE)
+            self.job.wait(program.write_seconds)
+            yield
+            script.write(name, " end", "a")
+            if program.method == "hook":
+                script.finish_save()
+            self.job.wait(program.pause_seconds)
+            yield
+        if program.method == "framework":
+            script.finish_save(Scope.RANK, is_declared=True)
+
+
+def start(program: Program, directory: str) -> Run:
+    pattern = "save*" if program.method == "pattern" else None
+    marker = "DONE" if program.method == "marker" else None
+    job = SavingJob(
+        Path(directory).resolve(),
+        nodes=program.nodes,
+        is_shared=program.is_shared,
+        checkpoint_pattern=pattern,
+        completion_marker=marker,
+    )
+    return Run(program, job)
+
+
+def check_saves(*trees: dict[str, str]) -> None:
+    """Check that no file of a save is torn, and that those of one save have the same step on all disks."""
+    steps: dict[str, set[str]] = {}
+    for tree in trees:
+        for name, text in tree.items():
+            if name.startswith("save") and not name.endswith("DONE"):
+                assert text.endswith("end"), name
+                steps.setdefault(name.partition("/")[0], set()).add(text)
+    assert all(len(texts) == 1 for texts in steps.values()), trees
+
+
+@settings(PROPERTY, max_examples=PROPERTY.max_examples // 3)
+@given(PROGRAMS)
+def test_success_stores_every_file(program: Program) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        run = start(program, directory)
+        for _ in run.play():
+            pass
+        job = run.job
+        job.pods[-1].script.write("final", "weights")
+        job.end(Ending.SUCCEEDED)
+
+        checkpoints = [job.read_stored(checkpoint) for checkpoint in sorted(job.run.list_checkpoints())]
+        for files in checkpoints:
+            check_saves(files)
+        for step in SAVE_STEPS:
+            assert any(program.describe_save(step).items() <= files.items() for files in checkpoints)
+        if program.method != "mirror":
+            steps = [step for step in job.list_steps() if step >= SAVE_STEPS[0]]
+            assert steps == list(SAVE_STEPS), "once saves are seen, logs and results are no progress"
+        # Only a framework can say that an older save is no longer needed, which leaves it to checkpoint.keep.
+        stored = {item for files in checkpoints[0 if program.method == "framework" else -1 :] for item in files.items()}
+        stored |= {
+            (name, path.read_text()) for pod in job.pods for name, path in pod.watcher.list_outputs().files.items()
+        }
+        assert all(pod.read_files().items() <= stored for pod in job.pods)
+
+
+@PROPERTY
+@given(PROGRAMS, st.floats(0, 1), st.sampled_from(("ranks", "pod", "disk")), st.integers(0, 1))
+def test_failure_leaves_whole_saves_and_all_results(program: Program, position: float, lost: str, slot: int) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        run, slot = start(program, directory), slot % program.nodes
+        job, loses_disk = run.job, lost == "disk" and not (program.is_shared and program.nodes > 1)
+        writes = len(SAVE_STEPS) * (4 * program.nodes + 3)
+        for _ in itertools.islice(run.play(), round(position * writes)):
+            pass
+        if lost == "ranks":
+            job.end()
+        else:
+            job.replace_pod(slot, keeps_disk=not loses_disk)
+        checkpoint = job.start()
+
+        trees = [pod.read_files() for pod in job.pods]
+        check_saves(*trees)
+        for stored in job.run.list_checkpoints():
+            check_saves(job.read_stored(stored))
+        if not loses_disk or slot != 0:
+            assert run.results.items() <= trees[0].items()
+        if run.saved_step:
+            assert checkpoint is not None and checkpoint.step >= run.saved_step
+            whole = [
+                step
+                for step in SAVE_STEPS
+                if all(program.describe_save(step).items() <= tree.items() for tree in trees)
+            ]
+            assert max(whole) >= run.saved_step
+            if program.method in DECLARED:
+                assert checkpoint.step in whole
+                assert job.pods[0].watcher.name == str(job.script.root / program.name_save(checkpoint.step))

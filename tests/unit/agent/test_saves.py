@@ -1,0 +1,363 @@
+"""The single rules for a script's directory. `test_save_invariant.py` tests what they guarantee together."""
+
+import errno
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic.ipc.checkpoint_directory import Scope, TrainingStage
+from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.saves import attempt, disk
+from ciuic_agent.saves.rules import Offer, View, divide_files
+from ciuic_agent.saves.tracker import Access
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.parts import FileEntry, FileVersion
+from tests.support.checkpoint_files import write_file
+from tests.support.saving_job import SavingJob
+
+MIB = 2**20
+
+
+@pytest.fixture(autouse=True)
+def no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+def save_state(job: SavingJob, step: int, name: str = "last.pt", size_bytes: int = 2) -> None:
+    """Save as `torch.save` does in rank 0, and go on training."""
+    job.step(step)
+    with job.script.saving(name):
+        job.script.write(name, str(step).ljust(size_bytes))
+    job.step(step + 1)
+
+
+def list_findings(job: SavingJob) -> list[str]:
+    saves = job.pods[0].saves
+    assert saves.attempt is not None
+    saves.attempt.watcher.heard_at = float("inf")
+    saves.attempt.use = saves.attempt._describe_use(job.script)
+    return [finding.cause for finding in saves.describe_use().findings]
+
+
+def write_old_file(path: Path, text: str) -> None:
+    write_file(path, text)
+    os.utime(path, (1, 1))
+
+
+def refuse(*_: object) -> None:
+    raise OSError(errno.ENOSYS, "Function not implemented")
+
+
+# --- The mirror ---
+
+
+def test_new_pod_gets_older_saves_logs_and_deletions_but_only_changes_are_uploaded(tmp_path: Path) -> None:
+    write_old_file(tmp_path / "disk-0/out/dataset", "given")
+    job = SavingJob(tmp_path, excluded_paths=("cache",))
+    job.script.write("cache/features")
+    for step in (10, 20, 30):
+        job.script.write("log", f"{step}\n", "a")
+        save_state(job, step, f"epoch_{step}.pt", 1000)
+    (job.script.root / "epoch_10.pt").unlink()
+    for step in (35, 36, 37):
+        job.script.write("log", f"{step}\n", "a")
+        job.script.write("sample.png", str(step))
+        job.step(step)
+        job.update_mirror()
+    assert job.list_steps() == [10, 20, 30] and job.count_stored_bytes() < 3050
+    expected = job.pods[0].read_files()
+    job.replace_pod()
+    job.start()
+    assert job.pods[0].read_files() == {
+        name: expected[name] for name in ("epoch_20.pt", "epoch_30.pt", "log", "sample.png")
+    }
+
+
+def test_appended_results_are_mirrored_without_any_checkpoint(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for expected in ("line\n", "line\nline\n"):
+        job.script.write("results.jsonl", "line\n", "a", keep_open=Access.APPEND)
+        job.wait(60)
+        job.update_mirror()
+        job.replace_pod()
+        assert job.start() is None and job.pods[0].read_files() == {"results.jsonl": expected}
+
+
+def test_files_that_stay_open_delay_nothing_and_a_database_is_named(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step in range(1, 9):
+        job.script.write("events", "event;", "a", keep_open=Access.WRITE)
+        job.script.write("study.db", str(step), keep_open=Access.UPDATE)
+        if step == 5:
+            job.script.write("state.pkl")
+        job.step(step)
+    assert job.read_stored().keys() == {"events", "state.pkl"} and len(job.list_steps()) == 1
+    assert "study.db" in list_findings(job)[0]
+    before = job.pods[0].read_files()
+    job.end()
+    job.start()
+    assert job.pods[0].read_files() == before
+
+
+@pytest.mark.parametrize("name", ["progress.json", "sample-{}.png"])
+@pytest.mark.parametrize("polls", [1, 3])
+def test_files_that_change_in_every_step_are_mirrored_at_a_limited_rate(tmp_path: Path, name: str, polls: int) -> None:
+    job = SavingJob(tmp_path)
+    for step in range(10, 50):
+        job.script.write(name.format(step), str(step))
+        job.script.report(steps=(step,))
+        job.wait(polls / 2, polls)
+    assert 2 <= len(job.list_steps()) <= job.now / 5 + 1
+
+
+def test_program_without_steps_needs_one_quiet_period(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for name in ("model", "optimizer"):
+        job.script.write(name)
+        job.wait(9)
+    assert not job.list_steps()
+    job.wait(9)
+    assert job.read_stored().keys() == {"model", "optimizer"}
+
+
+def test_save_that_is_renamed_into_place_is_found(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step in (10, 20):
+        job.step(step)
+        with job.script.saving("last.tmp"):
+            job.script.write("last.tmp", str(step))
+        job.wait()
+        (job.script.root / "last.tmp").replace(job.script.root / "last.pt")
+        job.step(step + 1)
+        assert job.read_stored(CheckpointId(step, 1)) == {"last.pt": str(step)}
+
+
+def test_repeated_save_of_an_earlier_step_is_no_progress(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    save_state(job, 30)
+    job.end()
+    job.start()
+    save_state(job, 10)
+    newest = job.pods[0].watcher.newest
+    assert newest is not None and (newest.checkpoint.step, newest.excess_steps) == (31, 21)
+
+
+@pytest.mark.parametrize(
+    ("settings", "warns"),
+    [
+        ({"resume_args": ("--resume",)}, False),
+        ({"resume_args": ("$(CIUIC_RESUME_FROM)",)}, True),
+        ({"resume_args": ("$(CIUIC_RESUME_FROM)",), "checkpoint_pattern": "last.pt"}, False),
+    ],
+)
+def test_first_save_tells_if_the_path_to_resume_from_is_unknown(
+    tmp_path: Path, settings: dict[str, Any], warns: bool
+) -> None:
+    job = SavingJob(tmp_path, **settings)
+    save_state(job, 10)
+    assert list_findings(job) == [attempt.UNDECLARED_SAVE.cause] * warns
+    newest = job.pods[0].saves.describe_use().newest
+    assert newest is not None and newest.has_resume_args != warns
+
+
+# --- Declared saves ---
+
+
+def test_pattern_decides_and_a_late_result_does_not_revive_an_older_save(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="step-*")
+    for step, name in ((10, "step-10/model"), (15, "best.pt"), (20, "step-20/model")):
+        save_state(job, step, name)
+    job.script.write("step-10/score")
+    job.step(22)
+    job.step(23)
+    assert job.list_steps() == [10, 20] and "best.pt" in job.read_stored()
+
+
+def test_pods_that_report_different_steps_make_no_checkpoint(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    for step, pod in zip((10, 20), job.pods, strict=True):
+        pod.script.report(steps=(step,), reports_saves=True)
+        with pod.script.saving("state", Scope.RANK):
+            pod.script.write("state/shard", str(step))
+    job.step(30, 1000)
+    job.end()
+    assert job.start() is None
+
+
+def test_listing_from_before_the_end_of_a_save_is_not_used(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    job.step(10)
+    with job.script.saving("state", Scope.RANK):
+        job.script.write("state/model", "10")
+    job.pods[0].watcher.poll()
+
+    def save_again() -> None:
+        job.script.after_listing = lambda: None
+        with job.script.saving("state", Scope.RANK):
+            job.script.write("state/optimizer", "10")
+
+    job.script.after_listing = save_again
+    job.coordinator.poll()
+    job.wait()
+    assert job.read_stored().keys() == {"state/model", "state/optimizer"}
+
+
+def test_each_pod_contributes_what_the_cache_of_another_one_hides() -> None:
+    old, new = FileEntry(FileVersion(9, 1)), FileEntry(FileVersion(9, 2))
+    offers = {
+        0: Offer(view=View(), has_save=True, files={"a": new, "b": old, "open": new}),
+        1: Offer(view=View(), has_save=True, files={"a": old, "b": new, "c": new}, unfinished=frozenset({"open"})),
+    }
+    assert divide_files(offers) == {"a": (0, new), "b": (1, new), "c": (1, new)}
+
+
+def test_slow_pods_upload_the_same_checkpoint(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    job.is_store_up = False
+    for step in (10, 20, 30, 40, 50):
+        save_state(job, step, f"{step}.pt")
+        assert [pod.saves.list_pending()[0].step for pod in job.pods] == [10, 10]
+    job.is_store_up = True
+    job.wait()
+    job.wait()
+    assert job.list_steps() == [10, 50]
+
+
+# --- A disk that survives ---
+
+
+def test_finished_save_that_never_became_a_checkpoint_stays(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    save_state(job, 10)
+    job.script.write("last.pt", "20")
+    job.script.write("final.pt", "20")
+    job.replace_pod(keeps_disk=True)
+    assert job.start() == CheckpointId(10, 1)
+    assert job.pods[0].read_files() == {"last.pt": "20", "final.pt": "20"}
+
+
+def test_pointer_follows_the_save_that_the_operator_has_chosen(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step in (10, 100):
+        job.script.write(f"result-{step}")
+        job.step(step)
+        with job.script.saving(f"step-{step}", Scope.RANK):
+            job.script.write(f"step-{step}/model")
+            job.script.write("newest.txt", str(step))
+        job.step(step + 1)
+    job.end()
+    job.start(at_most_step=10)
+    files = job.pods[0].read_files()
+    assert files.keys() == {"step-10/model", "newest.txt", "result-10", "result-100"} and files["newest.txt"] == "10"
+
+
+def test_checkpoint_that_the_script_has_deleted_does_not_return(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="last.pt")
+    save_state(job, 10)
+    (job.script.root / "last.pt").unlink()
+    job.end()
+    job.start()
+    assert not job.pods[0].read_files() and job.pods[0].saves.describe_use().newest is None
+
+
+@pytest.mark.parametrize("has_stage", [True, False])
+def test_directory_without_a_save_is_reset_only_for_a_framework(tmp_path: Path, has_stage: bool) -> None:
+    job = SavingJob(tmp_path)
+    if has_stage:
+        root = str(job.script.root)
+        job.script.report(stages=(TrainingStage("1", "Test", root),), directories=(root,), reports_saves=True)
+    job.wait()
+    job.script.write("runs/events", keep_open=Access.APPEND)
+    job.step(1)
+    for _ in range(3):
+        job.end()
+        job.start()
+    assert [path.name for path in job.script.root.iterdir()] == ([] if has_stage else ["runs"])
+
+
+def test_repeated_crashes_fill_no_disk_and_never_delete_a_file_from_before_the_job(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    save_state(job, 10)
+    job.replace_pod()
+    write_old_file(job.script.root / "last.pt", "the only copy")
+    for _ in range(8):
+        job.start()
+        job.step(20)
+        job.script.begin_save("last.pt")
+        job.script.write("last.pt", "torn")
+        job.end()
+    moved = sorted(path.read_text() for path in tmp_path.glob("disk-0/.ciuic-out/*/moved/*/last.pt"))
+    assert moved == ["the only copy", "torn", "torn", "torn"]
+
+
+def test_nothing_is_undone_if_the_pods_cannot_tell_who_shares_the_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk, "_may_cache_listings", lambda root: True)
+    job = SavingJob(tmp_path, nodes=2)
+    save_state(job, 10)
+    assert list_findings(job) == [attempt.UNKNOWN_SHARING.cause]
+    job.script.begin_save("next.pt")
+    job.script.write("next.pt", "torn")
+    job.end()
+    job.start()
+    assert [pod.read_files() for pod in job.pods] == [{"last.pt": "10", "next.pt": "torn"}, {"last.pt": "10"}]
+
+
+# --- Links and copies ---
+
+
+@pytest.mark.parametrize("change", ["delete", "overwrite"])
+def test_save_is_uploaded_although_the_script_has_gone_on(tmp_path: Path, change: str) -> None:
+    job = SavingJob(tmp_path)
+    save_state(job, 5, "save/model" if change == "overwrite" else "first")
+    job.is_store_up = False
+    save_state(job, 10, "save/model", 2 * MIB)
+    if change == "delete":
+        shutil.rmtree(job.script.root / "save")
+    else:
+        job.script.write("save/model", "torn")
+    job.upload()
+    assert job.read_stored()["save/model"].strip() == "10"
+
+
+def test_copies_yield_to_the_script_and_the_original_is_uploaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk, "USAGE_SECONDS", -1)
+    job = SavingJob(tmp_path, volume_limits={str(tmp_path): 9 * MIB})
+    job.is_store_up = False
+    save_state(job, 10, size_bytes=2 * MIB)
+    assert list(tmp_path.rglob("*.copy"))
+    job.script.write("log", "x" * 4 * MIB)
+    job.wait()
+    assert not list(tmp_path.rglob("*.copy"))
+    job.upload()
+    assert job.list_steps() == [10]
+
+
+def test_file_that_changes_before_each_upload_is_never_committed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "link", refuse)
+    job = SavingJob(tmp_path, volume_limits={str(tmp_path): 5 * MIB})
+    job.is_store_up = False
+    for step in (10, 20, 30):
+        assert not list_findings(job)
+        save_state(job, step, size_bytes=2 * MIB)
+        assert not list(tmp_path.rglob("held/*"))
+        job.script.write("last.pt", "torn".ljust(2 * MIB))
+        job.upload()
+    assert not job.list_steps() and "keep changing" in list_findings(job)[0]
+
+
+def test_save_on_a_stop_counts_only_if_the_script_has_exited_cleanly(tmp_path: Path) -> None:
+    for ending, expected in ((Ending.STOPPED, [10]), (Ending.KILLED, [])):
+        job = SavingJob(tmp_path / ending.value)
+        job.step(10)
+        job.script.write("state.pkl")
+        job.end(ending)
+        assert job.list_steps() == expected
