@@ -104,6 +104,7 @@ nav:
       - design/recovery.md
       - design/checkpoints.md
       - design/scripts.md
+      - design/saves.md
       - design/trainer.md
       - design/placement.md
       - design/tenants-and-upgrades.md

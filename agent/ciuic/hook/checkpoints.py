@@ -128,11 +128,12 @@ class CheckpointEvents:
                 return digest
         return None
 
-    def _list_loaded_steps(self) -> Sequence[int | None]:
+    def _list_loaded_steps(self) -> list[int]:
         """Return the checkpoints that this process has loaded. A plain loop chooses among the files of its directory."""
-        if self.has_stage:
+        loaded = self._observations.loaded
+        if self.has_stage or (self._restored_path and any(map(self.is_restored, loaded))):
             return [self._briefing.step]
-        return records.find_loaded_steps(self._observations.loaded, self._briefing.saved_steps)
+        return records.find_loaded_steps(loaded, self._briefing.saved_steps)
 
     @property
     def _stage(self) -> TrainingStage | None:
@@ -697,7 +698,7 @@ class CheckpointEvents:
             path: The file or directory that was loaded. One outside the job's checkpoints is ignored.
         """
         loaded = self._observations.loaded
-        if self._briefing.step is None or len(loaded) >= MAX_ENTRIES:
+        if not (self._restored_path or self._briefing.step) or len(loaded) >= MAX_ENTRIES:
             return
         path = _resolve(path)
         if path not in loaded and (self._is_watched(path) or self.is_restored(path)):
@@ -711,9 +712,9 @@ class CheckpointEvents:
     def is_restored(self, path: PathLike) -> bool:
         """Return whether a path is the restored checkpoint or a part of it."""
         restored, briefing = self._restored_path, self._briefing
-        if not restored and briefing.step is not None:  # No save was declared.
+        if not restored:  # No save was declared.
             return briefing.saved_steps.get(_resolve(path)) == briefing.step
-        return bool(restored) and Path(path).resolve().is_relative_to(Path(restored).resolve())
+        return Path(path).resolve().is_relative_to(Path(restored).resolve())
 
     @property
     def _restored_path(self) -> str:

@@ -169,8 +169,8 @@ class Briefing:
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
     marks: tuple[str, ...] = ()
-    step: int | None = None
-    """The step of the restored checkpoint, if there is one."""
+    step: int = 0
+    """The step of the restored checkpoint."""
     saved_steps: dict[str, int] = field(default_factory=dict)
     """The step of the checkpoint with which each file in the directory was saved. The script may load an older one."""
     digests: tuple[Digest, ...] = ()

@@ -180,7 +180,7 @@ class Attempt:
             injects_resume=self._preparation.directive.injects_resume,
             program_checksum=config.program_checksum,
             marks=self._preparation.marks,
-            step=loaded.part.checkpoint.step if loaded else None,
+            step=loaded.part.checkpoint.step if loaded else 0,
             stages=loaded.stages if loaded else (),
             digests=resume.digests if resume else (),
             saved_steps=resume.saved_steps if resume else {},

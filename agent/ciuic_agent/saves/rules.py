@@ -236,23 +236,9 @@ def _have_passed(views: Sequence[View], step: int) -> bool:
 def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save | None) -> CompleteSave:
     """Give a complete save its paths and its step."""
     names = [name for view in views for name in view.changes.names]
-    changes = [view.changes for view in views if view.changes.exist]
-    step = saved_step = None
-    if report is not None:
-        if kind is SaveKind.FRAMEWORK or (report.is_declared and not names):
-            names = [report.path]
-        step, saved_step = report.step, report.step
-        if step is None:
-            step = report.observed_step
-    elif changes and any(view.lowest_step is not None for view in views):
-        before, after = min(item.step_before for item in changes), max(item.step_after for item in changes)
-        # Polling only gives a range. A script may also save before it reports the step.
-        named = [number for number in list_numbers(names[:1]) if before <= number <= after + 1]
-        step = after
-        if names:
-            step = named[-1] if named else min(item.step_at_first for item in changes)
-        if names and any(view.has_explicit_steps for view in views):
-            saved_step = before
+    if report is not None and (kind is SaveKind.FRAMEWORK or (report.is_declared and not names)):
+        names = [report.path]
+    step, saved_step = _find_step(views, report, names[0] if names else "")
     return CompleteSave(
         kind=kind,
         reason=reason,
@@ -262,6 +248,26 @@ def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save |
         step=step,
         saved_step=saved_step,
     )
+
+
+def _find_step(views: Sequence[View], report: Save | None, name: str) -> tuple[int | None, int | None]:
+    """Return the step of a save, and its `saved_step`. A number in its declared name counts if it fits the observed steps."""
+    changes = [view.changes for view in views if view.changes.exist]
+    if report is not None and report.step is not None:
+        return report.step, report.step
+    if report is not None and report.observed_step is not None:
+        lowest = likely = highest = report.observed_step
+    elif changes and any(view.lowest_step is not None for view in views):
+        lowest, highest = min(item.step_before for item in changes), max(item.step_after for item in changes)
+        likely = min(item.step_at_first for item in changes) if name else highest
+    else:
+        return None, None
+    # Scripts count from 0 or from 1, and may save before they report the step.
+    named = [number for number in list_numbers([name]) if lowest - 1 <= number <= highest + 1]
+    step = min(named, key=lambda number: abs(number - likely), default=likely)
+    if not name or not any(view.has_explicit_steps for view in views):
+        return step, None
+    return step, step if named and lowest <= step <= highest else lowest
 
 
 def list_numbers(names: Iterable[str]) -> list[int]:

@@ -31,7 +31,7 @@ class Run:
         store = {"endpoint": self.s3.endpoint, "region": "us-east-1"}
         checkpoint = {"path": f"s3://{self.s3.bucket}/runs", "s3": store, "keep": {"last": 2}}
         if loop == "plain":
-            checkpoint["directory"] = str(self.directory / "output")
+            checkpoint |= {"directory": str(self.directory / "output"), "pattern": "step-*.pt"}
         command = [sys.executable, str(WORKLOADS / "diverging.py"), loop, str(self.directory), str(steps)]
         self.job.apply(nodes=1, command=command, checkpoint=checkpoint, watchdog=watchdog)
         await eventually("checkpoint 40", lambda: 40 in self.list_steps("manifests"), pause=0.5)

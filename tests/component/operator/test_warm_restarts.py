@@ -47,7 +47,11 @@ def start(launch: Launch, tmp_path: Path, fault: str = "", launcher: str = "torc
     directory = tmp_path / "out"
     directory.mkdir()
     Path(launch.worker).write_text(WORKER.replace("FAULT", fault).replace("ROOT", str(tmp_path)))
-    checkpoint = {"directory": str(directory), "resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]}
+    checkpoint = {
+        "directory": str(directory),
+        "pattern": "step-*.pt",
+        "resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"],
+    }
     launch.job.apply(command=[*launcher.split(), launch.worker], checkpoint=checkpoint)
 
 

@@ -24,6 +24,7 @@ while not (COMMANDS / "finish").exists():
         directory = Path(os.environ["CIUIC_CHECKPOINT_DIR"], f"step-{step}")
         directory.mkdir(parents=True, exist_ok=True)
         (directory / "state").write_text(str(step))
+        (directory / ".complete").touch()
     if rank == 1 and (COMMANDS / "exhaust").exists():
         (COMMANDS / "exhaust").unlink()
         excess = b"x" * (read_memory_stats().limit_bytes or 0)
