@@ -243,3 +243,11 @@ def test_skipped_ranges_are_passed_and_dropped() -> None:
     later, cursor = advance_past_skips(state, 16, 16)
     assert (cursor, later.skipped_samples) == (40, ()), "an overlapping batch starts after the range"
     assert apply_rollbacks(state, (), step=12) == state
+
+
+def test_second_rollback_keeps_the_samples_that_the_first_one_skipped() -> None:
+    state = apply_rollbacks(GuardState(), (Skip(start=32, end=64, lr_factor=0.5),), step=1)
+    state = apply_rollbacks(state, (Skip(start=80, end=112, lr_factor=0.5),), step=2)
+    state, cursor = advance_past_skips(state, 32, 16)
+    assert cursor == 64
+    assert advance_past_skips(state, 80, 16)[1] == 112
