@@ -68,6 +68,11 @@ SUITES = {
         timeout_seconds=BUILD_TIMEOUT_SECONDS,
         environment={"DEEPSEEKJOB_KUBERNETES": "newest"},
     ),
+    "storage": Suite(
+        description="Checkpoints on NFS, on s3fs, on a mount without rename and links, and in Ceph RGW",
+        needs="root on x86-64 Debian, FUSE and the local cluster's binaries",
+        paths=("tests/component", "tests/vm"),
+    ),
     "host": Suite(
         description="Attacks, throttled links, a virtual machine, the GPU images and restarts of the local cluster",
         needs="root on an idle x86-64 Debian host, conda-forge and 25 GB of disk",

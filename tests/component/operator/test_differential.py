@@ -73,6 +73,16 @@ def test_protection_is_active(get_comparison: Compare, program: Program) -> None
     assert ours.has_succeeded and (not plain.has_succeeded or ours.work < plain.work), ours.log
 
 
+@for_programs(*(program.name for program in PROGRAMS if program.pods > 1))
+def test_last_save_of_each_pod_is_stored(get_comparison: Compare, program: Program) -> None:
+    """On a volume that survives, the comparison would also pass if the agents had given up."""
+    comparison = get_comparison(program)
+    for ours in (comparison.healthy.ours, comparison.killed.ours):
+        assert ours.committed_step >= 30, ours.log
+        for rank in range(program.pods):
+            assert any(f"shard {rank} of step 30".encode() in content for content in ours.stored.values()), ours.log
+
+
 @for_programs("accelerate_state", "lightning_export", "smoke_test_first", "trainer_experts")
 def test_state_is_verified(get_comparison: Compare, program: Program) -> None:
     """A hook that compares nothing would never report a false mismatch."""

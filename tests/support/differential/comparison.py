@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from tests.support.differential.corpus import Program
+from tests.support.differential.corpus import Fault, Program
 
 MISMATCH = re.compile(r"(The state differs from that of checkpoint|has stopped a resume that would train)[^\"\n]*")
 """Finds a verdict against the restored state in a job's status or log. No program of the corpus resumes wrongly."""
@@ -22,6 +22,7 @@ class Outcome:
     uploaded_foreign_files: tuple[str, ...] = ()
     stored: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     """The objects in the store by key."""
+    committed_step: int = 0
     log: str = field(default="", repr=False)
 
 
@@ -38,7 +39,9 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
 
     if plain.has_succeeded:
         allowed_restarts = plain.restarts + program.extra_restarts if plain.restarts else 0
-        if ours.restarts > allowed_restarts:
+        # The number of restarts during an outage shows only how long the pauses between them are.
+        has_outage = program.fault is Fault.OUTAGE and plain.restarts > 0
+        if ours.restarts > allowed_restarts and not has_outage:
             harms.append(f"new failure: {ours.restarts} restarts instead of {plain.restarts}")
         if ours.work > plain.work:
             harms.append(f"lost work: {ours.work} units instead of {plain.work}")

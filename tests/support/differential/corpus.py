@@ -7,6 +7,7 @@ nothing of this project.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +19,31 @@ SCRIPTS = Path(__file__).with_name("programs")
 MIB = 2**20
 
 
+class Fault(Enum):
+    KILLED_RANK = "a killed rank"
+    OUTAGE = "an error that lasts a minute"
+    EVICTED_POD = "an evicted pod"
+    """The pod has its grace period."""
+    LOST_POD = "a lost pod"
+    """The pod vanishes once `Program.stored_step` is in the store. Nothing could bring back a save before its upload."""
+
+
+class Storage(Enum):
+    VOLUME = auto()
+    """All pods share one persistent volume."""
+    DISKS = auto()
+    """Each pod has a disk, which is lost with it. The plain Job has a persistent volume for each pod instead."""
+    S3FS = auto()
+    """Each pod has its own s3fs mount of one bucket."""
+    NO_RENAME = auto()
+    """Each pod has its own mount of one volume, without rename and links."""
+
+
 @dataclass(frozen=True)
 class Program:
     name: str
     kill_at: str
-    """The label of the unit of work at which a rank is killed."""
+    """The label of the unit of work at which the fault happens."""
     script: str = ""
     """A Python script and its arguments. The default is `<name>.py`."""
     shell: str = ""
@@ -40,6 +61,13 @@ class Program:
     days: int = 1
     """How often the same job is submitted. The file `day` counts from 1, and the directory `pod` begins empty each time."""
     ranks: int = 1
+    pods: int = 1
+    storage: Storage = Storage.VOLUME
+    fault: Fault = Fault.KILLED_RANK
+    removed_slot: int = 0
+    """The slot of the pod that is evicted or lost."""
+    stored_step: int = 0
+    """The step of the last save before the fault."""
     volume_bytes: int | None = None
     memory_bytes: int | None = None
     packages: str | None = None
@@ -67,6 +95,21 @@ def describe_framework_program(name: str, kill_at: str, **fields: Any) -> Progra
     defaults = {"directory": None, "varying": ("out/*",), "can_gain": True, "suite": "frameworks"}
     return Program(name, kill_at, **(defaults | fields))
 
+
+SAVE_STYLES: dict[str, dict[str, Any]] = {
+    "mirror": {"script": "sharded.py --average"},
+    "marker": {"script": "sharded.py", "checkpoint": {"completionMarker": "state.json"}},
+    "adapter": {"script": "sharded.py --framework", "directory": None},
+}
+
+
+def describe_sharded_program(setting: str, style: str, **fields: Any) -> Program:
+    """Return a program with two pods that saves in one of the `SAVE_STYLES`."""
+    return Program(f"{setting}_{style}", "25", pods=2, stored_step=20, **SAVE_STYLES[style], **fields)
+
+
+LOST_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.LOST_POD}
+EVICTED_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.EVICTED_POD}
 
 PROGRAMS = (
     # Programs that train, without PyTorch.
@@ -97,6 +140,24 @@ PROGRAMS = (
     Program("torn_save", "saving 24", can_gain=True, suite=DEFAULT),
     Program("large_checkpoint", "29", volume_bytes=20 * MIB),
     Program("large_array", "7", directory=None, memory_bytes=560 * MIB, suite="pods"),
+    # Other faults.
+    Program("outage", "25", script="rotation.py", fault=Fault.OUTAGE),
+    Program("lost_disk_with_link", "28", script="rotation.py", stored_step=24, **LOST_DISK),
+    Program("evicted_with_log", "28", script="csv_logger.py", **EVICTED_DISK),
+    Program("evicted_without_steps", "26", script="batch_inference.py", **EVICTED_DISK),
+    # Two pods.
+    describe_sharded_program("shared", "mirror"),
+    describe_sharded_program("shared", "marker", suite=DEFAULT),
+    describe_sharded_program("shared", "adapter", fault=Fault.LOST_POD),
+    *(describe_sharded_program("disks", style, storage=Storage.DISKS) for style in SAVE_STYLES),
+    describe_sharded_program("lost_disk", "mirror", **LOST_DISK, removed_slot=1, suite=DEFAULT),
+    describe_sharded_program("lost_disk", "marker", **LOST_DISK),
+    describe_sharded_program("lost_disk", "adapter", **LOST_DISK, removed_slot=1),
+    *(describe_sharded_program("s3fs", style, storage=Storage.S3FS, suite="storage") for style in SAVE_STYLES),
+    *(
+        describe_sharded_program("no_rename", style, storage=Storage.NO_RENAME, suite="storage")
+        for style in SAVE_STYLES
+    ),
     # Shell scripts.
     Program("folds", "2.1", shell="bash {}/folds.sh"),
     Program("tolerant_sweep", "2.1", shell="python {}/fold.py 1 --diverge || echo skipped; python {}/fold.py 2"),

@@ -1,4 +1,4 @@
-"""Runs both kinds of job as local processes: a restart loop for the plain Job, and a real agent under the real operator."""
+"""Runs both kinds of job as local processes: a restart loop for the plain Job, and real agents under the real operator."""
 
 import asyncio
 import json
@@ -8,17 +8,24 @@ import sys
 import uuid
 from contextlib import suppress
 from pathlib import Path
+from typing import Any, TextIO
 
+from ciuic_api.names import LABEL_SLOT
 from tests.support import environments
+from tests.support.differential.corpus import Fault, Storage
 from tests.support.differential.runs import MAX_PLAIN_RESTARTS, JobEnd, Run
 from tests.support.processes.api_server import ApiServer, free_ports, get_jobs_path
 from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
+from tests.support.processes.s3_server import S3Server
 from tests.support.python_versions import install_python
 from tests.support.waiting import GUARD_SECONDS, eventually
 
 POLL_SECONDS = 2.0
 """Many jobs run at once, so frequent polls would cost more than the jobs."""
+JOB_BACKOFF_SECONDS = 10.0
+"""A Kubernetes Job waits this long before its first restart, and twice as long before each further one."""
+BUCKET = "checkpoints"
 
 
 def build_environment(run: Run) -> dict[str, str]:
@@ -31,30 +38,42 @@ def build_environment(run: Run) -> dict[str, str]:
 
 
 async def run_plain_job(run: Run) -> JobEnd:
-    """Restart the command until it succeeds. As in a container, its end also ends all processes that it has started."""
-    torchrun = {"PET_NPROC_PER_NODE": str(run.program.ranks), "PET_MASTER_PORT": str(free_ports(1)[0])}
+    """Restart all pods until they succeed. Their volumes are persistent, so a removed pod equals a killed rank."""
+    for slot in range(run.program.pods):
+        run.prepare_mount(slot)
     log = run.directory / "plain.log"
-    exit_codes: list[int] = []
     with log.open("w") as output:
-        while 0 not in exit_codes and len(exit_codes) <= MAX_PLAIN_RESTARTS:
+        for restarts in range(MAX_PLAIN_RESTARTS + 1):
+            if restarts and run.fault is Fault.OUTAGE:  # After other faults, the pause would change nothing.
+                await asyncio.sleep(JOB_BACKOFF_SECONDS * 2 ** (restarts - 1))
+            if has_succeeded := await _run_plain_pods(run, output):
+                break
+    return JobEnd(has_succeeded, restarts, log.read_text())
+
+
+async def _run_plain_pods(run: Run, output: TextIO) -> bool:
+    """Return whether the command succeeds in all pods. As in a container, the processes that it has started end too."""
+    port = str(free_ports(1)[0])
+    environment = build_environment(run) | {"PET_NPROC_PER_NODE": str(run.program.ranks), "PET_MASTER_PORT": port}
+    processes = []
+    try:
+        for slot, mount in enumerate(run.mounts):
+            if run.program.pods > 1:
+                environment |= {"RANK": str(slot), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
             process = await asyncio.create_subprocess_exec(
-                *run.program.command,
-                cwd=run.volume,
-                env=build_environment(run) | torchrun,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
+                *run.program.command, cwd=mount, env=environment, stdout=output, stderr=output, start_new_session=True
             )
-            try:
-                exit_codes.append(await asyncio.wait_for(process.wait(), GUARD_SECONDS))
-            finally:
-                with suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)
-    return JobEnd(0 in exit_codes, len(exit_codes) - 1, log.read_text())
+            processes.append(process)
+        exit_codes = await asyncio.wait_for(asyncio.gather(*(process.wait() for process in processes)), GUARD_SECONDS)
+        return not any(exit_codes)
+    finally:
+        for process in processes:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
-async def run_deepseek_job(api: ApiServer, run: Run) -> JobEnd:
-    """Run the job with a volume as its store. The submissions of one run have the same namespace and name."""
+async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = None) -> JobEnd:
+    """Run the job with a volume as its store, or with `BUCKET`. The submissions of a run have one namespace and name."""
     job = LiveJob(api, f"test-{uuid.uuid5(uuid.NAMESPACE_URL, str(run.directory)).hex[:12]}")
     store = run.directory / "store"
     if not store.exists():
@@ -62,20 +81,34 @@ async def run_deepseek_job(api: ApiServer, run: Run) -> JobEnd:
         api.create_namespace(job.namespace)
     disk = run.directory / f"pod-{uuid.uuid4().hex[:8]}"
     disk.mkdir()
-    pods = Pods(job, disk, build_environment(run), None)
-    pods.store_volume, pods.working_directory = store, run.volume
+    environment = build_environment(run)
+    removes_pod = run.fault in (Fault.EVICTED_POD, Fault.LOST_POD)
+    if removes_pod:
+        environment["WORKLOAD_FAULT"] = "wait"
+    location: dict[str, Any] = {"path": "pvc://store/runs"}
+    if s3_endpoint is not None:
+        location = {"path": f"s3://{BUCKET}/runs", "secretName": "s3", "s3": {"endpoint": s3_endpoint}}
+        environment |= S3Server.environment()
+    pods = Pods(job, disk, environment, None)
+    pods.store_volume = store if s3_endpoint is None else None
+    pods.working_directory = run.volume
+    if run.program.storage is not Storage.VOLUME:
+        pods.prepare_volume = run.prepare_mount
     body = {
         "apiVersion": "ciuic.io/v1alpha1",
         "kind": "DeepSeekJob",
         "metadata": {"name": job.name, "labels": job.labels},
-        "spec": run.build_spec({"path": "pvc://store/runs"}),
+        "spec": run.build_spec(location),
     }
     api.write("POST", get_jobs_path(job.namespace), body)
     try:
-        await eventually("the pod exists", job.pods, pause=POLL_SECONDS)
-        pods.start()
-        await eventually("it ends", lambda: job.status()["state"] in ("Complete", "Failed"), pause=POLL_SECONDS)
-    except AssertionError as error:
+        await eventually("the pods exist", lambda: len(job.pods()) == run.program.pods, pause=POLL_SECONDS)
+        if removes_pod:
+            await _run_and_remove_pod(run, job, pods)
+        else:
+            pods.start()
+            await _wait_for_end(job)
+    except Exception as error:
         error.add_note(f"{run.directory}\n{pods.log()}\n{job.status()}")
         raise
     finally:
@@ -83,6 +116,39 @@ async def run_deepseek_job(api: ApiServer, run: Run) -> JobEnd:
         pods.stop()
         api.write("DELETE", f"{get_jobs_path(job.namespace)}/{job.name}", {})
         api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods", {"gracePeriodSeconds": 0})
-    log = "\n".join([*(agent.log for agent in pods.agents.values()), json.dumps(status)])
-    stored = {str(path.relative_to(store)): path.read_bytes() for path in store.rglob("*") if path.is_file()}
-    return JobEnd(status["state"] == "Complete", status.get("restarts", {}).get("total", 0), log, stored)
+    logs = [path.read_text(errors="replace") for path in sorted(disk.glob("*/agent.log"))]
+    return JobEnd(
+        has_succeeded=status["state"] == "Complete",
+        restarts=status.get("restarts", {}).get("total", 0),
+        log="\n".join([*logs, json.dumps(status)]),
+        stored={str(path.relative_to(store)): path.read_bytes() for path in store.rglob("*") if path.is_file()},
+        committed_step=_get_committed_step(status),
+    )
+
+
+async def _run_and_remove_pod(run: Run, job: LiveJob, pods: Pods) -> None:
+    """Run the job to its end, and remove a pod while rank 0 waits at the point of the fault."""
+    async with asyncio.TaskGroup() as group:
+        kubelet = group.create_task(pods.run(POLL_SECONDS))
+        await eventually("the program reaches the fault", (run.directory / "killed").exists, pause=0.2)
+        names = {int(pod["metadata"]["labels"][LABEL_SLOT]): name for name, pod in job.pods().items()}
+        name = names[run.program.removed_slot]
+        if run.fault is Fault.EVICTED_POD:
+            job.api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods/{name}", {})
+        else:
+            step = run.program.stored_step
+            await eventually(
+                f"save {step} is stored", lambda: _get_committed_step(job.status()) >= step, pause=POLL_SECONDS
+            )
+            pods.lose(name)
+        await _wait_for_end(job)
+        kubelet.cancel()
+
+
+async def _wait_for_end(job: LiveJob) -> None:
+    await eventually("it ends", lambda: job.status()["state"] in ("Complete", "Failed"), pause=POLL_SECONDS)
+
+
+def _get_committed_step(status: dict[str, Any]) -> int:
+    checkpoint = status.get("checkpoints", {}).get("lastCommitted")
+    return int(checkpoint["step"]) if checkpoint else 0

@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from tests.support.differential.comparison import Outcome, list_harms
-from tests.support.differential.corpus import Program
+from tests.support.differential.corpus import Fault, Program, Storage
+from tests.support.processes.fuse_mounts import mount_with_s3fs, mount_without_rename
+from tests.support.processes.s3_server import UPLOADS_DIRECTORY
 from tests.support.processes.volumes import small_volume
 
 MAX_PLAIN_RESTARTS = 3
@@ -28,6 +30,7 @@ FOREIGN_FILES = (
 """These exist before the job. While it runs, the colleague adds more checkpoints."""
 FOREIGN_CONTENT = re.compile(rb"<the colleague's ([^>]+)>")
 MAX_SHOWN_BYTES = 60
+FUSE_MOUNTS = {Storage.S3FS: mount_with_s3fs, Storage.NO_RENAME: mount_without_rename}
 
 
 @dataclass(frozen=True)
@@ -44,9 +47,36 @@ class Run:
         return self.directory / "volume"
 
     @property
+    def fault(self) -> Fault | None:
+        return self.program.fault if self.has_fault else None
+
+    @property
+    def mounts(self) -> list[Path]:
+        """The directory that the pod in each slot sees in place of `volume`. Their files all end up below `volume`."""
+        slots = range(self.program.pods)
+        if self.program.storage is Storage.VOLUME:
+            return [self.volume for _ in slots]
+        if self.program.storage is Storage.DISKS:
+            return [self.volume / f"disk-{slot}" for slot in slots]
+        return [self.directory / f"mount-{slot}" for slot in slots]
+
+    def prepare_mount(self, slot: int) -> Path:
+        """Return the mount for a new pod. If it is the pod's own disk, it begins empty."""
+        mount = self.mounts[slot]
+        if self.program.storage is Storage.DISKS:
+            shutil.rmtree(mount, ignore_errors=True)
+            (mount / "out").mkdir(parents=True)
+        return mount
+
+    @property
     def environment(self) -> dict[str, str]:
         kill_at = self.program.kill_at if self.has_fault else ""
-        return {"WORKLOAD_RECORDS": str(self.directory), "WORKLOAD_KILL_AT": kill_at, "OMP_NUM_THREADS": "1"}
+        return {
+            "WORKLOAD_RECORDS": str(self.directory),
+            "WORKLOAD_KILL_AT": kill_at,
+            "WORKLOAD_FAULT": "outage" if self.fault is Fault.OUTAGE else "kill",
+            "OMP_NUM_THREADS": "1",
+        }
 
     def build_spec(self, store: Mapping[str, Any]) -> dict[str, Any]:
         """Return the spec of the DeepSeekJob, which leaves everything else at its default."""
@@ -54,7 +84,7 @@ class Run:
         checkpoint = {**store, **program.checkpoint}
         if program.directory is not None:
             checkpoint["directory"] = str(self.volume / program.directory)
-        size = {"nodes": 1, "ranksPerNode": program.ranks, "accelerator": "cpu"}
+        size = {"nodes": program.pods, "ranksPerNode": program.ranks, "accelerator": "cpu"}
         return {**size, "command": program.command, "checkpoint": checkpoint}
 
 
@@ -64,6 +94,7 @@ class JobEnd:
     restarts: int
     log: str
     stored: Mapping[str, bytes] = field(default_factory=dict)
+    committed_step: int = 0
 
 
 RunJob = Callable[[Run], Awaitable[JobEnd]]
@@ -84,12 +115,15 @@ class Comparison(NamedTuple):
         undisturbed = self.healthy.plain
         assert undisturbed.has_succeeded and not undisturbed.restarts, f"the program is broken:\n{undisturbed.log}"
         harms = []
-        for name, (plain, ours) in (("without a fault", self.healthy), ("with a killed rank", self.killed)):
+        for name, (plain, ours) in (
+            ("without a fault", self.healthy),
+            (f"with {self.program.fault.value}", self.killed),
+        ):
             if found := list_harms(self.program, ours, plain, undisturbed):
                 print(f"--- {name}, in a plain Job\n{plain.log}\n--- {name}, under DeepSeekJob\n{ours.log}")
                 harms += [f"{name}: {harm}" for harm in found]
         assert not harms, "\n".join(harms)
-        assert self.killed.plain.restarts, f"the kill at {self.program.kill_at!r} has not restarted the plain Job"
+        assert self.killed.plain.restarts, f"the fault at {self.program.kill_at!r} has not restarted the plain Job"
 
 
 async def compare(program: Program, directory: Path, run_plain: RunJob, run_ours: RunJob) -> Comparison:
@@ -110,6 +144,8 @@ async def observe(run: Run, run_job: RunJob) -> Outcome:
         if run.program.volume_bytes is not None:
             stack.enter_context(small_volume(run.volume, run.program.volume_bytes))
         colleague = Colleague(run.volume)
+        if mount := FUSE_MOUNTS.get(run.program.storage):
+            stack.enter_context(mount(run.volume, run.mounts))
         stack.callback(asyncio.create_task(colleague.train()).cancel)
         ends = []
         for day in range(1, run.program.days + 1):
@@ -130,6 +166,7 @@ async def observe(run: Run, run_job: RunJob) -> Outcome:
             changed_foreign_files=colleague.list_changed_files(),
             uploaded_foreign_files=tuple(sorted(uploaded)),
             stored=stored,
+            committed_step=ends[-1].committed_step,
             log=log,
         )
 
@@ -171,7 +208,7 @@ def describe_results(run: Run, colleague: Colleague) -> dict[str, str]:
     counts: Counter[str] = Counter()
     for path in run.volume.rglob("*"):
         name = str(path.relative_to(run.volume))
-        if name in colleague.files or f"/{STATE_PREFIX}" in f"/{name}":
+        if name in colleague.files or f"/{STATE_PREFIX}" in f"/{name}" or name.startswith(UPLOADS_DIRECTORY):
             continue
         if path.is_symlink():
             results[name] = f"a link to {os.readlink(path)}"  # noqa: PTH115

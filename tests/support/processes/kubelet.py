@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,15 @@ from tests.support.processes.live_job import LiveJob
 
 TOKEN_SECONDS = 600.0
 """Service account tokens are refreshed at this interval."""
+AGENT_WITH_VOLUME = """
+import ctypes, os, runpy, subprocess
+CLONE_NEWNS, target = 0x20000, os.getcwd()
+assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0, "a mount namespace needs root"
+subprocess.run(["mount", "--make-rslave", "/"], check=True)
+subprocess.run(["mount", "--bind", {source!r}, target], check=True)
+os.chdir(target)
+runpy.run_module("ciuic_agent", run_name="__main__", alter_sys=True)
+"""
 
 
 class Pods:
@@ -42,6 +52,8 @@ class Pods:
         self.store_volume: Path | None = None
         """The directory that stands for the claim of a `pvc://` checkpoint path."""
         self.working_directory: Path | None = None
+        self.prepare_volume: Callable[[int], Path] | None = None
+        """Returns the directory that a new pod in a slot sees at `working_directory`, in its own mount namespace."""
         self.agents: dict[str, AgentProcess] = {}
 
     def refresh_tokens(self) -> None:
@@ -91,6 +103,9 @@ class Pods:
         self.agents[name] = AgentProcess(
             config, self._directory / name, environment, working_directory=self.working_directory
         )
+        if self.prepare_volume is not None:
+            source = self.prepare_volume(int(pod["metadata"]["labels"][LABEL_SLOT]))
+            self.agents[name].program = AGENT_WITH_VOLUME.format(source=str(source))
         self.agents[name].start()
 
     def _mount_store_keys(self, name: str) -> Path:
@@ -103,7 +118,7 @@ class Pods:
         (volume / DATA_SYMLINK).symlink_to("..1")
         return volume
 
-    async def run(self) -> None:
+    async def run(self, poll_seconds: float = 0.1) -> None:
         """Until canceled, start each new pod on a node with the pod's name, and terminate deleted pods gracefully."""
         terminated: set[str] = set()
         while True:
@@ -126,7 +141,7 @@ class Pods:
                     process.terminate()
                 elif process is not None and process.poll() is not None:
                     self.lose(name)
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(poll_seconds)
 
     def _has_restart_order(self) -> bool:
         """Return whether the operator has ordered a container restart. An agent that crashes stays down, so tests notice it."""

@@ -14,17 +14,19 @@ from ciuic_api.wire.agent_config import StoreConfig
 from tests.support.processes.api_server import binary, free_ports
 
 ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
+UPLOADS_DIRECTORY = ".sgwtmp"
+"""The server keeps unfinished uploads in this directory of a bucket."""
 UID_SUFFIX = re.compile(r"\.[0-9a-f-]{36}")
 
 
 class S3Server:
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, bucket_path: Path | None = None) -> None:
         self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
         self.port = free_ports(1)[0]
-        self.bucket = "checkpoints"
-        self.bucket_path = directory / "data" / self.bucket
-        self.bucket_path.mkdir(parents=True)
+        self.bucket_path = bucket_path or directory / "data/checkpoints"
+        self.bucket = self.bucket_path.name
+        self.bucket_path.mkdir(parents=True, exist_ok=True)
 
     @property
     def endpoint(self) -> str:

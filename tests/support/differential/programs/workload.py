@@ -3,18 +3,29 @@
 import os
 import signal
 import time
+from contextlib import nullcontext
+from pathlib import Path
+
+OUTAGE_SECONDS = 60
 
 
 def work(label, seconds=0.5):
-    """Do one unit of work and record it. If the run has a fault at this label, the process is killed there once."""
+    """Do one unit of work and record it. If the run has a fault at this label, it happens there once."""
     time.sleep(seconds)
     if os.environ.get("RANK", "0") != "0":
         return
-    records = os.environ["WORKLOAD_RECORDS"]
+    records, fault = os.environ["WORKLOAD_RECORDS"], os.environ.get("WORKLOAD_FAULT")
+    killed = f"{records}/killed"
+    if fault == "outage" and os.path.exists(killed) and time.time() < os.path.getmtime(killed) + OUTAGE_SECONDS:
+        raise RuntimeError("The data service has answered with status 503")
     with open(f"{records}/work", "a") as journal:
         print(label, file=journal)
-    if str(label) == os.environ["WORKLOAD_KILL_AT"] and not os.path.exists(f"{records}/killed"):
-        open(f"{records}/killed", "w").close()
+    if str(label) == os.environ["WORKLOAD_KILL_AT"] and not os.path.exists(killed):
+        open(killed, "w").close()
+        if fault == "outage":
+            return
+        while fault == "wait":  # The test removes a pod now.
+            time.sleep(1)
         os.kill(os.getpid(), signal.SIGKILL)
         os._exit(137)  # The first process of a container is immune to its own signals.
 
@@ -26,3 +37,38 @@ def train_step(step, seconds=0.5):
         from ciuic import progress
 
         progress.step(step)
+
+
+class Framework:
+    """Stands for a training framework. If it has an adapter, it makes that adapter's calls under an agent."""
+
+    def __init__(self, directory, has_adapter):
+        self._api = None
+        if has_adapter and "CIUIC_ATTEMPT" in os.environ:
+            from ciuic import adapters
+
+            self._api = adapters
+            self._restored = adapters.checkpoints.begin_stage("mini", directory)
+
+    def begin(self, step, loaded):
+        if not self._api:
+            return
+        if step:
+            assert self._restored and loaded.resolve() == Path(self._restored), f"the adapter got {self._restored}"
+            self._api.checkpoints.report_load(loaded)
+        self._api.heartbeats.begin_training(self, step)
+
+    def train_step(self, step):
+        if self._api:
+            work(step)
+            self._api.heartbeats.complete_batch(step)
+        else:
+            train_step(step)
+
+    def saving(self, path, step):
+        return self._api.checkpoints.saving(path, self._api.Scope.RANK, step=step) if self._api else nullcontext()
+
+    def end(self):
+        if self._api:
+            self._api.checkpoints.end_stage()
+            self._api.heartbeats.end_training()
