@@ -1,4 +1,4 @@
-"""Runs a Python module in a virtual machine with Debian's kernel, which has Soft-RoCE and cgroup v2.
+"""Runs a Python module in a virtual machine with Debian's kernel, which has Soft-RoCE, NFS and cgroup v2.
 
 The guest sees the host's files read-only, below a writable layer in memory, and has no network device by default.
 The CPU is emulated, so results say nothing about speed.
@@ -41,11 +41,11 @@ CONSOLE_LINES = 40
 IS_SUPPORTED = (
     platform.machine() == "x86_64" and sys.platform == "linux" and platform.freedesktop_os_release()["ID"] == "debian"
 )
-MARKS = [
-    pytest.mark.suite("host"),
+REQUIREMENTS = [
     pytest.mark.skipif(not IS_SUPPORTED, reason="the guest needs the kernel and programs of x86-64 Debian"),
     pytest.mark.timeout(2 * TIMEOUT_SECONDS),
 ]
+MARKS = [pytest.mark.suite("host"), *REQUIREMENTS]
 
 
 def run_module(module: str, directory: Path, *arguments: str, memory_mib: int = 1024) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The commit and ownership protocol holds on two S3 servers, on vendor dialects and on a directory.
+"""The commit and ownership protocol holds on three S3 servers, on vendor dialects and on a directory.
 
 To test your own store instead, set CONFORMANCE_URL as described in docs/storage.md.
 """
@@ -31,13 +31,15 @@ from ciuic_store.selection import list_current_checkpoints
 from tests.support.builders import agent_config
 from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
 from tests.support.processes.agents import attempt_link
+from tests.support.processes.ceph_server import serve_ceph
 from tests.support.processes.minio_server import serve_minio
 from tests.support.processes.runs import FIRST, WORLD, apply_retention, content, owner, put, put_data, read, save
 from tests.support.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
 from tests.support.waiting import GUARD_SECONDS
 
 EXTERNAL_URL = os.environ.get("CONFORMANCE_URL", "")
-STORES = ["external"] if EXTERNAL_URL else ["versitygw", "minio", "directory"]
+CEPH = pytest.param("ceph", marks=pytest.mark.suite("storage"))
+STORES: list[object] = ["external"] if EXTERNAL_URL else ["versitygw", "minio", "directory", CEPH]
 BACKENDS = STORES if EXTERNAL_URL else [*STORES, *DIALECTS]
 WITHOUT_DIALECTS = pytest.mark.parametrize("backend", STORES, indirect=True)
 """The dialects differ only in their conditional writes, and the real stores cover both having and lacking them."""
@@ -116,7 +118,8 @@ def start_backend(name: str, directory: Path, stack: ExitStack) -> StoreConfig:
         stack.callback(server.stop)
         return server.config()
     bucket = name if name in DIALECTS else "checkpoints"
-    endpoint = stack.enter_context(serve_minio(directory, bucket) if name == "minio" else serve_dialects())
+    servers = {"minio": serve_minio, "ceph": serve_ceph}
+    endpoint = stack.enter_context(servers[name](directory, bucket) if name in servers else serve_dialects())
     return StoreConfig(bucket=bucket, prefix="runs", endpoint=endpoint, path_style=True)
 
 

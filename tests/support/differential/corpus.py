@@ -37,6 +37,8 @@ class Storage(Enum):
     """Each pod has its own s3fs mount of one bucket."""
     NO_RENAME = auto()
     """Each pod has its own mount of one volume, without rename and links."""
+    NFS = auto()
+    """Each pod has its own NFS mount. Only tests/vm/test_nfs.py can make these."""
 
 
 @dataclass(frozen=True)

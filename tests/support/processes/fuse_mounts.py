@@ -3,7 +3,7 @@
 import os
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from tests.support import FAKES
@@ -33,12 +33,15 @@ def mount_with_s3fs(source: Path, mount_points: Sequence[Path]) -> Iterator[None
 
 @contextmanager
 def mount_without_rename(source: Path, mount_points: Sequence[Path]) -> Iterator[None]:
-    packages.ensure(Layout.from_environment(), {"python3-fusepy": "/usr/lib/python3/dist-packages/fusepy.py"})
-    command = ["/usr/bin/python3", "-I", str(FAKES / "mount_without_rename.py"), str(source)]
     with ExitStack() as stack:
         for path in mount_points:
-            stack.enter_context(_mount([*command, str(path)], path))
+            stack.enter_context(mount_with_fusepy(FAKES / "mount_without_rename.py", [str(source)], path))
         yield
+
+
+def mount_with_fusepy(script: Path, arguments: Sequence[str], mount_point: Path) -> AbstractContextManager[None]:
+    packages.ensure(Layout.from_environment(), {"python3-fusepy": "/usr/lib/python3/dist-packages/fusepy.py"})
+    return _mount(["/usr/bin/python3", "-I", str(script), *arguments, str(mount_point)], mount_point)
 
 
 @contextmanager
