@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from tests.support.differential.corpus import Fault, Program
+from tests.support.differential.corpus import Fault, Program, Storage
 
 MISMATCH = re.compile(r"(The state differs from that of checkpoint|has stopped a resume that would train)[^\"\n]*")
 """Finds a verdict against the restored state in a job's status or log. No program of the corpus resumes wrongly."""
@@ -52,6 +52,18 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
     for path in sorted({*ours.results, *references[0].results}):
         found = ours.results.get(path, "missing")
         expected = [reference.results.get(path, "missing") for reference in references]
+        if plain.restarts:
+            expected += _list_known_differences(program, path, references[0])
         if found not in expected:
             harms.append(f"other result: {path} is {found} instead of {expected[0]}")
     return harms
+
+
+def _list_known_differences(program: Program, path: str, reference: Outcome) -> list[str]:
+    """Return what else a file may be after a restart. A pod's disk also gets exact copies of the other pods' files."""
+    if path in program.may_lack:
+        return ["missing"]
+    if program.storage is not Storage.DISKS or path in reference.results:
+        return []
+    name = path.partition("/")[2]
+    return [result for other, result in reference.results.items() if other.partition("/")[2] == name]

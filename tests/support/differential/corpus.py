@@ -60,6 +60,8 @@ class Program:
     """Whether DeepSeekJob resumes the program where a plain Job does not. Its results may then be those without a fault."""
     extra_restarts: int = 0
     """The additional restarts that a kill may cost. docs/guides/own-script.md lists each such difference."""
+    may_lack: tuple[str, ...] = ()
+    """The files that a new disk does not get back. That guide lists this difference too."""
     days: int = 1
     """How often the same job is submitted. The file `day` counts from 1, and the directory `pod` begins empty each time."""
     ranks: int = 1
@@ -154,7 +156,9 @@ PROGRAMS = (
     *(describe_sharded_program("disks", style, storage=Storage.DISKS) for style in SAVE_STYLES),
     describe_sharded_program("lost_disk", "mirror", **LOST_DISK, removed_slot=1, suite=DEFAULT),
     describe_sharded_program("lost_disk", "marker", **LOST_DISK),
-    describe_sharded_program("lost_disk", "adapter", **LOST_DISK, removed_slot=1),
+    describe_sharded_program(
+        "lost_disk", "adapter", **LOST_DISK, removed_slot=1, may_lack=("disk-1/out/checkpoint-10/shard-1.json",)
+    ),
     *(describe_sharded_program("s3fs", style, storage=Storage.S3FS, suite="storage") for style in SAVE_STYLES),
     *(
         describe_sharded_program("no_rename", style, storage=Storage.NO_RENAME, suite="storage")

@@ -103,11 +103,16 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
     api.write("POST", get_jobs_path(job.namespace), body)
     try:
         await eventually("the pods exist", lambda: len(job.pods()) == run.program.pods, pause=POLL_SECONDS)
-        if removes_pod:
-            await _run_and_remove_pod(run, job, pods)
-        else:
+        if run.fault in (None, Fault.KILLED_RANK):
             pods.start()
             await _wait_for_end(job)
+        else:  # The operator also replaces a pod whose ranks keep failing.
+            async with asyncio.TaskGroup() as group:
+                kubelet = group.create_task(pods.run(POLL_SECONDS))
+                if removes_pod:
+                    await _remove_pod(run, job, pods)
+                await _wait_for_end(job)
+                kubelet.cancel()
     except Exception as error:
         error.add_note(f"{run.directory}\n{pods.log()}\n{job.status()}")
         raise
@@ -126,23 +131,16 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
     )
 
 
-async def _run_and_remove_pod(run: Run, job: LiveJob, pods: Pods) -> None:
-    """Run the job to its end, and remove a pod while rank 0 waits at the point of the fault."""
-    async with asyncio.TaskGroup() as group:
-        kubelet = group.create_task(pods.run(POLL_SECONDS))
-        await eventually("the program reaches the fault", (run.directory / "killed").exists, pause=0.2)
-        names = {int(pod["metadata"]["labels"][LABEL_SLOT]): name for name, pod in job.pods().items()}
-        name = names[run.program.removed_slot]
-        if run.fault is Fault.EVICTED_POD:
-            job.api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods/{name}", {})
-        else:
-            step = run.program.stored_step
-            await eventually(
-                f"save {step} is stored", lambda: _get_committed_step(job.status()) >= step, pause=POLL_SECONDS
-            )
-            pods.lose(name)
-        await _wait_for_end(job)
-        kubelet.cancel()
+async def _remove_pod(run: Run, job: LiveJob, pods: Pods) -> None:
+    """Remove a pod while rank 0 waits at the point of the fault."""
+    await eventually("the program reaches the fault", (run.directory / "killed").exists, pause=0.2)
+    names = {int(pod["metadata"]["labels"][LABEL_SLOT]): name for name, pod in job.pods().items()}
+    name, step = names[run.program.removed_slot], run.program.stored_step
+    if run.fault is Fault.EVICTED_POD:
+        job.api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods/{name}", {})
+    else:
+        await eventually(f"save {step} is stored", lambda: _get_committed_step(job.status()) >= step, pause=1.0)
+        pods.lose(name)
 
 
 async def _wait_for_end(job: LiveJob) -> None:
