@@ -50,7 +50,7 @@ class Reporter:
         self._sequence += 1
         now = time.monotonic()
         # Uploads run concurrently, so the order matters: completion, then the last commit, then the scan.
-        # Otherwise a report could claim that uploads are done and still omit the last checkpoint.
+        # Otherwise a report could say that uploads are done and still omit the last checkpoint.
         uploads_done = self._are_uploads_done()
         blocked_volume = self._check_volumes(now)
         upload = checkpoints.get_upload_state(blocked_volume)
@@ -124,7 +124,7 @@ class Reporter:
             ranks.launch,
             ranks.is_importing(time.monotonic()),
             ranks.ray and ranks.ray.death_count,
-            ranks.read_startup_stage(),
+            ranks.read_startup_state(),
             self._checkpoints.restorer.checkpoint_failure,
             runner.setup_failure,
             runner.project and runner.project.state,

@@ -356,7 +356,7 @@ class CheckpointStatus(Schema):
     last_committed: ObservedCheckpoint | None = None
     """The latest checkpoint in the store that the job can resume from. While it is set, the job never restarts at step 0."""
     run_start: int | None = None
-    """The first attempt of the job's run. Absent unless that run was started because an earlier one of its name had completed.
+    """The first attempt of the job's run. Absent unless an earlier run has the same name.
     The checkpoints and outputs of lower attempts are kept."""
     stored: StoreUsage | None = None
     restored: CheckpointId | None = None
@@ -456,6 +456,8 @@ class InternalState(Schema):
     goodput: Goodput | None = None
     """The timing data from which the effective training time ratio is computed."""
     save_request: SaveRequest | None = None
+    discovered_directory: str | None = None
+    """The first checkpoint directory that the script has named."""
     counts_saves: bool | None = None
     """If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no step."""
     wait_series_since: str | None = None

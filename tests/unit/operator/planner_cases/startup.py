@@ -7,6 +7,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import UploadState
 from ciuic_api.wire.preflight import PreflightProblem
 from tests.support.builders import (
+    KINDS,
     PODS,
     Owner,
     Preflight,
@@ -37,6 +38,7 @@ from tests.unit.operator.planner_cases.fixtures import (
     runs,
 )
 
+UNFINISHED_RUN = run_state(0, owner=None, manifests=(checkpoint(8),))
 COMPLETED_RUN = run_state(
     0, owner=None, has_completed=True, manifests=(checkpoint(8),), changed_settings=("image: changed",)
 )
@@ -189,7 +191,7 @@ CASES: tuple[Case, ...] = (
     ),
     *(
         Case(
-            f"an explicit run warns about {changes}, except the code",
+            f"an explicit run warns about the changes {changes}",
             world(
                 replace(
                     job(status(State.PENDING, 4, ranks_started=False, parent=3, reason="WaitingForAgents")),
@@ -205,8 +207,8 @@ CASES: tuple[Case, ...] = (
             check,
         )
         for changes, check in (
-            (("code: new",), lambda p: not p.status.warnings),
-            (("code: new", "image: new"), lambda p: "(image: new)" in str(p.status.warnings)),
+            ((), lambda p: not p.status.warnings),
+            (("image: new",), lambda p: "(image: new)" in str(p.status.warnings)),
         )
     ),
     Case(
@@ -360,6 +362,54 @@ CASES: tuple[Case, ...] = (
                 lambda p: (p.status.attempt, p.status.run_start, p.status.parent) == (2, None, 1),
             ),
         )
+    ),
+    *(
+        Case(
+            f"a script {name}",
+            world(
+                replace(
+                    job(NEW_STATUS, **KINDS["script with a directory"]),
+                    has_explicit_run=has_explicit_run,
+                ),
+                PODS,
+                {0: quiesced_report(0, 0, run=run), 1: quiesced_report(1, 0)},
+            ),
+            reason,
+            check,
+        )
+        for name, has_explicit_run, run, reason, check in (
+            (
+                "leaves an unfinished run, and says how to continue it",
+                False,
+                UNFINISHED_RUN,
+                Reason.STARTING_NEW_RUN,
+                lambda p: p.status.parent is None and "fork tiny team/tiny-a1 --step 8.a1" in str(p.status.warnings),
+            ),
+            ("leaves a completed run", False, COMPLETED_RUN, Reason.STARTING_NEW_RUN, lambda p: not p.status.warnings),
+            ("continues a named run", True, UNFINISHED_RUN, Reason.WAITING_FOR_AGENTS, lambda p: p.status.parent == 1),
+            (
+                "continues its own run after its status was deleted",
+                False,
+                run_state(0, manifests=(checkpoint(8),)),
+                Reason.WAITING_FOR_AGENTS,
+                lambda p: p.status.parent == 1,
+            ),
+        )
+    ),
+    Case(
+        "a script continues the run that it takes over",
+        world(
+            job(NEW_STATUS, take_over="old", **KINDS["script with a directory"]),
+            PODS,
+            {
+                0: quiesced_report(
+                    0, 0, run=run_state(0, owner=Owner(uid="old", cluster="other"), manifests=(checkpoint(8),))
+                ),
+                1: quiesced_report(1, 0),
+            },
+        ),
+        Reason.WAITING_FOR_AGENTS,
+        lambda p: p.status.parent == 1,
     ),
     Case(
         "checkpoints of another model",
