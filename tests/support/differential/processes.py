@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
-from ciuic_api.names import LABEL_SLOT
+from ciuic_api.names import LABEL_SLOT, SPARE
 from tests.support import environments
 from tests.support.differential.corpus import Fault, Storage
 from tests.support.differential.runs import MAX_PLAIN_RESTARTS, JobEnd, Run
@@ -93,7 +93,7 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
     pods.store_volume = store if s3_endpoint is None else None
     pods.working_directory = run.volume
     if run.program.storage is not Storage.VOLUME:
-        pods.prepare_volume = run.prepare_mount
+        pods.prepare_volume = lambda slot: run.prepare_mount(run.program.removed_slot if slot == SPARE else slot)
     body = {
         "apiVersion": "ciuic.io/v1alpha1",
         "kind": "DeepSeekJob",
@@ -137,7 +137,10 @@ async def _remove_pod(run: Run, job: LiveJob, pods: Pods) -> None:
     names = {int(pod["metadata"]["labels"][LABEL_SLOT]): name for name, pod in job.pods().items()}
     name, step = names[run.program.removed_slot], run.program.stored_step
     if run.fault is Fault.EVICTED_POD:
+        pods.has_capacity = False  # The successor is created early, as a spare, and would empty the disk.
         job.api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods/{name}", {})
+        await eventually("the pod has ended", lambda: name not in pods.agents, pause=0.2)
+        pods.has_capacity = True
     else:
         await eventually(f"save {step} is stored", lambda: _get_committed_step(job.status()) >= step, pause=1.0)
         pods.lose(name)

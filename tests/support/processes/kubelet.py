@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from ciuic_agent.supervisor import RESTART_EXIT_CODE
-from ciuic_api.names import LABEL_SLOT
+from ciuic_api.names import LABEL_SLOT, parse_slot_label
 from ciuic_api.status.job import RepairAction
 from ciuic_api.wire.agent_config import CA_BUNDLE_FILE, STORE_KEYS, STORE_KEYS_ENV
 from ciuic_store.backends.credentials import DATA_SYMLINK
@@ -104,7 +104,7 @@ class Pods:
             config, self._directory / name, environment, working_directory=self.working_directory
         )
         if self.prepare_volume is not None:
-            source = self.prepare_volume(int(pod["metadata"]["labels"][LABEL_SLOT]))
+            source = self.prepare_volume(parse_slot_label(pod["metadata"]["labels"][LABEL_SLOT]))
             self.agents[name].program = AGENT_WITH_VOLUME.format(source=str(source))
         self.agents[name].start()
 
