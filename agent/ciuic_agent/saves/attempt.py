@@ -39,7 +39,7 @@ POLL_SECONDS = (0.25, 5.0)
 REQUEST_POLL_SECONDS = 0.05
 RETRY_SECONDS = 1.0
 PEER_WAIT_SECONDS = 3.0
-"""After a kill, the pods wait this long for each other's last save."""
+"""After a kill, a pod waits this long for one that is silent, or whose ranks still run."""
 SILENCE_SECONDS = 30.0
 """After this time without an answer, a pod warns, and no longer waits for the others."""
 HOLD_SECONDS = 3600.0
@@ -268,9 +268,13 @@ class Attempt:
             return True
         if watcher.ending is not Ending.KILLED and not self._is_abandoned:
             return self._measure_silence() > SILENCE_SECONDS
-        is_busy = watcher.candidate is not None or self._config.nodes == 1
+        is_busy = watcher.is_asked or watcher.candidate is not None or self._config.nodes == 1
         waited_seconds = time.monotonic() - self._exited_at - 2 * self._round_seconds
-        return max(waited_seconds, self._measure_silence()) > (SILENCE_SECONDS if is_busy else PEER_WAIT_SECONDS)
+        if self._measure_silence() > (SILENCE_SECONDS if is_busy else PEER_WAIT_SECONDS):
+            return True
+        # The pods answer, but their volume may be slow. A restart would undo a finished save that they have not taken.
+        may_follow = is_busy or self._is_abandoned or bool(self._disk.journal.untaken)
+        return waited_seconds > (SILENCE_SECONDS if may_follow else PEER_WAIT_SECONDS)
 
     def _coordinate(self) -> None:
         coordinator, watcher = self._coordinator, self.watcher

@@ -90,6 +90,8 @@ class Watcher:
         self.orders, self.heard_at = Orders(), clock()
         self.view = View()
         self.candidate: _Candidate | None = None
+        self.is_asked = False
+        """Whether the coordinator has asked for an offer since its last orders."""
         self.activity = Activity()
         self._handled: tuple[Save, ...] = ()
         self._begun: set[str] = set()
@@ -277,13 +279,13 @@ class Watcher:
 
     def look(self, orders: Orders) -> View:
         is_probing = orders.probes != self.orders.probes and self._config.nodes > 1
-        self.orders, self.heard_at = orders, self._clock()
+        self.orders, self.heard_at, self.is_asked = orders, self._clock(), False
         if is_probing:
             self.view = replace(self.view, volume=None)
         return self.view
 
     def offer(self, proposal: Proposal) -> Offer | None:
-        disk, save = self._disk, proposal.save
+        disk, save, self.is_asked = self._disk, proposal.save, True
         with disk.access():
             if self.processes is None:
                 return None
