@@ -119,7 +119,7 @@ PROGRAMS = (
     # Programs that train, without PyTorch.
     Program("clock_seed", "9", directory=None, varying=("run-*", "orders.txt"), suite=DEFAULT),
     Program("csv_logger", "28", suite=DEFAULT),
-    Program("empty_directory", "5", directory="run"),
+    Program("empty_directory", "5", directory="run", can_gain=True, extra_restarts=1),
     Program("gan", "27", suite=DEFAULT),
     Program("lock_file", "7"),
     Program("loss_spike", "115"),
@@ -138,7 +138,7 @@ PROGRAMS = (
     Program(
         "timestamped_run",
         "epoch 2",
-        checkpoint={"resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]},
+        checkpoint={"pattern": "last.pth.tar", "resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]},
         varying=("out/2*",),
     ),
     Program("torn_save", "saving 24", can_gain=True, suite=DEFAULT),

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import tempfile
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -28,9 +27,11 @@ class Script:
         self.base, self._monkeypatch = base, monkeypatch
         self._attempt, self.injects_resume = 0, True
         self._saved: dict[str, TrainingStage] = {}
+        self._directory, self._marks = base, tuple[str, ...]()
         self.restart()
 
-    def restart(self, *, is_edited: bool = False) -> None:
+    def restart(self, *, is_edited: bool = False, keeps_marks: bool = True) -> None:
+        self._marks = (*self._marks, *self.read()["marks"]) if keeps_marks else ()
         self._attempt += 1
         self._directory = self.base / f"attempt-{self._attempt}"
         self._directory.mkdir()
@@ -40,6 +41,7 @@ class Script:
             Briefing(
                 "uid",
                 tuple(self._saved.values()),
+                marks=self._marks,
                 injects_resume=self.injects_resume,
                 program_checksum=is_edited * self._attempt,
             ),
@@ -173,10 +175,9 @@ def test_stages_that_look_the_same_are_not_resumed(script: Script, has_saved: bo
     script.train("out")
     if has_saved:
         script.train("out", finishes=False)
-        shutil.rmtree(script.base / ".ciuic-out")  # A new pod has only the checkpoint.
     else:
         script.events.begin_stage("Trainer", script.base / "out", [0])
-    script.restart()
+    script.restart(keeps_marks=not has_saved)
     assert script.train("out")[0] is None and list_causes(script) == [training_stages.HAS_TWIN[0]]
     assert script.train("out")[0] is None
 

@@ -64,7 +64,7 @@ def test_resume_args_are_passed_only_with_a_checkpoint(
 ) -> None:
     config = agent_config(training=None, command=("train",), resume_args=("--resume", "$(CIUIC_RESUME_FROM)"))
     launcher = Launcher(config, {}, tmp_path, tmp_path / "scratch")
-    launcher.checkpoint_environ = {"CIUIC_RESUME_FROM": restored}
+    launcher.checkpoint_environ, launcher.has_resume_args = {"CIUIC_RESUME_FROM": restored}, bool(restored)
     start, *_ = launcher.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))
     assert start.command == ("train", *expected)
 

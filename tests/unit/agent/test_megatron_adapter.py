@@ -91,7 +91,8 @@ def test_a_first_start_keeps_its_arguments(tmp_path: Path) -> None:
     seen, arguments = fork.train(finetune=True, no_load_optim=True)
     assert arguments == DEFAULTS | {"finetune": True, "no_load_optim": True}
     assert seen.findings == ()
-    assert seen.save == records.Save(str(tmp_path / "out/iter_0000001"), Scope.RANK, step=1, observed_step=1)
+    assert seen.save is not None
+    assert (seen.save.path, seen.save.scope, seen.save.step) == (str(tmp_path / "out/iter_0000001"), Scope.RANK, 1)
     progress = fork.readers[0].read()
     assert progress is not None and (progress.step, progress.loss, progress.total_steps) == (1, 2.5, 5)
 

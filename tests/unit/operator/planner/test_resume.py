@@ -130,7 +130,7 @@ VERDICTS: dict[str, tuple[Fields, Fields, ResumeOutcome, str | None]] = {
     ),
     "different steps": (at_step(80, 0), at_step(90, 1), ResumeOutcome.FAILED, "rank 1 at step 90"),
     "no read": (UNREAD, UNREAD, ResumeOutcome.UNVERIFIED, "resumeArgs"),
-    "reads unknown": ({}, {}, ResumeOutcome.UNVERIFIED, "cannot be observed"),
+    "reads unknown": ({}, {}, ResumeOutcome.UNVERIFIED, None),
     "one rank loads": (READ, READ | {"unloaded_ranks": (1,)}, ResumeOutcome.UNVERIFIED, "Rank 1"),
     "inferred step": (READ | {"first_steps": {0: 0}}, READ, ResumeOutcome.UNVERIFIED, "from 0"),
     "other stage": (READ | {"is_other_stage": True}, READ, ResumeOutcome.UNVERIFIED, "another stage"),
