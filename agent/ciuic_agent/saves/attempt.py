@@ -359,8 +359,9 @@ class Attempt:
             earlier = {stage.identity for stage in (*watcher.stages.values(), *stages) if stage.offset < offset}
             stage_number, stage_offset = len(earlier) + 1, min(max(0, offset), 2**62)
         findings = [finding for record in processes.observations for finding in record.findings]
+        mirrors_results = watcher.tracker.has_written and not watcher.activity.steps  # It may have no state to save.
         return CheckpointUse(
-            detected=bool(watcher.activity.directories) or part is not None,
+            detected=bool(watcher.activity.directories) or part is not None or mirrors_results,
             problem=self._problem,
             findings=tuple(dict.fromkeys((*findings, *self._list_findings(newest)))),
             resume=resume,

@@ -152,8 +152,8 @@ class Preparation:
     def _open_directories(self, fetcher: Fetcher | None) -> RestorePlan | None:
         disk = self._disk
         if self._config.checkpoint_directory:
-            Path(self._config.checkpoint_directory).mkdir(parents=True, exist_ok=True)
             disk.open(self._config.checkpoint_directory)
+            Path(disk.root).mkdir(parents=True, exist_ok=True)  # The script may have deleted it.
         if fetcher is None:
             return None
         plan = self.confine(
@@ -163,7 +163,8 @@ class Preparation:
         is_stored = any(entry.extents for entry in plan.part.files.values())
         if self._repository is not None and is_stored and not disk.journal.attempt and not self._holdings.parts:
             writer = self._repository.find_writer(plan.part.checkpoint)
-            if writer != self._config.job_uid:  # An earlier job of this run may have used the volume.
+            # An earlier job of this run may have used the volume.
+            if writer != self._config.job_uid and not disk.is_empty(disk.home):
                 disk.load_journal(writer)
         return plan
 

@@ -78,8 +78,14 @@ def describe_leftovers(disk: Disk, directive: Directive, checkpoint: CheckpointI
     if checkpoint is None and not journal.is_refilled:  # The script starts as it would by itself.
         later = [] if directive.keep.pins.abandoned else [*later, *passed_over]
         passed_over = []
+    # A disk that has never had the checkpoint is like a new one. The job may have gone back, and then forward again.
+    has_survived = journal.attempt > 0
+    if checkpoint is not None:
+        has_survived = (
+            journal.newest is not None and journal.newest >= checkpoint and journal.attempt >= checkpoint.attempt
+        )
     return Leftovers(
-        has_survived=journal.attempt >= (checkpoint.attempt if checkpoint else 1),
+        has_survived=has_survived,
         unfinished=tuple(map(disk.shorten, journal.unfinished)),
         passed_over=tuple(map(disk.shorten, passed_over)),
         later=tuple(map(disk.shorten, later)),

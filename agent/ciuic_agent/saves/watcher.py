@@ -394,7 +394,9 @@ class Watcher:
         assert save.kind is not None
         saved = {path: entry.version.modified_ns for path, entry in candidate.files.items() if entry.role is Role.SAVE}
         paths = set(saved) if save.kind is SaveKind.OBSERVED else set(candidate.paths) - disk.journal.roots.keys()
-        record = SaveRecord(save.kind, proposal.checkpoint, max(saved.values(), default=0))
+        # Without a stage, the script itself has reported the save, and may need the older ones.
+        kind = save.kind if proposal.stages else min(save.kind, SaveKind.DECLARED)
+        record = SaveRecord(kind, proposal.checkpoint, max(saved.values(), default=0))
         saves = disk.journal.saves | dict.fromkeys(paths, record)
         offset = proposal.stages[-1].offset if proposal.stages and proposal.is_of_stage else 0
         part = replace(

@@ -6,6 +6,7 @@ import threading
 import zlib
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.peers import heartbeat, parts, transfer
+from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.plan import RestoredAutomaticSave
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Holder, Listener, Restore, Tier
@@ -47,11 +49,12 @@ LAYOUTS = {
 class Pod:
     def __init__(self, directory: Path, slot: int, nodes: int) -> None:
         self.slot, self.config = slot, agent_config(nodes=nodes, ranks_per_node=1, memory_peers=1, startup_hook=True)
+        self.group = PodGroup()
         self.storage = AutomaticSaveStorage(self.config, directory / "memory", directory / "disk")
         self.tiers: Tiers = self.storage.get_tiers(slot) | self.storage.get_replica_tiers((slot - 1) % nodes)
 
     def answer(self, name: str, body: bytes) -> bytes:
-        return b"null"
+        return self.group.answer(name, body)
 
     def find_part(self, rank: int, checkpoint: CheckpointId) -> PartTier | None:
         return self.tiers.get(rank)
@@ -236,3 +239,28 @@ def test_part_that_is_overwritten_during_its_copy_is_not_kept(job: Job) -> None:
     with pytest.raises(DamagedCheckpointError, match="checksum"):
         parts.copy_parts({1: replica}, job.listeners[1], "", SAVE, lambda: True)
     assert not replica.list_snapshots()
+
+
+def form_group(job: Job) -> list[PodGroup]:
+    for pod in job.pods:
+        pod.group.apply_directive(Directive(attempt=1, run=True, slot=pod.slot, listeners=tuple(job.listeners)))
+        pod.group.begin_attempt(1, pod.slot)
+        pod.group.register("add", pod.slot.__add__, int)
+    return [pod.group for pod in job.pods]
+
+
+@pytest.mark.parametrize("nodes", [128])
+def test_first_pod_keeps_one_connection_to_each_other_pod_and_all_can_meet(job: Job, nodes: int) -> None:
+    groups, slots = form_group(job), range(nodes)
+    for slot in slots[1:]:
+        assert [groups[0].call(slot, attempt, "add", 1, int) for attempt in (1, 2, 1)] == [slot + 1, None, slot + 1]
+    assert job.counts["connections"] == nodes - 1
+    with ThreadPoolExecutor(nodes) as threads:
+        results = threads.map(lambda slot: groups[slot].gather("slots", slot, slots, lambda: True, 300), slots)
+        assert list(results) == [list(slots)] * nodes
+
+
+@pytest.mark.parametrize("nodes", [3])
+def test_no_pod_waits_once_another_has_missed_a_meeting(job: Job) -> None:
+    for group, timeout_seconds in zip(reversed(form_group(job)), (0, 3600, 3600), strict=True):
+        assert group.gather("ready", True, range(3), lambda: True, timeout_seconds) is None

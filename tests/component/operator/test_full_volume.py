@@ -14,7 +14,7 @@ from tests.support.processes.operator_process import OperatorProcess
 from tests.support.waiting import eventually
 
 SCRIPT = """
-import os, pathlib, sys, time
+import os, pathlib, shutil, sys, time
 output, gate = map(pathlib.Path, sys.argv[1:])
 step = int(os.environ["CIUIC_RESUME_FROM"].rpartition("-")[2] or 0)
 while True:
@@ -25,6 +25,7 @@ while True:
         step += 1
         (output / f"step-{step}").mkdir(parents=True)
         (output / f"step-{step}/weights").write_bytes(os.urandom(2**20))
+        shutil.rmtree(output / f"step-{step - 1}", ignore_errors=True)  # The store mirrors all that the script keeps.
         (output / f"step-{step}/.complete").touch()
     time.sleep(0.1)
 """

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ciuic.ipc.checkpoint_directory import Scope
+from ciuic.ipc.checkpoint_directory import Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves.tracker import Access
 from tests.support.saving_job import SavingJob, Script
@@ -81,8 +81,8 @@ class Run:
     def play(self) -> Iterator[None]:
         """Run the script, and yield after each write."""
         job = self.job
-        for pod in job.pods:
-            pod.script.report(reports_saves=self.program.method == "framework", is_stage_running=True)
+        for pod in job.pods if self.program.method == "framework" else ():
+            pod.script.report(reports_saves=True, is_stage_running=True, stages=(TrainingStage("1", "Test"),))
         for step in SAVE_STEPS:
             job.step(step - 5)
             job.script.write("train.log", f"{step}\n", "a", keep_open=Access.APPEND)
