@@ -91,10 +91,10 @@ def test_state_is_verified(get_comparison: Compare, program: Program) -> None:
 
 
 @for_programs("numbered_files")
-def test_checkpoint_has_only_the_files_of_its_own_step(get_comparison: Compare, program: Program) -> None:
+def test_each_save_is_stored_only_once(get_comparison: Compare, program: Program) -> None:
     stored = get_comparison(program).healthy.ours.stored
-    sizes = [len(content) for key, content in stored.items() if key.endswith("/rank-00000")]
-    assert sizes and all(300_000 < size < 400_000 for size in sizes)
+    sizes = [len(content) for key, content in stored.items() if "chunks/" in key]
+    assert 6 * 300_000 <= sum(sizes) < 6 * 301_000
 
 
 @for_programs("clock_seed", "glob_on_newest_python")
