@@ -394,6 +394,13 @@ class Attempt:
                 f"{name_files(sorted(self._disk.unreadable))} cannot be stored, because the name is not valid UTF-8."
             )
             findings.append(Finding(cause, "Rename such files."))
+        if (doubtful := self._preparation.preparer.doubtful) and not watcher.activity.steps:
+            cause = f"{name_files(doubtful)} was left in place, but may be only a part of a save that a crash has interrupted."
+            findings.append(
+                Finding(
+                    cause, "If the script cannot load it, delete it. With checkpoint.pattern, the job moves it aside."
+                )
+            )
         if missing := self._preparation.preparer.missing:
             cause = f"The checkpoint was restored without {name_files(missing)}, which no pod and no store has intact."
             findings.append(Finding(cause, "If the script needs these files, restart it from an older checkpoint."))

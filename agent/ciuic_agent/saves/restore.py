@@ -102,6 +102,8 @@ class Preparer:
     def __init__(self, disk: Disk, holdings: Holdings, attempt: int, plan: RestorePlan | None) -> None:
         self._disk, self._holdings, self._attempt, self._plan = disk, holdings, attempt, plan
         self._files = {path: file for path, file in plan.files.items() if file.is_needed} if plan else {}
+        self.doubtful: list[str] = []
+        """The files that may be half of a save, but may as well be a final model."""
         self.missing: list[str] = []
         """The files besides the save that no place has anymore."""
 
@@ -115,6 +117,10 @@ class Preparer:
         undone = self._move_saves((name for pod in pods for name in pod.passed_over), "the job has passed over it")
         if has_other_disks:
             undone |= self._move_saves((name for pod in pods for name in pod.later), "other pods may lack their part")
+        later = (self._disk.expand(name) for pod in pods for name in pod.later)
+        self.doubtful = sorted(path for path in set(later) - self._files.keys() if os.path.lexists(path))
+        for path in self.doubtful:
+            logger.warning("leaving %s as it is, although its save was not seen to finish", path)
         for directory in {self._disk.expand(name) for pod in pods for name in pod.unused}:
             self._move_aside(self._list_own_files(directory), "the directory has no save, and may have to be empty")
             for child in Path(directory).glob("*"):
@@ -177,6 +183,7 @@ class Preparer:
         self._move_aside(files, reason)
         for save in saves:
             remove_empty_directories(save)
+            self._remove_empty_parents(save)
         return files
 
     def _list_own_files(self, top: str) -> list[str]:
@@ -190,10 +197,14 @@ class Preparer:
         for path, version in self._disk.journal.copies.items():
             if read_version(path) == version and (path not in self._files or self._differs(path)):
                 Path(path).unlink()
-                for parent in Path(path).parents:
-                    if str(parent) in self._disk.journal.roots or any(parent.iterdir()):
-                        break
-                    parent.rmdir()
+                self._remove_empty_parents(path)
+
+    def _remove_empty_parents(self, path: str) -> None:
+        with suppress(OSError):
+            for parent in Path(path).parents:
+                if self._disk.find_root(str(parent.parent)) is None:
+                    return
+                parent.rmdir()
 
     # --- Moving aside ---
 
@@ -214,7 +225,7 @@ class Preparer:
             if os.path.lexists(target):
                 target = target.with_name(f"{target.name}.{time.time_ns()}")
             move_file(Path(path), target)
-        names = sorted({disk.shorten(path).lstrip("/").partition("/")[0] for path in files})
+        names = sorted(map(disk.shorten, files))
         if len(names) > MAX_LOGGED_NAMES:
             names[MAX_LOGGED_NAMES:] = [f"and {len(names) - MAX_LOGGED_NAMES} more"]
         place = disk.get_own_dir(disk.root).with_name("moved")
@@ -246,8 +257,21 @@ class Preparer:
         # The links come first, because a path that leads through one is not a file of this directory.
         self._move_aside(_find_links_above(fetched, self._disk), "the checkpoint has a directory there")
         self._move_aside(fetched, "the checkpoint has another version")
-        for path, temporary in fetched.items():
-            move_file(temporary, Path(path))
+        # Scripts find their newest save by the times of its files or its directory.
+        for path in sorted(fetched, key=lambda path: self._files[path].entry.version.modified_ns):
+            move_file(fetched[path], Path(path))
+        self._restore_directory_times({parent for path in fetched for parent in Path(path).parents})
+
+    def _restore_directory_times(self, directories: Set[Path]) -> None:
+        """Give each directory below a root the time of its newest file."""
+        times_ns: dict[Path, int] = {}
+        for path, file in self._files.items() if directories else ():
+            for parent in directories & set(Path(path).parents):
+                times_ns[parent] = max(times_ns.get(parent, 0), file.entry.version.modified_ns)
+        for directory in sorted(times_ns, key=times_ns.__getitem__):
+            if times_ns[directory] and self._disk.find_root(str(directory.parent)):
+                with suppress(OSError):
+                    os.utime(directory, ns=(times_ns[directory],) * 2)
 
     def fetch(self, paths: Sequence[str]) -> dict[str, Path]:
         """Create files under temporary names. After an error, another call continues where this one has stopped."""

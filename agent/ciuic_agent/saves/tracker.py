@@ -27,6 +27,8 @@ RESTLESS_CHANGES = 3
 SURVIVAL_SECONDS = 0.5
 """A kill closes files too, and is noticed a little later. A file counts as finished once the ranks have outlived it by this."""
 FAST_STEP_SECONDS = 1.0
+RESTLESS_SECONDS = 60.0
+"""A program without steps is restless if it has had no quiet period for this long, not counting the time with open files."""
 
 Listing = Mapping[str, FileVersion]
 
@@ -101,7 +103,7 @@ class Tracker:
         self._repeated: set[str] = set()
         """The files that more than one save has written."""
         self._alive_at = self._stepped_at = self._overwritten_at = -math.inf
-        self._step_seconds = self._busy_seconds = 0.0
+        self._step_seconds = self._busy_seconds = self._longest_pause_seconds = 0.0
         self._step_before = self._busy_steps = 0
         self.has_written = False
 
@@ -116,6 +118,10 @@ class Tracker:
         self._foreign.update(files)
 
     # --- Scans ---
+
+    def may_have_open_files(self, listing: Listing) -> bool:
+        """Return whether the next scan must look for open files, which is costly."""
+        return listing != self.scan.listing or any(file.closed_at is None for file in self.files.values())
 
     def observe(self, scan: Scan) -> None:
         before, self.scan = self.scan, scan
@@ -216,8 +222,10 @@ class Tracker:
         if changed or not self._is_group_closed:
             self._is_group_closed = not scan.reported and not changed and all(map(self._has_settled, awaited))
         if all(map(self._has_settled, awaited)):
-            self._busy_steps, self._busy_seconds = 0, 0.0
+            self._busy_steps, self._busy_seconds, self._longest_pause_seconds = 0, 0.0, 0.0
         else:
+            pause_seconds = scan.now - max(file.changed_at for file in awaited)
+            self._longest_pause_seconds = max(self._longest_pause_seconds, pause_seconds)
             self._busy_steps += has_stepped
             if scan.lowest_step is None and not any(file.access for file in awaited):
                 self._busy_seconds += min(QUIET_SECONDS, scan.now - before.now)
@@ -292,7 +300,7 @@ class Tracker:
         last_ns = max(file.entry.version.modified_ns for file in files)
         changed_at = max(file.changed_at for file in files)
         are_all_restless = all(file.is_restless for file in files)
-        is_busy = self._busy_steps > RESTLESS_CHANGES or self._busy_seconds > PATIENCE_SECONDS
+        is_busy = self._busy_steps > RESTLESS_CHANGES or self._busy_seconds > RESTLESS_SECONDS
         return Changes(
             exist=bool(markers) or any(file.entry.version.size_bytes for file in files),
             has_marker=bool(markers),
@@ -305,21 +313,21 @@ class Tracker:
             has_open_file=not scan.open_files.keys().isdisjoint(paths),
             is_restless=not scan.reported
             and (are_all_restless or (is_busy and not all(map(self._has_settled, files)))),
-            is_calm=self._is_calm(is_still=changed_at < scan.now),
+            is_calm=self._is_calm(changed_at),
             are_finished=bool(scan.reported or markers) or all(map(self._is_finished, files)),
             lack_files=len(paths) < min(map(len, self._saves)) or bool(self.list_half_overwritten(set())),
         )
 
-    def _is_calm(self, *, is_still: bool) -> bool:
+    def _is_calm(self, changed_at: float) -> bool:
         """Return whether nothing hints at a save in progress. A step that takes longer than the previous one does."""
         now = self.scan.now
         if self.scan.lowest_step is None:
-            return self._overwritten_at < now
+            return self._overwritten_at < now and now - changed_at >= self._longest_pause_seconds / 2
         if now - self._stepped_at > self._step_seconds:
             return False
         if self._step_seconds < FAST_STEP_SECONDS:
             return self._stepped_at == now and self._overwritten_at < now
-        return is_still
+        return changed_at < now
 
     def describe_files(self, saved: Set[str], step: int) -> tuple[dict[str, FileEntry], set[str]]:
         """Return the files of the checkpoint that a save makes, and those that have no finished version right now."""
@@ -408,7 +416,7 @@ class Tracker:
         return size_bytes < known.version.size_bytes and (known.role.is_saved or not size_bytes)
 
     def list_half_overwritten(self, torn: Set[str]) -> set[str]:
-        """Return the replaced files of each save that the current step has begun to overwrite, and has not finished."""
+        """Return the new files of each save that the current step has begun to overwrite, and has not finished."""
         changed = self._drop_restless(self._changed)
         replaced = {path for path in changed if path in self.known and self.known[path].role.is_saved}
         steps = {self.known[path].step for path in replaced if not self._has_settled(self.files[path])}
@@ -422,7 +430,24 @@ class Tracker:
                 lacks_files = len(changed & (save | self._group)) < len(save)
             if lacks_files or not save.isdisjoint(torn):
                 overwritten |= save & changed
+                overwritten.update(self._list_new_files_of_step()[: len(save - repeated - changed)])
         return overwritten
+
+    def list_half_written(self, torn: Set[str]) -> set[str]:
+        """Return the other files of a save whose new directory has a torn file. More files than a save has are results."""
+        new, files = set(self._list_new_files_of_step()), set()
+        for directory in {path.rpartition("/")[0] for path in torn & new}:
+            inside = {path for path in self.scan.listing if is_within(path, directory)}
+            if inside <= new and len(inside) <= max(map(len, self._saves)):
+                files |= {directory, *inside}
+        return files
+
+    def _list_new_files_of_step(self) -> list[str]:
+        """Return the files that the current step has created, newest first. A save may have both fixed and new names."""
+        new = [
+            path for path in self._group - self.known.keys() if self.files[path].begun_step == self.scan.highest_step
+        ]
+        return sorted(new, key=lambda path: self.files[path].entry.version.modified_ns, reverse=True)
 
     def list_unstored(self) -> list[str]:
         """Return the files that have been open for so long that people must know."""

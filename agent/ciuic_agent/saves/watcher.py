@@ -148,7 +148,8 @@ class Watcher:
         reports = self._list_reports()
         if is_due:
             listing = disk.list_files()
-            open_files = processes.list_open_files(disk.find_root) if ending is None and listing else {}
+            may_be_open = ending is None and (is_forced or tracker.may_have_open_files(listing))
+            open_files = processes.list_open_files(disk.find_root) if may_be_open else {}
             after = processes.read_activity(has_exited=ending is not None)
             scan = Scan(
                 now=self._clock(),
@@ -252,7 +253,7 @@ class Watcher:
             if activity.is_saving_state and is_same_step:
                 journal.unfinished.update(report.paths)
         if not has_exited_cleanly:
-            journal.unfinished |= tracker.list_half_overwritten(journal.torn)
+            journal.unfinished |= tracker.list_half_overwritten(journal.torn) | tracker.list_half_written(journal.torn)
         journal.has_unfinished_save = activity.is_saving_state
         journal.marks = tuple(dict.fromkeys((*journal.marks, *activity.marks)))[-2 * MAX_STAGES :]
         journal.unused -= {

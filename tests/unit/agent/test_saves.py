@@ -123,6 +123,52 @@ def test_program_without_steps_needs_one_quiet_period(tmp_path: Path) -> None:
     assert job.read_stored().keys() == {"model", "optimizer"}
 
 
+def test_program_that_is_never_quiet_is_mirrored_between_its_saves(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for number in range(16):
+        for name, seconds in (("model", 2), ("optimizer", 7)):
+            job.script.write(f"{number}/{name}")
+            job.wait(seconds, polls=seconds)
+    counts = [len(job.read_stored(checkpoint)) for checkpoint in job.run.list_checkpoints()]
+    assert len(counts) == 2 and all(count % 2 == 0 for count in counts)
+
+
+def test_restored_directories_keep_the_order_of_their_times(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step, name in ((10, "c"), (20, "a"), (30, "b")):
+        save_state(job, step, f"{name}/model")
+    times_ns = {path.parent: path.stat().st_mtime_ns for path in job.script.root.glob("*/model")}
+    job.replace_pod()
+    job.start()
+    assert {path: path.stat().st_mtime_ns for path in times_ns} == times_ns
+
+
+@pytest.mark.parametrize("name", ["optimizer", "{}/optimizer"])
+def test_torn_save_is_undone_whole(tmp_path: Path, name: str) -> None:
+    job = SavingJob(tmp_path)
+    for step, access in ((10, None), (20, None), (30, Access.WRITE)):
+        job.step(step, 9)
+        job.script.write(f"{step}/model")
+        job.script.write(name.format(step), str(step), keep_open=access)
+        job.wait()
+    job.end()
+    job.start()
+    assert job.pods[0].read_files() == job.read_stored() and job.read_stored()[name.format(20)] == "20"
+    assert not (job.script.root / "30").exists()
+
+
+def test_save_with_fewer_files_than_usual_stays_with_a_warning(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step, names in ((10, ("model", "optimizer")), (20, ("final",))):
+        job.step(step)
+        for name in names:
+            with job.script.saving(name):
+                job.script.write(name)
+    job.end()
+    assert job.start() == CheckpointId(10, 1) and "final" in job.pods[0].read_files()
+    assert "final was left in place" in list_findings(job)[0]
+
+
 def test_save_that_is_renamed_into_place_is_found(tmp_path: Path) -> None:
     job = SavingJob(tmp_path)
     for step in (10, 20):
