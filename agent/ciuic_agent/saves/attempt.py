@@ -394,7 +394,7 @@ class Attempt:
                 f"{name_files(sorted(self._disk.unreadable))} cannot be stored, because the name is not valid UTF-8."
             )
             findings.append(Finding(cause, "Rename such files."))
-        if (doubtful := self._preparation.preparer.doubtful) and not watcher.activity.steps:
+        if (doubtful := sorted(self._disk.journal.doubtful)) and not watcher.activity.steps:
             cause = f"{name_files(doubtful)} was left in place, but may be only a part of a save that a crash has interrupted."
             findings.append(
                 Finding(

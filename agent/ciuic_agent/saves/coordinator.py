@@ -100,6 +100,7 @@ class Coordinator:
         self._newest = restored.checkpoint if restored else None
         self._stored: CheckpointId | None = None
         self._sees_saves = restored is not None and restored.kind > SaveKind.MIRRORED
+        self._has_declared = restored is not None and restored.kind is SaveKind.DECLARED
         self._reported_step = -1
         if restored is not None and restored.kind is SaveKind.FRAMEWORK and restored.stages:
             self._reported_step = restored.saved_step or -1
@@ -165,9 +166,8 @@ class Coordinator:
         config = self._config
         is_due = self._clock() >= self._mirror_at or any(view.ending for view in views)
         may_mirror = is_due and not self._sees_saves
-        save = rules.find_complete_save(
-            views, Settings(bool(config.checkpoint_pattern), bool(config.completion_marker), may_mirror)
-        )
+        declares_saves = self._has_declared or bool(config.checkpoint_pattern)
+        save = rules.find_complete_save(views, Settings(declares_saves, bool(config.completion_marker), may_mirror))
         if save is None:
             return None
         if save.kind is SaveKind.FRAMEWORK and save.step is not None and save.step <= self._reported_step:
@@ -200,6 +200,7 @@ class Coordinator:
             return False
 
         self._newest = proposal.checkpoint
+        self._has_declared |= save.kind is SaveKind.DECLARED
         self._sees_saves |= save.kind > SaveKind.MIRRORED
         if save.kind is SaveKind.FRAMEWORK and save.step is not None:
             self._reported_step = save.step

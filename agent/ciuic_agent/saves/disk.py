@@ -68,6 +68,8 @@ class Journal(msgspec.Struct, kw_only=True):
     saves: dict[str, SaveRecord] = {}
     untaken: dict[str, SaveKind] = {}
     """The saves that have not become a checkpoint yet."""
+    doubtful: set[str] = set()
+    """The files that a restart has left in place, because they may be a final model instead of half a save."""
     torn: set[str] = set()
     """The files that are being written."""
     unfinished: set[str] = set()

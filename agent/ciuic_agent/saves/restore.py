@@ -102,8 +102,6 @@ class Preparer:
     def __init__(self, disk: Disk, holdings: Holdings, attempt: int, plan: RestorePlan | None) -> None:
         self._disk, self._holdings, self._attempt, self._plan = disk, holdings, attempt, plan
         self._files = {path: file for path, file in plan.files.items() if file.is_needed} if plan else {}
-        self.doubtful: list[str] = []
-        """The files that may be half of a save, but may as well be a final model."""
         self.missing: list[str] = []
         """The files besides the save that no place has anymore."""
 
@@ -117,9 +115,9 @@ class Preparer:
         undone = self._move_saves((name for pod in pods for name in pod.passed_over), "the job has passed over it")
         if has_other_disks:
             undone |= self._move_saves((name for pod in pods for name in pod.later), "other pods may lack their part")
-        later = (self._disk.expand(name) for pod in pods for name in pod.later)
-        self.doubtful = sorted(path for path in set(later) - self._files.keys() if os.path.lexists(path))
-        for path in self.doubtful:
+        later = self._disk.journal.doubtful.union(self._disk.expand(name) for pod in pods for name in pod.later)
+        self._disk.journal.doubtful = set(filter(os.path.lexists, later - self._files.keys()))
+        for path in sorted(self._disk.journal.doubtful):
             logger.warning("leaving %s as it is, although its save was not seen to finish", path)
         for directory in {self._disk.expand(name) for pod in pods for name in pod.unused}:
             self._move_aside(self._list_own_files(directory), "the directory has no save, and may have to be empty")
@@ -130,6 +128,9 @@ class Preparer:
             self._move_aside(pointers, "it may point to a save that was undone")
         if self._plan is None:
             return Outcome()
+        # The directory of another torn file may be one that the script expects to exist.
+        for path in undone | unfinished if any(pod.must_rewind for pod in pods) else undone:
+            self._remove_empty_parents(path)
         if not any(pod.has_survived for pod in pods):
             return Outcome(self._name(path for path in self._files if self._differs(path)))
 
@@ -183,7 +184,6 @@ class Preparer:
         self._move_aside(files, reason)
         for save in saves:
             remove_empty_directories(save)
-            self._remove_empty_parents(save)
         return files
 
     def _list_own_files(self, top: str) -> list[str]:

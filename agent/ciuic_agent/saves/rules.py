@@ -90,7 +90,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Settings(NamedTuple):
-    has_pattern: bool
+    declares_saves: bool
+    """Whether there is a pattern, or a library or a marker has declared a save. An export is then no checkpoint."""
     has_marker: bool
     may_mirror: bool
     """Whether undeclared changes make a checkpoint now. They do not once the hook has seen a save, or right after one."""
@@ -138,6 +139,7 @@ def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSav
             return CompleteSave(kind=None, reason="it follows the training, and is a result")
         return None
 
+    is_named = any(view.changes.names for view in views)
     has_changes = any(view.changes.exist for view in views)
     if any(view.changes.has_marker for view in views):
         completion, reason = _judge_marker(views)
@@ -145,17 +147,17 @@ def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSav
         return None
     elif report is not None:
         completion, reason = _judge_report(views, report)
-    elif has_changes and (settings.has_pattern or settings.may_mirror):
+    elif has_changes and (is_named or settings.may_mirror):
         completion, reason = _judge_changes(views)
     else:
         return None
     if completion is Completion.WAITING:
         return None
 
-    if any(view.changes.names for view in views) or (report is not None and report.is_declared):
+    if is_named or (report is not None and report.is_declared):
         kind = SaveKind.DECLARED
-    elif settings.has_pattern:
-        return CompleteSave(kind=None, reason="it does not match checkpoint.pattern")
+    elif settings.declares_saves:
+        return CompleteSave(kind=None, reason="it is not one of the declared saves")
     else:
         kind = SaveKind.MIRRORED if report is None else SaveKind.OBSERVED
     save = _describe(views, kind, reason, report)

@@ -258,10 +258,11 @@ class Tracker:
 
     # --- The next save ---
 
-    def list_declared(self, older: Set[str]) -> list[str]:
+    def list_declared(self, older: Set[str], newest: str) -> list[str]:
         """Return the saves that the pattern or a marker has declared, the newest first.
 
         A file that is added to one of the `older` saves, such as the result of an evaluation, does not declare that again.
+        The `newest` declared save stays declared if the script overwrites it, unless it has a marker.
         """
         newest_first = sorted(self._changed, key=lambda path: (self.files[path].entry.version.modified_ns, path))[::-1]
         markers = list(filter(self._declarations.is_marker, newest_first))
@@ -273,7 +274,11 @@ class Tracker:
             name = self._declarations.find_entry(path)
             if name is not None and (name not in older or path in self.known):
                 names.append(name)
-        return list(dict.fromkeys(names or (marker.rpartition("/")[0] for marker in markers)))
+        names = names or [marker.rpartition("/")[0] for marker in markers]
+        saved = self._saves[-1]
+        if not names and newest and any(is_within(path, newest) for path in saved & self._changed):
+            return [] if any(map(self._declarations.is_marker, saved)) else [newest]
+        return list(dict.fromkeys(names))
 
     def select_save(self, paths: Sequence[str]) -> set[str]:
         """Return the files of the save with these declared or reported paths. Without any, all changes make the save."""
@@ -434,13 +439,14 @@ class Tracker:
         return overwritten
 
     def list_half_written(self, torn: Set[str]) -> set[str]:
-        """Return the other files of a save whose new directory has a torn file. More files than a save has are results."""
-        new, files = set(self._list_new_files_of_step()), set()
+        """Return the directories in which the current step has begun to repeat the files of a save, and has torn one."""
+        new, directories = set(self._list_new_files_of_step()), set()
         for directory in {path.rpartition("/")[0] for path in torn & new}:
             inside = {path for path in self.scan.listing if is_within(path, directory)}
-            if inside <= new and len(inside) <= max(map(len, self._saves)):
-                files |= {directory, *inside}
-        return files
+            saved = {path.rpartition("/")[2] for path, entry in self.known.items() if entry.role.is_saved}
+            if inside <= new and all(path.rpartition("/")[2] in saved for path in inside):
+                directories.add(directory)
+        return directories
 
     def _list_new_files_of_step(self) -> list[str]:
         """Return the files that the current step has created, newest first. A save may have both fixed and new names."""

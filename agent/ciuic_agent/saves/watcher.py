@@ -196,7 +196,7 @@ class Watcher:
         return self._disk.find_volume(probes)
 
     def _list_declared(self) -> list[str]:
-        return self.tracker.list_declared(self._disk.journal.saves.keys() - {self.name})
+        return self.tracker.list_declared(self._disk.journal.saves.keys() - {self.name}, self.name)
 
     def _shorten_report(self, report: Save) -> Save:
         shorten, observed_step = self._disk.shorten, report.observed_step
@@ -346,7 +346,7 @@ class Watcher:
         self.stages, self._kept, self._digests = candidate.stages, candidate.kept, part.digests
         self._update = candidate.files
         journal.saves = {str(Path(part.root, name)): save for name, save in part.saves.items()}
-        journal.newest, journal.is_refilled, journal.unused = part.checkpoint, False, set()
+        journal.newest, journal.is_refilled, journal.unused, journal.doubtful = part.checkpoint, False, set(), set()
         place, reason = self.name or part.root, candidate.proposal.save.reason
         logger.info("found checkpoint %s in %s, because %s", part.checkpoint, place, reason)
 
@@ -448,6 +448,7 @@ class Watcher:
             if base is None or files is None:
                 return None
             files = self._drop_replaced_saves(files, [self.name or base.root, *self._kept])
+            files = {path: entry for path, entry in files.items() if path not in self._disk.journal.doubtful}
             before, self._update = self._update, files
             if _list_versions(files) == _list_versions(before):
                 return None

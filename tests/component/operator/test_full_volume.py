@@ -78,9 +78,9 @@ async def test_restarts_do_not_fill_the_volume_and_a_full_one_is_no_crash_loop(
             await job.wait_for_status("it restarts", state="Running", attempt=step + 1)
         await wait_for("lastCommitted", 4)
         (volume / "other data").unlink()
-        await wait_for("lastCommitted", 7)
-        await eventually("the usage", lambda: job.status()["checkpoints"].get("stored", {}).get("count") == 4)
-        assert 4 * 2**20 < job.status()["checkpoints"]["stored"]["sizeBytes"] < 5 * 2**20
+        await wait_for("lastCommitted", 7)  # The uploads skip to the newest checkpoint.
+        await eventually("the usage", lambda: job.status()["checkpoints"].get("stored", {}).get("count") == 3)
+        assert 3 * 2**20 < job.status()["checkpoints"]["stored"]["sizeBytes"] < 4 * 2**20
     finally:
         kubelet.cancel()
         pods.stop()

@@ -167,6 +167,10 @@ def test_save_with_fewer_files_than_usual_stays_with_a_warning(tmp_path: Path) -
     job.end()
     assert job.start() == CheckpointId(10, 1) and "final" in job.pods[0].read_files()
     assert "final was left in place" in list_findings(job)[0]
+    job.update_mirror()
+    job.replace_pod()
+    job.start()
+    assert job.pods[0].read_files().keys() == {"model", "optimizer"}, "a new pod gets no half of a save"
 
 
 def test_save_that_is_renamed_into_place_is_found(tmp_path: Path) -> None:
@@ -220,6 +224,20 @@ def test_pattern_decides_and_a_late_result_does_not_revive_an_older_save(tmp_pat
     job.step(22)
     job.step(23)
     assert job.list_steps() == [10, 20] and "best.pt" in job.read_stored()
+
+
+def test_declared_path_survives_an_export_and_an_unreported_overwrite(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    job.step(10)
+    job.script.begin_save("state")
+    job.script.write("state/model", "10")
+    job.script.finish_save(is_declared=True)
+    save_state(job, 15, "average.safetensors")
+    job.step(20)
+    job.script.write("state/model", "20")
+    job.wait()
+    job.step(21)
+    assert job.list_steps() == [10, 20] and job.pods[0].watcher.name == str(job.script.root / "state")
 
 
 def test_pods_that_report_different_steps_make_no_checkpoint(tmp_path: Path) -> None:
