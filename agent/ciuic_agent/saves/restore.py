@@ -129,7 +129,8 @@ class Preparer:
         if self._plan is None:
             return Outcome()
         # The directory of another torn file may be one that the script expects to exist.
-        for path in undone | unfinished if any(pod.must_rewind for pod in pods) else undone:
+        is_of_save = any(pod.must_rewind for pod in pods) or not unfinished.isdisjoint(self._files)
+        for path in undone | unfinished if is_of_save else undone:
             self._remove_empty_parents(path)
         if not any(pod.has_survived for pod in pods):
             return Outcome(self._name(path for path in self._files if self._differs(path)))
