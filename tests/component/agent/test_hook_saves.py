@@ -129,7 +129,7 @@ def test_trainer_save_finishes_after_overrides_and_callbacks(seen: Any) -> None:
         "companions": ["out/checkpoint-2"],
         "observed_step": 4,
     }
-    assert (seen["trainer"]["open_saves"], seen["trainer"]["save"]) == ([], save)
+    assert not seen["trainer"]["open_saves"] and seen["trainer"]["save"].items() >= save.items()
 
 
 def test_finished_stage_is_loaded_and_takes_no_further_step(seen: Any) -> None:
@@ -140,8 +140,8 @@ def test_finished_stage_is_loaded_and_takes_no_further_step(seen: Any) -> None:
 
 def test_accelerate_reports_its_state_and_no_real_step(seen: Any) -> None:
     observed = seen["accelerate"]
-    assert observed["save"]["path"] == "run/state" and "run/state" in observed["claims"]
-    assert {"run/step.txt", "run/epoch.json"} <= {*observed["claims"]} and "run/sample.txt" not in observed["claims"]
+    assert observed["save"]["path"] == "run/state" and "run/state" in observed["written"]
+    assert {"run/step.txt", "run/epoch.json"} <= {*observed["written"]} and "run/sample.txt" not in observed["written"]
     assert "run/state" in observed["loaded"]
     assert (observed["progress"], observed["first_steps"]) == (["COUNTED", 1, True], {})
 

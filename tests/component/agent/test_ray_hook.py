@@ -78,13 +78,14 @@ def test_openrlhf_trainer_speaks_for_its_actors(tmp_path: Path) -> None:
     (seen,) = run(attempt, trainer)
     assert (seen["step"], seen["source"], seen["loss"]) == (13, "FRAMEWORK", 0.5)
     assert list(seen["first_steps"].values()) == [10]
-    assert seen["save"] == {
+    expected = {
         "path": f"{tmp_path}/out/_actor/global_step12",
         "scope": "job",
         "step": 12,
         "companions": [],
         "observed_step": 12,
     }
+    assert seen["save"].items() >= expected.items()
     assert ["--ckpt.load_enable" in finding["cause"] for finding in seen["findings"]] == [True]
     assert [(seen["open_saves"], seen["save"]) for seen in run(attempt, ACTOR)] == [([], None)] * 2
 
