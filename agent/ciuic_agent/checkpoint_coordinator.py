@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import Orders
-from ciuic_agent.automatic_saves.source import ScriptSource
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.outputs import OutputUploader
 from ciuic_agent.checkpoints.restorer import Restorer
@@ -29,6 +28,7 @@ from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.saves.requests import SaveRequester
+from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (

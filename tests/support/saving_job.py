@@ -14,17 +14,20 @@ from typing import Any, cast
 import msgspec
 
 from ciuic.ipc.checkpoint_directory import Save, Scope
-from ciuic_agent.checkpoints.source import Ending, SourceDamagedError
+from ciuic.ipc.save_requests import Orders
+from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic_agent.checkpoints.source import Ending, SourceDamagedError, UploadContext
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.coordinator import Coordinator
 from ciuic_agent.saves.processes import Activity, ProcessObserver
-from ciuic_agent.saves.source import DirectorySaves
+from ciuic_agent.saves.requests import SaveRequester
+from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.saves.tracker import Access
 from ciuic_agent.saves.watcher import Watcher
 from ciuic_agent.threads import run_concurrently
-from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
-from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.messages import Directive, Restore, Tier
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.repository import CheckpointRepository
 from tests.support.builders import agent_config
@@ -32,6 +35,20 @@ from tests.support.checkpoint_files import read_tree
 from tests.support.stored_files import read_stored_files
 
 POLLS_PER_WAIT = 3
+
+
+def create_source(
+    config: AgentConfig,
+    run: CheckpointRepository | None,
+    storage: AutomaticSaveStorage | Path,
+    slot: int = 0,
+    group: PodGroup | None = None,
+) -> ScriptSource:
+    """`storage` keeps the automatic saves, or is a directory for them."""
+    if isinstance(storage, Path):
+        storage = AutomaticSaveStorage(config, storage / "memory", storage / "disk")
+    requester, group = SaveRequester(Orders()), group or PodGroup()
+    return ScriptSource(config, run, storage, requester, group, get_slot=lambda: slot, on_saved=lambda: None)
 
 
 class Script(ProcessObserver):
@@ -95,7 +112,7 @@ class Pod:
     def __init__(self, job: "SavingJob", root: Path) -> None:
         self.root, self.script, self.group = root, Script(root), _Group(job.pods)
         self.config = agent_config(**{"store": job.store, "checkpoint_directory": str(root)} | job.settings)
-        self.saves = DirectorySaves(self.config, job.run, self.group)
+        self.saves = create_source(self.config, job.run, job.base / "agent", group=self.group)
 
     @property
     def watcher(self) -> Watcher:
@@ -139,8 +156,8 @@ class SavingJob:
         def prepare(directive: Directive) -> None:
             pod = self.pods[directive.slot]
             pod.group.listeners = cast(Any, {slot: other.saves.holdings for slot, other in enumerate(self.pods)})
-            directive = msgspec.structs.replace(directive, lineage=self.lineage)
-            pod.saves.prepare(pod.saves.begin_preparation(directive, lambda: True), checkpoint)
+            restore = Restore(checkpoint=checkpoint, tier=Tier.STORE) if checkpoint else None
+            pod.saves.prepare(msgspec.structs.replace(directive, lineage=self.lineage, restore=restore), lambda: True)
             pod.saves.last_started, pod.script = pod.saves.attempt, Script(pod.root)
             pod.watcher.processes, pod.watcher._clock = pod.script, lambda: self.now
 
@@ -168,13 +185,13 @@ class SavingJob:
 
     def upload(self) -> None:
         for pod in self.pods:
-            for checkpoint in pod.saves.list_pending()[:1]:
+            for upload in pod.saves.list_pending()[:1]:
                 try:
-                    with pod.saves.open_upload(checkpoint, lambda: True) as (shard,):
+                    with pod.saves.open_upload(upload, UploadContext(), lambda: True) as (shard,):
                         self.run.put_shard(*shard)
                 except SourceDamagedError:
-                    pod.saves.abandon(checkpoint)
-                self.run.commit(checkpoint, self.lineage, len(self.pods))
+                    pod.saves.abandon(upload.checkpoint)
+                self.run.commit(upload.checkpoint, self.lineage, len(self.pods))
 
     def update_mirror(self) -> None:
         for pod in self.pods:

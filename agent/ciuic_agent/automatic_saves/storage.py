@@ -22,6 +22,7 @@ from ciuic.ipc.save_requests import OWN_PREFIX, POOL_DIR
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.automatic_saves.space import Gauge, Medium, count_needed_bytes, count_used_bytes, explain_obstacle
 from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Finding
 from ciuic_store.file_tier import PARTIAL_PREFIX, FileTier
 from ciuic_store.parts import Part
@@ -44,6 +45,8 @@ class AutomaticSaveStorage:
 
     def __init__(self, config: AgentConfig, memory_dir: Path, disk_dir: Path) -> None:
         self.nodes = config.nodes
+        self.uploading: CheckpointId | None = None
+        """The save that is being uploaded, whose files the ranks must not reuse."""
         self._has_peer = config.memory_peers > 0
         self._roots = {Medium.MEMORY: memory_dir / "automatic-saves", Medium.DISK: disk_dir / "automatic-saves"}
         marker = memory_dir / _ORDERED_RESTART_FILE
@@ -63,6 +66,10 @@ class AutomaticSaveStorage:
 
     def get_replica_tiers(self, slot: int) -> dict[int, FileTier]:
         return {slot: self._get_tier(REPLICA_PREFIX, slot)}
+
+    def get_all_tiers(self, slot: int) -> dict[int, FileTier]:
+        """Return the tiers of the pod in a slot: its own, and the one for the previous slot's replicas."""
+        return self.get_replica_tiers((slot - 1) % self.nodes) | self.get_tiers(slot)
 
     def _get_tier(self, prefix: str, slot: int) -> FileTier:
         name = f"{prefix}{slot}"
@@ -113,6 +120,10 @@ class AutomaticSaveStorage:
     def delete_incoming(self) -> None:
         for root in self._roots.values():
             shutil.rmtree(root / "incoming", ignore_errors=True)
+        self.delete_pool()
+
+    def delete_pool(self) -> None:
+        for root in self._roots.values():
             shutil.rmtree(root / POOL_DIR, ignore_errors=True)
 
     # --- Space ---

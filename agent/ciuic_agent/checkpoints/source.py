@@ -2,7 +2,7 @@
 
 A source keeps parts of checkpoints in tiers (`ciuic_store.tiers`), and lists and uploads them in the same way for every job.
 Its two kinds differ in how the ranks save and load: the built-in trainer uses the tiers itself (`snapshots.py`), and a script uses
-files (`automatic_saves/source.py`). The uploader knows the store, and the coordinator knows the operator's directives. Neither
+files (`saves/source.py`). The uploader knows the store, and the coordinator knows the operator's directives. Neither
 asks which source it has.
 
 Lifecycle. An agent has one source for its whole life. Each attempt uses it in this order:

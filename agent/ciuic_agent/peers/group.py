@@ -48,7 +48,7 @@ class PodGroup:
         self._functions: dict[str, Callable[[bytes], object]] = {}
         self._connections: dict[int, tuple[Listener, HTTPSConnection]] = {}
         self._rounds: dict[str, dict[int, bytes]] = {}
-        self._has_failed = False
+        self.has_failed = False
         self._changed = threading.Condition()
 
     def apply_directive(self, directive: Directive) -> None:
@@ -59,7 +59,7 @@ class PodGroup:
     def begin_attempt(self, attempt: int, slot: int) -> None:
         """Stop answering for earlier attempts."""
         if attempt != self._attempt:
-            self._functions, self._rounds, self._has_failed = {}, {}, False
+            self._functions, self._rounds, self.has_failed = {}, {}, False
             self._attempt, self._slot = attempt, slot
             self.register(GATHER, self._contribute, _Contribution)
 
@@ -111,7 +111,7 @@ class PodGroup:
         if len(slots) == 1:
             return [value]
         deadline = time.monotonic() + timeout_seconds
-        while not self._has_failed:
+        while not self.has_failed:
             if not is_needed():
                 raise TransferCanceledError
             is_late = time.monotonic() > deadline
@@ -124,7 +124,7 @@ class PodGroup:
                 result = self.call(0, self._attempt, GATHER, contribution, _Round) or _Round()
             if result.values is not None:
                 return [msgspec.json.decode(item, type=type(value)) for item in result.values]
-            self._has_failed |= result.has_failed or is_late
+            self.has_failed |= result.has_failed or is_late
             time.sleep(len(slots) / MAX_REQUESTS_PER_SECOND)
         return None
 
@@ -132,11 +132,11 @@ class PodGroup:
         with self._changed:
             values = self._rounds.setdefault(contribution.name, {})
             if contribution.value is None:
-                self._has_failed = True
+                self.has_failed = True
             else:
                 values.setdefault(contribution.slot, contribution.value)
             self._changed.notify_all()
             is_complete = self._changed.wait_for(lambda: values.keys() >= set(contribution.slots), WAIT_SECONDS)
-            if is_complete and not self._has_failed:
+            if is_complete and not self.has_failed:
                 return _Round([values[slot] for slot in contribution.slots])
-            return _Round(has_failed=self._has_failed)
+            return _Round(has_failed=self.has_failed)

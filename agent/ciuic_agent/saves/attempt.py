@@ -15,9 +15,8 @@ from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_d
 from ciuic_agent.checkpoints.source import Ending, SourceOutputs
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.saves.coordinator import Assignment, Coordinator, Orders, Pod, Proposal
-from ciuic_agent.saves.disk import Disk, move_file
-from ciuic_agent.saves.holdings import Holdings
-from ciuic_agent.saves.plan import RangeServer, RestoredAutomaticSave
+from ciuic_agent.saves.disk import move_file
+from ciuic_agent.saves.plan import RangeServer
 from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.resume import ResumeObserver
@@ -89,25 +88,27 @@ class Attempt:
         self,
         config: AgentConfig,
         preparation: Preparation,
-        automatic: RestoredAutomaticSave | None,
-        disk: Disk,
-        holdings: Holdings,
         group: PodGroup,
         *,
         has_automatic_save: Callable[[int], bool],
         on_work: Callable[[], None],
     ) -> None:
-        directive, plan = preparation.directive, preparation.plan
-        self._config, self._preparation, self._disk, self._on_work = config, preparation, disk, on_work
-        self.watcher = watcher = Watcher(config, directive, disk, holdings, plan)
+        directive, plan, automatic, disk = (
+            preparation.directive,
+            preparation.plan,
+            preparation.automatic,
+            preparation.disk,
+        )
+        self._config, self.preparation, self._disk, self._on_work = config, preparation, disk, on_work
+        self.watcher = watcher = Watcher(config, directive, disk, preparation.holdings, plan)
         self._is_withdrawn = preparation.outcome is not None and preparation.outcome.is_withdrawn
         self._own = plan if plan and plan.checkpoint else None
         self._loaded = automatic.build_on(self._own) if automatic else self._own
         self._resume = ResumeObserver(self._loaded, directive.slot * config.ranks_per_node) if self._loaded else None
         self.ranges: RangeServer | None = None
-        plans = [item for item in (self._own, automatic.plan if automatic else None) if item is not None]
+        plans = [item for item in (self._own, automatic) if item is not None]
         if any(item.list_remote() for item in plans):
-            parent = Path(automatic.plan.root) / STATE_PREFIX if automatic else disk.get_own_dir(disk.root)
+            parent = Path(automatic.root) / STATE_PREFIX if automatic else disk.get_own_dir(disk.root)
             self.ranges = RangeServer(plans, parent / "ranges")
         self._coordinator = None
         if directive.slot == 0:
@@ -156,10 +157,14 @@ class Attempt:
         write_instruction(directory, self._build_briefing())
         newest = self.use.newest or ScriptCheckpoint(path="")
         if self._directory is None:
-            self._directory, self._is_deferring = directory, bool(self._preparation.deferred)
+            self._directory, self._is_deferring = directory, bool(self.preparation.deferred)
             origin = self._loaded.part.checkpoint.step if self._loaded else 0
             self.watcher.processes = ProcessObserver(directory, self._config.ranks_per_node, origin)
             self.watcher.heard_at = time.monotonic()
+            # In this order, either this thread or the one of `complete_restore` clears the fact.
+            Fact.PENDING_AUTOMATIC_SAVE.record(directory)
+            if not self.preparation.is_fetching:
+                Fact.PENDING_AUTOMATIC_SAVE.clear(directory)
             self._watching.start()
             if self._coordinator is not None:
                 self._coordinating.start()
@@ -177,16 +182,16 @@ class Attempt:
         config, own, loaded, resume = self._config, self._own, self._loaded, self._resume
         return Briefing(
             config.job_uid,
-            injects_resume=self._preparation.directive.injects_resume,
+            injects_resume=self.preparation.directive.injects_resume,
             program_checksum=config.program_checksum,
-            marks=self._preparation.marks,
+            marks=self.preparation.marks,
             step=loaded.part.checkpoint.step if loaded else 0,
             stages=loaded.stages if loaded else (),
             digests=resume.digests if resume else (),
             saved_steps=resume.saved_steps if resume else {},
             remote_files=tuple(self.ranges.files) if self.ranges else (),
             automatic_directory=loaded.root if loaded and loaded.part.is_automatic else None,
-            pending_directories=own.list_checkpoint_paths() if own and self._preparation.deferred else (),
+            pending_directories=own.list_checkpoint_paths() if own and self.preparation.deferred else (),
         )
 
     def handle_ranks_exited(self, ending: Ending) -> None:
@@ -195,6 +200,13 @@ class Attempt:
             self._watching.wake()
 
     # --- Threads ---
+
+    def complete_restore(self) -> None:
+        """Fetch the files of an automatic save while the ranks initialize. They wait for the fact to be cleared."""
+        if self.preparation.is_fetching:
+            self.preparation.fetch_automatic_save()
+            if self._directory is not None:
+                Fact.PENDING_AUTOMATIC_SAVE.clear(self._directory)
 
     def finish(self) -> None:
         """Wait for the last save, because the next attempt is about to begin. That takes at most SILENCE_SECONDS."""
@@ -309,7 +321,7 @@ class Attempt:
         try:
             while not self.is_final:
                 with suppress(StoreUnreachableError):  # The uploader reports outages.
-                    self._add_deferred(self._preparation.preparer.fetch(self._preparation.deferred))
+                    self._add_deferred(self.preparation.preparer.fetch(self.preparation.deferred))
                     return
                 if Fact.NEEDS_OWN_SAVE.read(directory):  # Training must not wait for the end of an outage.
                     Fact.PENDING_OWN_SAVE.clear(directory)
@@ -375,7 +387,7 @@ class Attempt:
 
     def _list_findings(self, newest: ScriptCheckpoint | None) -> list[Finding]:
         """Say what is not protected."""
-        config, watcher, findings = self._config, self.watcher, []
+        config, watcher, findings = self._config, self.watcher, list(self.preparation.findings)
         if watcher.ending is None and not watcher.orders.is_final and self._measure_silence() > SILENCE_SECONDS:
             findings.append(UNREACHABLE_PODS)
         if UNKNOWN_VOLUME in watcher.orders.volumes:
@@ -401,7 +413,7 @@ class Attempt:
                     cause, "If the script cannot load it, delete it. With checkpoint.pattern, the job moves it aside."
                 )
             )
-        if missing := self._preparation.preparer.missing:
+        if missing := self.preparation.preparer.missing:
             cause = f"The checkpoint was restored without {name_files(missing)}, which no pod and no store has intact."
             findings.append(Finding(cause, "If the script needs these files, restart it from an older checkpoint."))
         return findings

@@ -48,6 +48,8 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The token of the last proposal that has failed."""
     upload: CheckpointId | None = None
     """All pods upload the same checkpoint, or slow ones would never complete any."""
+    stored: CheckpointId | None = None
+    """The newest checkpoint that no pod has yet to upload."""
     deleted: dict[str, CheckpointId] = {}
     """The saves that the script has deleted in slot 0, and that a stored checkpoint has replaced."""
     written: tuple[str, ...] = ()
@@ -98,7 +100,6 @@ class Coordinator:
         self._is_step_taken, self._clock = is_step_taken, clock
         self.orders = Orders()
         self._newest = restored.checkpoint if restored else None
-        self._stored: CheckpointId | None = None
         self._sees_saves = restored is not None and restored.kind > SaveKind.MIRRORED
         self._has_declared = restored is not None and restored.kind is SaveKind.DECLARED
         self._reported_step = -1
@@ -144,21 +145,22 @@ class Coordinator:
 
     def _direct(self, views: Sequence[View]) -> None:
         """Update the orders that do not depend on a new save."""
-        upload = self.orders.upload
+        upload, stored = self.orders.upload, self.orders.stored
         pending = {checkpoint for view in views for checkpoint in view.pending}
         is_current = all(view.concluded == self.orders.concluded for view in views)
         if is_current and upload not in pending:
-            self._stored = upload if pending else self._newest
+            stored = upload if pending else self._newest
             upload = max(pending, default=upload)
         deleted = {}
-        if self._stored is not None:
-            deleted = {name: checkpoint for name, checkpoint in views[0].deleted.items() if checkpoint < self._stored}
+        if stored is not None:
+            deleted = {name: checkpoint for name, checkpoint in views[0].deleted.items() if checkpoint < stored}
         self.orders = replace(
             self.orders,
             root=next((view.root for view in sorted(views, key=lambda view: not view.stages) if view.root), ""),
             probes=tuple(view.probe for view in views) if all(view.root for view in views) else (),
             volumes=tuple(view.volume for view in views),
             upload=upload,
+            stored=stored,
             deleted=deleted,
         )
 

@@ -39,6 +39,8 @@ class Holdings:
         """The parts that this pod has uploaded, with their places in the store."""
         self.uploading: CheckpointId | None = None
         """The checkpoint that slot 0 has told all pods to upload."""
+        self.has_saved = False
+        """Whether the script has saved in this pod, so that the pod has seen how much memory that takes."""
         self._next: Part | None = None
         self._held: dict[str, Path] = {}
         """The links and copies by `_identify`."""
@@ -106,7 +108,7 @@ class Holdings:
 
     def hold(self, part: Part, overwritten: Set[str]) -> bool:
         """Protect the files of the next part, and return whether its save is still intact. `overwritten` names need a copy."""
-        self._next = part
+        self._next, self.has_saved = part, True
         new, copied = {}, []
         for name, entry in part.files.items():
             path, size_bytes = str(Path(part.root, name)), entry.version.size_bytes

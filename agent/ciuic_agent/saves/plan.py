@@ -139,6 +139,12 @@ class RestorePlan:
         directories = tuple(f"{save}/" for save in self.list_checkpoint_paths())
         return self.files[path].entry.version.size_bytes > BLOCK_BYTES and path.startswith(directories)
 
+    def build_on(self, base: "RestorePlan | None") -> "RestorePlan":
+        """Return an automatic save with the checkpoints of the earlier stages, which are part of the script's own checkpoint."""
+        known = {stage.identity: stage for stage in base.stages} if base else {}
+        *earlier, current = (known.get(stage.identity, stage) for stage in self.stages)
+        return replace(self, stages=(*earlier, replace(current, checkpoint=self.name, step=self.part.checkpoint.step)))
+
     def list_other_roots(self) -> list[str]:
         """Return the directories of files that are neither below the root nor in the directory of a stage."""
         roots = [self.root, *self.list_stage_directories()]
@@ -162,24 +168,6 @@ def open_stored(
         return Location(reader, slot)
 
     return [locate]
-
-
-@dataclass(frozen=True)
-class RestoredAutomaticSave:
-    """An automatic save that is restored outside the script's directories."""
-
-    plan: RestorePlan
-    fetch: Callable[[], None]
-    """Puts the files in place."""
-    keeps_directories: bool = False
-    """Whether the script's directories stay as they are, because its own checkpoint cannot be restored."""
-
-    def build_on(self, base: RestorePlan | None) -> RestorePlan:
-        """Return the plan with the checkpoints of the earlier stages, which are part of the script's own checkpoint."""
-        known = {stage.identity: stage for stage in base.stages} if base else {}
-        *earlier, current = (known.get(stage.identity, stage) for stage in self.plan.stages)
-        current = replace(current, checkpoint=self.plan.name, step=self.plan.part.checkpoint.step)
-        return replace(self.plan, stages=(*earlier, current))
 
 
 def build_plan(

@@ -6,37 +6,61 @@
 4. The first pod of each volume undoes saves. All pods on it then write their share of the files, and wait for each other.
 
 If the pods cannot meet, each only adds the files that it lacks, and the script runs.
+
+Every file comes from the first place that has it: this pod, a peer or the store. An automatic save goes to a directory of the agent
+while the ranks start, and the script's directory gets its *base*, which is the newest own checkpoint before it.
 """
 
+import dataclasses
+import logging
 import os
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from ciuic.protocol.units import format_bytes
+from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner, confine_plan
 from ciuic_agent.saves.disk import Disk
 from ciuic_agent.saves.holdings import Holdings
-from ciuic_agent.saves.plan import NO_CHECKPOINT, RestoredAutomaticSave, RestorePlan, build_plan, open_stored
+from ciuic_agent.saves.plan import NO_CHECKPOINT, RestorePlan, build_plan, open_stored, place_files
 from ciuic_agent.saves.restore import Outcome, Preparer, describe_leftovers
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
-from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.messages import Directive, Finding
+from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
+from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher, Location
+from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.tiers import list_missing
 from ciuic_store.volume_watch import watch_volume
+
+logger = logging.getLogger(__name__)
 
 MEETING_SECONDS = 30.0
 """All pods get the order to start at once, so only a network that blocks them makes this expire."""
 RESTORE_SECONDS = 6 * 3600.0
 
 Value = TypeVar("Value")
+
+
+class _Places(NamedTuple):
+    fetcher: Fetcher
+    owners: PartReader
+    replicas: PartReader
+
+    def close(self) -> None:
+        self.owners.close()
+        self.replicas.close()
 
 
 class Preparation:
@@ -48,11 +72,12 @@ class Preparation:
         directive: Directive,
         disk: Disk,
         holdings: Holdings,
+        storage: AutomaticSaveStorage,
         group: PodGroup,
         repository: CheckpointRepository | None,
         is_needed: Callable[[], bool],
     ) -> None:
-        self._config, self.directive, self._disk, self._holdings = config, directive, disk, holdings
+        self._config, self.directive, self.disk, self.holdings = config, directive, disk, holdings
         self._group, self._repository, self._is_needed = group, repository, is_needed
         self.plan: RestorePlan | None = None
         self.preparer = Preparer(disk, holdings, directive.attempt, None)
@@ -60,36 +85,59 @@ class Preparation:
         self.deferred: list[str] = []
         """The files that are fetched once the ranks train, or wait for them."""
         self.marks: tuple[str, ...] = ()
-        self._fetchers: dict[CheckpointId, tuple[Fetcher, PartReader]] = {}
+        self.automatic: RestorePlan | None = None
+        self.base: CheckpointId | None = None
+        """The script's own checkpoint that was restored, or that should have been."""
+        self.is_fetching = False
+        """Whether the files of the automatic save have yet to be put in place."""
+        self.findings: list[Finding] = []
+        self._storage, self._listeners = storage, group.listeners
+        self._places: dict[CheckpointId, _Places] = {}
+        storage.delete_incoming()
+        storage.delete_restored()
+        storage.sweep()
         group.begin_attempt(directive.attempt, directive.slot)
         disk.forget_probes()
         for root in disk.journal.roots:
             shutil.rmtree(disk.get_own_dir(root) / "fetched", ignore_errors=True)
         holdings.discard(lambda checkpoint: not is_on_lineage(checkpoint, directive.attempt, directive.lineage))
 
-    def meet(self) -> bool:
-        """Wait until all pods serve their parts, and return whether they do."""
-        return self._gather("ready", True, timeout_seconds=MEETING_SECONDS) is not None
-
-    def run(
-        self,
-        checkpoint: CheckpointId | None,
-        automatic: RestoredAutomaticSave | None = None,
-        *,
-        may_defer: bool = False,
-    ) -> None:
-        """Prepare the directories. With `automatic`, the script loads that save, and `checkpoint` is only its base."""
-        has_met = self.meet()
-        if checkpoint is None:
-            self._run(None, automatic, may_defer=False)
+    def run(self, *, may_defer: bool) -> None:
+        """Prepare the directories for the directive's checkpoint. Raises the errors of `CheckpointSource.prepare`."""
+        self._gather("ready", True, timeout_seconds=MEETING_SECONDS)
+        wanted = self.directive.restore
+        if wanted is None or not wanted.is_automatic:
+            self.base = wanted.checkpoint if wanted else None
+            self._restore(self.base)
             return
-        fetcher, reader = self._open(checkpoint, has_met=has_met)
-        with closing(reader):
-            self._run(fetcher, automatic, may_defer=may_defer)
+        automatic = self.automatic or self.plan_automatic_save(wanted.checkpoint)
+        self.base = wanted.base or automatic.part.base
+        try:
+            if self.base != wanted.base:
+                raise DamagedCheckpointError("it is neither in the store nor in every pod")
+            self._restore(self.base, may_defer=may_defer)
+        except (DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError) as error:
+            if len(automatic.stages) > 1:  # The base has the earlier stages.
+                raise
+            cause = (
+                f"The automatic save {wanted.checkpoint.step} was restored without the script's own last checkpoint, so a"
+                f" new pod lacks the older checkpoints, such as the best one: {error!s:.200}."
+            )
+            logger.warning("%s", cause)
+            self.findings = [Finding(cause, "If the script needs them, restart the job once they are available.")]
+            self._prepare_directories(None, keeps_files=True)
 
-    def _run(self, fetcher: Fetcher | None, automatic: RestoredAutomaticSave | None, *, may_defer: bool) -> None:
-        disk, slot = self._disk, self.directive.slot
-        keeps_files = automatic is not None and automatic.keeps_directories
+    def _restore(self, checkpoint: CheckpointId | None, *, may_defer: bool = False) -> None:
+        if checkpoint is None:
+            self._prepare_directories(None)
+            return
+        with closing(self._open(checkpoint)) as places:
+            self._prepare_directories(places.fetcher, may_defer=may_defer)
+
+    def _prepare_directories(
+        self, fetcher: Fetcher | None, *, may_defer: bool = False, keeps_files: bool = False
+    ) -> None:
+        disk, slot, automatic = self.disk, self.directive.slot, self.automatic
         plan = self._open_directories(fetcher)
         own = describe_leftovers(disk, self.directive, plan.checkpoint if plan else None)
         if self._config.nodes > 1:
@@ -104,10 +152,10 @@ class Preparation:
             plan = self.confine(build_plan(self._config, plan.fetcher, plan.parts, slot, members=members))
         elif len(members) == 1 and not own.has_survived and not keeps_files:
             plan = self._add_update(plan)
-        is_unloaded = automatic is not None and len(automatic.plan.stages) == 1 and not self._config.resume_args
+        is_unloaded = automatic is not None and len(automatic.stages) == 1 and not self._config.resume_args
         if plan is not None and is_unloaded:
             plan = plan.skip_foreign_state()
-        self.plan, self.preparer = plan, Preparer(disk, self._holdings, self.directive.attempt, plan)
+        self.plan, self.preparer = plan, Preparer(disk, self.holdings, self.directive.attempt, plan)
         self.marks = tuple(
             dict.fromkeys(mark for item in (*pods, *(plan.parts.values() if plan else ())) for mark in item.marks)
         )
@@ -133,24 +181,38 @@ class Preparation:
         with watch_volume(None):
             return self._group.gather(name, value, slots or range(self._config.nodes), self._is_needed, timeout_seconds)
 
-    def _open(self, checkpoint: CheckpointId, *, has_met: bool) -> tuple[Fetcher, PartReader]:
-        """Each part is read from its own pod if that has it, and otherwise from the store."""
-        if checkpoint not in self._fetchers:
-            holders: Holders = {**(self._group.listeners if has_met else {}), self.directive.slot: self._holdings}
-            reader = PartReader(
-                checkpoint, holders, self.directive.token, self._is_needed, retry_seconds=BUSY_PEER_SECONDS
+    def _open(self, checkpoint: CheckpointId) -> _Places:
+        """Return the places of each part: this pod or the part's own, the next pod, which may have a replica, and the store."""
+        if self._listeners != self._group.listeners:  # A restarted operator learns the addresses one by one.
+            self._listeners, self._places = self._group.listeners, {}
+        if checkpoint not in self._places:
+            own, nodes = self.directive.slot, self._config.nodes
+            peers = {
+                slot: self._listeners.get(slot) for slot in range(nodes) if slot != own and not self._group.has_failed
+            }
+            owners = self._connect(checkpoint, {**peers, own: self.holdings, **self._find_tiers(checkpoint)})
+            is_replicated = checkpoint != self.base and self._config.memory_peers > 0
+            replicas = self._connect(checkpoint, {(slot - 1) % nodes: peers[slot] for slot in peers if is_replicated})
+            fetcher = Fetcher(
+                owners.locate, replicas.locate, *open_stored(self._repository, checkpoint, self._is_needed)
             )
-            fetcher = Fetcher(reader.locate, *open_stored(self._repository, checkpoint, self._is_needed))
-            self._fetchers[checkpoint] = fetcher, reader
-        return self._fetchers[checkpoint]
+            self._places[checkpoint] = _Places(fetcher, owners, replicas)
+        return self._places[checkpoint]
+
+    def _connect(self, checkpoint: CheckpointId, holders: Holders) -> PartReader:
+        return PartReader(checkpoint, holders, self.directive.token, self._is_needed, retry_seconds=BUSY_PEER_SECONDS)
+
+    def _find_tiers(self, checkpoint: CheckpointId) -> dict[int, FileTier]:
+        tiers = self._storage.get_all_tiers(self.directive.slot)
+        return {slot: tiers[slot] for slot in tiers.keys() - list_missing(tiers, checkpoint)}
 
     def confine(self, plan: RestorePlan, *, is_automatic: bool = False) -> RestorePlan:
         """Check a plan against the directories of this job. See `confine_plan`."""
-        known = [*self._disk.journal.roots, *map(os.path.realpath, filter(None, [self._config.checkpoint_directory]))]
+        known = [*self.disk.journal.roots, *map(os.path.realpath, filter(None, [self._config.checkpoint_directory]))]
         return confine_plan(plan, PathSigner(self.directive.path_key), known, is_automatic=is_automatic)
 
     def _open_directories(self, fetcher: Fetcher | None) -> RestorePlan | None:
-        disk = self._disk
+        disk = self.disk
         if self._config.checkpoint_directory:
             disk.open(self._config.checkpoint_directory)
             Path(disk.root).mkdir(parents=True, exist_ok=True)  # The script may have deleted it.
@@ -161,7 +223,7 @@ class Preparation:
         )
         self._watch(plan)
         is_stored = any(entry.extents for entry in plan.part.files.values())
-        if self._repository is not None and is_stored and not disk.journal.attempt and not self._holdings.parts:
+        if self._repository is not None and is_stored and not disk.journal.attempt and not self.holdings.parts:
             writer = self._repository.find_writer(plan.part.checkpoint)
             # An earlier job of this run may have used the volume.
             if writer != self._config.job_uid and not disk.is_empty(disk.home):
@@ -171,13 +233,13 @@ class Preparation:
     def _watch(self, plan: RestorePlan) -> None:
         stage_directories = plan.list_stage_directories()
         for directory in (*stage_directories, *plan.list_other_roots(), plan.root):
-            self._disk.open(directory, is_stage=directory in stage_directories)
-        self._disk.add_written([*plan.saves, *plan.files])
+            self.disk.open(directory, is_stage=directory in stage_directories)
+        self.disk.add_written([*plan.saves, *plan.files])
 
     def _add_update(self, plan: RestorePlan | None) -> RestorePlan | None:
         """Give a new disk the logs and results that the slot's previous pod has stored since the checkpoint."""
         directive = self.directive
-        if self._repository is None or not self._disk.root or directive.attempt <= max(1, directive.run_start):
+        if self._repository is None or not self.disk.root or directive.attempt <= max(1, directive.run_start):
             return plan
         update = self._repository.open_update(directive.slot, directive.run_start, self._is_needed)
         if update is None or not self._continues(update, plan):
@@ -197,7 +259,7 @@ class Preparation:
     def _write_share(self, plan: RestorePlan, outcome: Outcome, members: tuple[int, ...], *, may_defer: bool) -> None:
         """Write the outdated files of this pod's own part, and a share of those whose pod is on another volume."""
         slot, share = self.directive.slot, []
-        for path in map(self._disk.expand, outcome.outdated):
+        for path in map(self.disk.expand, outcome.outdated):
             writer = plan.files[path].slot
             if slot != (writer if writer in members else members[writer % len(members)]):
                 continue
@@ -215,5 +277,53 @@ class Preparation:
             members,
             self._config.nodes,
         )
-        if part is not None and is_as_saved and plan.checkpoint not in (None, *self._holdings.parts):
-            self._holdings.add(part, is_stored=True)
+        if part is not None and is_as_saved and plan.checkpoint not in (None, *self.holdings.parts):
+            self.holdings.add(part, is_stored=True)
+
+    # --- The directory of an automatic save ---
+
+    def plan_automatic_save(self, checkpoint: CheckpointId) -> RestorePlan:
+        """Read the indexes, and choose a directory with room for the files. Only this precedes the start of the ranks."""
+        slot = self.directive.slot
+        with closing(self._open(checkpoint)) as places:
+            parts = dict(enumerate(places.fetcher.read_parts()))
+        if not all(part.is_automatic and part.stages for part in parts.values()):
+            raise DamagedCheckpointError("its parts belong to different saves")
+        draft, own = (
+            build_plan(self._config, places.fetcher, parts, slot, root="/"),
+            self._find_tiers(checkpoint).get(slot),
+        )
+        size_bytes = sum(file.entry.version.size_bytes for file in draft.files.values() if file.is_needed)
+        root = self._storage.create_restored_dir(size_bytes, own.get_files_dir(checkpoint) if own else None)
+        if root is None:
+            raise RestoreRefusedError(
+                f"neither the memory nor the disk has room for the automatic save {checkpoint.step}"
+                f" ({format_bytes(size_bytes)}); give the pod more of either, or choose an older checkpoint with"
+                " `kubectl deepseek restart --from-step`"
+            )
+        self.automatic = self.confine(
+            build_plan(self._config, places.fetcher, parts, slot, root=str(root)), is_automatic=True
+        )
+        self.is_fetching = True
+        return self.automatic
+
+    def fetch_automatic_save(self) -> None:
+        """Verify and link the files that this pod has, and fetch the others. A new pod keeps its part for the next failure."""
+        plan, slot = self.automatic, self.directive.slot
+        assert plan is not None
+        checkpoint, files = plan.part.checkpoint, dict(plan.files)
+        tiers = self._find_tiers(checkpoint)
+        for writer, tier in tiers.items():
+            tier.verify(checkpoint, [file.name for file in files.values() if file.slot == writer and file.is_needed])
+        origin = "this pod" if slot in tiers else "the store"
+        with closing(self._open(checkpoint)) as places:
+            if slot not in tiers and slot in places.replicas.summaries:
+                tiers, origin = tiers | self._storage.get_tiers(slot), "a peer"
+                places.replicas.copy(slot, tiers[slot])
+            for path, file in plan.files.items():
+                if file.slot in tiers:
+                    files[path] = replace(file, copy=tiers[file.slot].get_files_dir(checkpoint) / file.name)
+            place_files(dataclasses.replace(plan, files=files))
+        size = format_bytes(sum(file.entry.version.size_bytes for file in files.values() if file.is_needed))
+        logger.info("restored the automatic save %s (%s) from %s to %s", checkpoint, size, origin, plan.root)
+        self.is_fetching = False

@@ -1,4 +1,4 @@
-"""The checkpoints that a script saves to its own directories. `ScriptSource` calls the methods that it shares with this class.
+"""The checkpoint source of a script. Its own saves stay in its directories, and automatic saves are kept in the tiers.
 
 Lifecycle of an attempt:
 
@@ -14,18 +14,29 @@ The event loop only reads attributes, which are replaced as a whole. It never ta
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from msgspec.structs import replace
 
-from ciuic_agent.checkpoints.source import SourceDamagedError
+from ciuic_agent.automatic_saves.collector import Collector
+from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic_agent.checkpoints.source import (
+    CheckpointSource,
+    Ending,
+    SourceDamagedError,
+    SourceOutputs,
+    Upload,
+    UploadContext,
+)
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.attempt import UPDATE_SECONDS, Attempt, name_files
 from ciuic_agent.saves.disk import Disk, find_state_dir
 from ciuic_agent.saves.holdings import Holdings
-from ciuic_agent.saves.plan import RestoredAutomaticSave, build_plan, open_stored
+from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.preparation import Preparation
+from ciuic_agent.saves.requests import SaveRequester
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
@@ -33,31 +44,46 @@ from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
 from ciuic_store.backends.base import StoreError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.chunks import ChunkWriter
+from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import FileChangedError, Part
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.tiers import Shard
+from ciuic_store.tiers import PartHolder, Shard, Tiers, list_snapshots
 
 UPDATE_PAUSE_FACTOR = 10
 """Updates take at most this part of the time."""
 REPEATED_CHANGES = 3
+OWN_SAVE = -1
+"""The number of the upload of a save that the script has made itself."""
+OWN_SAVE_WAIT_SECONDS = 5.0
+"""A pod that has a newer save waits this long for the operator to hear of it, before it uploads an older automatic one."""
 
 
-class DirectorySaves:
-    """The directory checkpoints of one pod, across all attempts."""
+class ScriptSource(CheckpointSource):
+    """The checkpoints of one pod, across all attempts."""
+
+    has_bounded_backlog = False
 
     def __init__(
         self,
         config: AgentConfig,
         repository: CheckpointRepository | None,
+        storage: AutomaticSaveStorage,
+        requester: SaveRequester,
         group: PodGroup,
-        has_automatic_save: Callable[[int], bool] = lambda step: False,
+        *,
+        get_slot: Callable[[], int],
+        on_saved: Callable[[], None],
     ) -> None:
-        """`has_automatic_save` tells whether an automatic save of the current attempt has a step. It may block."""
+        """Create the source. `on_saved` is called in a worker thread when there is a new part for the peer."""
+        super().__init__(self._find_tiers, self._find_replica_tiers)
         self._config, self._repository, self._group = config, repository, group
-        self._has_automatic_save = has_automatic_save
-        self.on_work: Callable[[], None] = lambda: None
+        self._storage, self._requester, self._get_slot, self._on_saved = storage, requester, get_slot, on_saved
+        self._on_work: Callable[[], None] = lambda: None
+        self._collector: Collector | None = None
+        self._automatic_writers: dict[Upload, ChunkWriter] = {}
+        self._deferred_upload: tuple[CheckpointId, float] | None = None
         self._disk = Disk(config, SPARE)
         self.holdings = Holdings(self._disk, has_store=repository is not None)
         self._shared: tuple[CheckpointId, ...] = ()
@@ -74,25 +100,49 @@ class DirectorySaves:
         self._unstored: Part | None = None
         self._room_findings: tuple[Finding, ...] | None = None
 
+    def start(self, on_work: Callable[[], None]) -> None:
+        self._on_work = on_work
+
+    def _find_tiers(self) -> Tiers:
+        slot = self._get_slot()
+        return {} if slot == SPARE else self._storage.get_tiers(slot)
+
+    def _find_replica_tiers(self) -> Tiers:
+        slot = self._get_slot()
+        if slot == SPARE or not self._config.memory_peers:
+            return {}
+        return self._storage.get_replica_tiers((slot - 1) % self._config.nodes)
+
     # --- Attempts ---
 
     def list_local(self) -> tuple[CheckpointId, ...]:
-        return tuple(sorted(self.holdings.parts or self._shared, reverse=True))
+        return tuple(sorted({*self.holdings.parts, *self._shared, *super().list_local()}, reverse=True))
+
+    def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
+        return tuple(sorted({*super().list_local(), *list_snapshots(self._get_replica_tiers())}, reverse=True))
+
+    def find_saved(self, checkpoint: CheckpointId) -> PartHolder | None:
+        return self.holdings if checkpoint in self.holdings.parts else None
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
         """End the previous attempt, and return the checkpoints that this pod can offer the operator for the next one."""
         self._finish_attempt()
         if directive.parent is None:
-            return ()
+            return self.list_local()
         self._open_disk(directive)
         with self._disk.access():
             self.holdings.discard(lambda checkpoint: not self.holdings.is_intact(checkpoint))
         return self.list_local()
 
     def _finish_attempt(self) -> None:
-        if self.attempt is not None:
-            self.attempt.finish()
-            self.attempt = None
+        attempt, collector = self.attempt, self._collector
+        self.handle_ranks_exited(Ending.KILLED)
+        if attempt is not None:
+            attempt.finish()
+        if collector is not None:
+            collector.worker.join()
+            collector.discard_unneeded()
+        self.attempt = self._collector = None
 
     def _open_disk(self, directive: Directive) -> None:
         """Take over what the slot's previous pod has left, if the volume has outlived it."""
@@ -115,40 +165,40 @@ class DirectorySaves:
                 self.holdings.load()
 
     def begin_preparation(self, directive: Directive, is_needed: Callable[[], bool]) -> Preparation:
-        """Return the restore of the directive's attempt, once all pods serve their parts."""
+        """Return the restore of the directive's attempt. A retry gets the same one."""
         self._finish_attempt()
         if self._preparation is None or self._preparation.directive.attempt != directive.attempt:
             self._open_disk(directive)
             with self._disk.access():
                 self._preparation = Preparation(
-                    self._config, directive, self._disk, self.holdings, self._group, self._repository, is_needed
+                    self._config,
+                    directive,
+                    self._disk,
+                    self.holdings,
+                    self._storage,
+                    self._group,
+                    self._repository,
+                    is_needed,
                 )
-        self._preparation.meet()
         return self._preparation
 
-    def prepare(
-        self, preparation: Preparation, checkpoint: CheckpointId | None, automatic: RestoredAutomaticSave | None = None
-    ) -> None:
-        """Restore one of the script's own checkpoints, or none. With `automatic`, the adapters make it load that instead."""
+    def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
+        preparation = self.begin_preparation(directive, is_needed)
         with self._disk.access():
             previous = self._disk.journal.newest
             # A reader that the hook cannot see fails without deferred files, so only a pod's first attempt lacks them.
-            preparation.run(checkpoint, automatic, may_defer=self.last_started is None)
-            if self.last_started is None or previous != checkpoint:
+            preparation.run(may_defer=self.last_started is None)
+            if self.last_started is None or previous != preparation.base:
                 self._replace_writer(preparation)
             attempt = Attempt(
-                self._config,
-                preparation,
-                automatic,
-                self._disk,
-                self.holdings,
-                self._group,
-                has_automatic_save=self._has_automatic_save,
-                on_work=self.on_work,
+                self._config, preparation, self._group, has_automatic_save=self._has_step, on_work=self._on_work
             )
             if attempt.ranges is not None:
                 attempt.ranges.reuse(self.last_started.ranges if self.last_started else None)
             self.attempt = attempt
+
+    def _has_step(self, step: int) -> bool:
+        return (collector := self._collector) is not None and collector.has_step(step)
 
     def _replace_writer(self, preparation: Preparation) -> None:
         """Let uploads build on the restored checkpoint, and not on one that the operator has passed over."""
@@ -161,9 +211,43 @@ class DirectorySaves:
             writer.continue_from("/", {path: file.entry for path, file in plan.files.items() if file.is_own})
         self._writer, self._update_chunks = writer, set()
 
+    def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
+        if (current := self.attempt) is not None:
+            current.complete_restore()
+
+    def is_prepared(self, attempt: int) -> bool:
+        return (current := self.attempt) is not None and current.watcher.attempt == attempt
+
+    def is_loading(self) -> bool:
+        return (attempt := self.attempt) is not None and attempt.is_loading
+
+    def handle_ranks_starting(self, attempt_dir: Path) -> Mapping[str, str]:
+        attempt = self.last_started = self.attempt
+        assert attempt is not None
+        environ = attempt.start(attempt_dir)
+        if self._collector is None:
+            self._collector = Collector(
+                self._config, attempt, attempt_dir, self._storage, self._requester, self._on_saved
+            )
+            self._collector.worker.start()
+        return environ
+
+    def handle_rank_failed(self) -> None:
+        if (attempt := self.attempt) is not None:
+            attempt.watcher.has_failed_rank = True
+
+    def handle_ranks_exited(self, ending: Ending) -> None:
+        if (attempt := self.attempt) is not None:
+            attempt.handle_ranks_exited(ending)
+        if (collector := self._collector) is not None:
+            collector.worker.wake()
+
     def is_settled(self) -> bool:
-        attempt = self.attempt
-        return attempt is None or not attempt.has_started or attempt.is_final
+        attempt, collector = self.attempt, self._collector
+        return attempt is None or collector is None or (attempt.is_final and collector.is_final)
+
+    def get_outputs(self) -> SourceOutputs:
+        return self.last_started.outputs if self.last_started else super().get_outputs()
 
     def describe_use(self) -> CheckpointUse:
         attempt, unstored, changed = self.attempt, self._unstored, self._changed
@@ -183,15 +267,68 @@ class DirectorySaves:
 
     # --- Uploads ---
 
-    def list_pending(self) -> list[CheckpointId]:
-        """Return the checkpoints to upload. While the ranks run, slot 0 says which one is next."""
+    def count_shards(self, nodes: int, ranks_per_node: int) -> int:
+        return nodes
+
+    def count_uploads(self) -> int:
+        return 1
+
+    def follow(self, context: UploadContext) -> set[CheckpointId]:
+        return super().follow(context) | self.holdings.stored.keys()
+
+    def list_pending(self) -> list[Upload]:
+        """Own saves come first, because a commit supersedes older checkpoints. While the ranks run, slot 0 names the next."""
         pending, named = self.holdings.list_pending(), self.holdings.uploading
         if named in pending:
-            return sorted(pending, key=lambda checkpoint: checkpoint != named)
-        return pending if named is None or self.is_settled() else []
+            pending.sort(key=lambda checkpoint: checkpoint != named)
+        elif named is not None and not self.is_settled():
+            pending = []
+        return [Upload(checkpoint, OWN_SAVE) for checkpoint in pending] + super().list_pending()
+
+    def request_upload(self, checkpoint: CheckpointId) -> bool:
+        """The operator repeats its request, which it may have made before it knew of the script's final save."""
+        if not self.is_settled():
+            return False
+        if any(other > checkpoint for other in self.list_local()):
+            if self._deferred_upload is None or self._deferred_upload[0] != checkpoint:
+                self._deferred_upload = checkpoint, time.monotonic()
+            if time.monotonic() - self._deferred_upload[1] < OWN_SAVE_WAIT_SECONDS:
+                return False
+        return super().request_upload(checkpoint)
+
+    def may_have_unsaved_checkpoint(self, context: UploadContext) -> bool:
+        """Slot 0 may also be about to find a checkpoint that needs this pod."""
+        return context.slot > 0 or super().may_have_unsaved_checkpoint(context)
+
+    def has_last_update(self) -> bool:
+        return self.last_started is not None and self.last_started.has_last_update
 
     @contextmanager
-    def open_upload(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Sequence[Shard]]:
+    def open_upload(
+        self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
+    ) -> Iterator[Sequence[Shard]]:
+        if upload.number == OWN_SAVE:
+            with self._upload_own_save(upload.checkpoint, is_needed) as shards:
+                yield shards
+            return
+        self._storage.uploading = upload.checkpoint
+        try:
+            with super().open_upload(upload, context, is_needed) as shards:
+                yield [self._upload_automatic_save(upload, is_needed)] if shards else ()
+        finally:
+            self._storage.uploading = None
+
+    def _upload_automatic_save(self, upload: Upload, is_needed: Callable[[], bool]) -> Shard:
+        """Upload the files of a part in a tier, and return its index. A retry continues with the same writer."""
+        tier, writers = self._upload_tiers[upload.number], self._automatic_writers
+        assert self._repository is not None and isinstance(tier, FileTier)
+        for older in [other for other in list(writers) if other.checkpoint != upload.checkpoint]:
+            writers.pop(older, None)
+        writer = writers.setdefault(upload, ChunkWriter(self._repository))
+        return writer.upload(tier.open(upload.checkpoint), is_needed).build_shard(upload.number)
+
+    @contextmanager
+    def _upload_own_save(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Sequence[Shard]]:
         """Upload the files of this pod's part and provide its index. The part counts as uploaded if the block succeeds."""
         local, writer = self.holdings.parts.get(checkpoint), self._writer
         if local is None or writer is None:

@@ -817,14 +817,6 @@ class Tier(enum.StrEnum):
     """There was no checkpoint to restore. This value only appears in the failure history."""
 
 
-class Holder(Message, frozen=True, kw_only=True):
-    """The place of one pod's part of an automatic save."""
-
-    tier: Tier
-    listener: Listener | None = None
-    """The pod that has it. This is None for the store, and until the pod has reconnected to the operator."""
-
-
 class Restore(Message, frozen=True, kw_only=True):
     checkpoint: CheckpointId
     tier: Tier
@@ -834,8 +826,6 @@ class Restore(Message, frozen=True, kw_only=True):
     is_automatic: bool = False
     base: CheckpointId | None = None
     """The script's own checkpoint, which is restored to its directory together with an automatic save."""
-    holders: tuple[Holder, ...] = ()
-    """The place of each slot's part of an automatic save. It is omitted once the pod has started its ranks."""
 
 
 class Handoff(Message, frozen=True, kw_only=True):

@@ -7,6 +7,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,21 +16,24 @@ import pytest
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.automatic_saves import space
-from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.peers import heartbeat, parts, transfer
 from ciuic_agent.peers.group import PodGroup
-from ciuic_agent.saves.plan import RestoredAutomaticSave
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Directive, Holder, Listener, Restore, Tier
+from ciuic_agent.saves.preparation import Preparation
+from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.buffer_tier import BufferTier
+from ciuic_store.locations import Location
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import list_versions
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.tiers import PartTier, Tiers, list_snapshots
 from tests.support.builders import agent_config
-from tests.support.stored_files import describe_part, upload_part
+from tests.support.checkpoint_files import read_tree
+from tests.support.processes.runs import corrupt_file
+from tests.support.saving_job import create_source
+from tests.support.stored_files import describe_part, upload_part, view_part
 
 SAVE = CheckpointId(10, 1)
 PART_BYTES, OTHER_PART_BYTES = 6 * BLOCK_BYTES, 2**18
@@ -74,19 +78,22 @@ class Pod:
         )
         self.storage.add_part(part)
 
-    def plan(self, listeners: list[Listener]) -> RestoredAutomaticSave:
-        holders = tuple(Holder(tier=Tier.MEMORY, listener=listener) for listener in listeners)
-        wanted = Restore(checkpoint=SAVE, tier=Tier.MEMORY, holders=holders)
-        directive = Directive(attempt=2, run=True, slot=self.slot, restore=wanted)
-        return plan_restore(self.config, self.storage, directive, None, lambda: True, lambda plan: plan)
+    def plan(self, listeners: list[Listener]) -> Preparation:
+        directive = Directive(attempt=2, run=True, slot=self.slot, listeners=tuple(listeners))
+        self.group.apply_directive(directive)
+        source = create_source(self.config, None, self.storage, self.slot, self.group)
+        preparation = source.begin_preparation(directive, lambda: True)
+        preparation.plan_automatic_save(SAVE)
+        return preparation
 
     def restore(self, listeners: list[Listener]) -> list[Path]:
         return fetch(self.plan(listeners))
 
 
-def fetch(save: RestoredAutomaticSave) -> list[Path]:
-    save.fetch()
-    return [Path(save.plan.root, name) for name in list_versions(Path(save.plan.root))]
+def fetch(save: Preparation) -> list[Path]:
+    save.fetch_automatic_save()
+    assert save.automatic is not None
+    return [Path(save.automatic.root, name) for name in list_versions(Path(save.automatic.root))]
 
 
 @dataclass
@@ -160,7 +167,7 @@ def test_each_byte_is_fetched_and_checksummed_once_per_hop(job: Job, nodes: int,
     job.check(fetched_parts=0, checksummed_parts=1, connections=nodes - 1, indexes=nodes)
     assert [path.stat().st_nlink for path in after_crash] == [2] * len(names)
 
-    new_pod, job.listeners[1] = Pod(tmp_path / "new", 1, nodes), job.listeners[2]
+    new_pod = Pod(tmp_path / "new", 1, nodes)
     before_ranks = new_pod.plan(job.listeners)
     job.check(fetched_parts=0, checksummed_parts=0, connections=nodes, indexes=nodes)
     after_loss = fetch(before_ranks)
@@ -213,7 +220,7 @@ def test_files_that_are_left_out_can_still_be_requested(job: Job) -> None:
     job.pods[1].save(["settings.json"], 1)
     save = job.pods[1].plan(job.listeners)
     assert [path.name for path in fetch(save)] == ["settings.json"]
-    assert len(save.plan.list_remote()) == len(names)
+    assert save.automatic is not None and len(save.automatic.list_remote()) == len(names)
 
 
 @pytest.mark.parametrize("nodes", [2])
@@ -264,3 +271,36 @@ def test_first_pod_keeps_one_connection_to_each_other_pod_and_all_can_meet(job: 
 def test_no_pod_waits_once_another_has_missed_a_meeting(job: Job) -> None:
     for group, timeout_seconds in zip(reversed(form_group(job)), (0, 3600, 3600), strict=True):
         assert group.gather("ready", True, range(3), lambda: True, timeout_seconds) is None
+
+
+@pytest.mark.parametrize("nodes", [2])
+@pytest.mark.parametrize("place", ["this pod", "a peer", "the store"])
+def test_every_location_gives_the_same_files_and_notices_damage(job: Job, place: str, tmp_path: Path) -> None:
+    job.pods[0].save(["a", "b"], 2 * BLOCK_BYTES + 2)
+    tier, store = job.pods[0].storage.get_tiers(0)[0], parse_url(str(tmp_path / "run"))
+    directory = tier.get_files_dir(SAVE)
+    expected = read_tree(directory)
+    reader = parts.PartReader(SAVE, {0: job.listeners[0] if place == "a peer" else tier}, "", lambda: True)
+    location = reader.locate(0)
+    if place == "the store":
+        run = CheckpointRepository(open_store(store), store.prefix, compatibility_key="", job_uid="job")
+        upload_part(run, view_part(describe_part(directory, SAVE)))
+        run.commit(SAVE, [Attempt(attempt=1)], 1)
+        location, directory = Location(run.open_reader(run.get_manifest(SAVE)), 0), tmp_path / "run/chunks"
+    with closing(reader):
+        assert {name: b"".join(map(bytes, location.read_file(name))) for name in location.part.files} == expected
+        for name in list_versions(directory):
+            corrupt_file(directory / name)
+        with pytest.raises(DamagedCheckpointError):
+            list(location.read_file("checkpoint-10/a"))
+
+
+@pytest.mark.parametrize("nodes", [2])
+def test_restore_links_the_files_of_a_replica(job: Job) -> None:
+    job.pods[0].save(["settings.json"], 1)
+    job.pods[1].save(["model"], PART_BYTES)
+    parts.copy_parts({1: job.pods[0].tiers[1]}, job.listeners[1], "", SAVE, lambda: True)
+    job.counts.clear()
+    model, _ = job.pods[0].restore(job.listeners)
+    job.check(fetched_parts=0, checksummed_parts=1, connections=0)
+    assert model.stat().st_nlink == 2

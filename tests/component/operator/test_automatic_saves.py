@@ -120,6 +120,12 @@ async def test_crash_and_lost_pod_lose_no_saved_step(operator: OperatorProcess, 
         assert training.list_failures("tier") == ["automatic", "peer"]
         assert training.s3.objects(f"run/{job.namespace}/{job.name}/manifests") == ["4.a1.json"]
 
+        (tmp_path / "until").write_text("20")
+        await training.wait_for("lastCommitted", 21, "store")
+        assert training.find("own-*/20.a3")
+        (tmp_path / "finish").touch()
+        await eventually("the saves are freed after the loop", lambda: not training.find("*/*.a3"))
+
 
 @pytest.mark.suite("components")
 async def test_new_pod_fetches_what_it_does_not_load_only_once_it_trains_or_reads_it(

@@ -3,7 +3,7 @@
 Usage: automatic_saves.py CONTROL_DIRECTORY. It trains up to the step in the file `until`, and waits there.
 The pods have no process group, so each waits
 until its agent is ready for the next save. With the file `large`, its own save has a large file for each rank, and with `read`, it
-reads that before it trains.
+reads that before it trains. With `finish`, it ends its loop and keeps running.
 """
 
 import os
@@ -52,7 +52,7 @@ print(f"attempt {os.environ['CIUIC_ATTEMPT']} trains from {kind} of step {step} 
 heartbeats.begin_training(root, step)
 save_requests.offer(Saver("Test", save, write, lambda: 4096, is_alone=True))
 first_step = step
-while True:
+while not (control / "finish").exists():
     orders = read_instruction(Path(os.environ[ATTEMPT_DIR]), Orders)
     assert orders is not None
     is_ready = step == first_step or (
@@ -70,3 +70,5 @@ while True:
     save_requests.reach_boundary(step)
     if step == LATE_SAVE_STEP:
         save()
+checkpoints.end_stage()
+time.sleep(3600)

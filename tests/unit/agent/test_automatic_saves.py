@@ -9,14 +9,14 @@ from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import space
-from ciuic_agent.automatic_saves.restore import plan_restore
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage, record_ordered_restart
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Directive, Finding, Holder, Restore, RetentionPolicy, Tier
+from ciuic_api.wire.messages import Directive, Finding, RetentionPolicy
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.retention import find_expired
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import write_file
+from tests.support.saving_job import create_source
 from tests.support.stored_files import describe_part
 
 KIB = 1024
@@ -60,11 +60,11 @@ class Pod:
         self.storage.add_part(part)
 
     def load(self, step: int) -> str:
-        wanted = Restore(checkpoint=CheckpointId(step, 1), tier=Tier.MEMORY, holders=(Holder(tier=Tier.MEMORY),))
-        directive = Directive(attempt=2, run=True, slot=0, restore=wanted)
-        save = plan_restore(self.config, self.storage, directive, None, lambda: True, lambda plan: plan)
-        save.fetch()
-        content = "".join(set(Path(save.plan.name, "model.bin").read_text()))
+        source = create_source(self.config, None, self.storage)
+        preparation = source.begin_preparation(Directive(attempt=2, run=True, slot=0), lambda: True)
+        plan = preparation.plan_automatic_save(CheckpointId(step, 1))
+        preparation.fetch_automatic_save()
+        content = "".join(set(Path(plan.name, "model.bin").read_text()))
         self.storage.delete_restored()
         return content
 

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from hypothesis import example, given, settings
@@ -15,13 +14,11 @@ from hypothesis import strategies as st
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic_agent.checkpoints.source import RestoreRefusedError
-from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.plan import build_plan, open_stored, place_files
-from ciuic_agent.saves.source import DirectorySaves
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Directive
+from ciuic_api.wire.messages import Directive, Restore, Tier
 from ciuic_store.backends.base import StoreError, StoreRejectedError
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.local_files import write_files
@@ -30,12 +27,16 @@ from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import FileEntry, FileVersion, LocalPart, Role, read_version
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import ExportError
+from tests.support.builders import agent_config
 from tests.support.checkpoint_files import write_file
 from tests.support.processes.runs import apply_retention
+from tests.support.saving_job import create_source
 from tests.support.stored_files import describe_part, upload_part
 
 CHECKPOINT, LINEAGE = CheckpointId(10, 1), (Attempt(attempt=1),)
-DIRECTIVE = Directive(attempt=2, run=True, slot=0, path_key="key")
+DIRECTIVE = Directive(
+    attempt=2, run=True, slot=0, path_key="key", restore=Restore(checkpoint=CHECKPOINT, tier=Tier.STORE)
+)
 SECRET = "the only copy"
 
 
@@ -67,25 +68,12 @@ def commit(
 
 
 def configure(directory: Path | str) -> AgentConfig:
-    store = Mock(bucket="claim", prefix="run")
-    return Mock(
-        checkpoint_pattern=None,
-        excluded_paths=(),
-        disabled_adapters=(),
-        volume_limits={},
-        job_uid="uid",
-        nodes=1,
-        ranks_per_node=1,
-        store=store,
-        checkpoint_directory=str(directory),
-        completion_marker=None,
-        resume_args=(),
-    )
+    return agent_config(store=StoreConfig(bucket="claim", prefix="run"), checkpoint_directory=str(directory))
 
 
 def restore_in_new_pod(run: CheckpointRepository, directory: Path | str = "") -> None:
-    saves = DirectorySaves(configure(directory), run, PodGroup())
-    saves.prepare(saves.begin_preparation(DIRECTIVE, lambda: True), CHECKPOINT)
+    with tempfile.TemporaryDirectory() as scratch:
+        create_source(configure(directory), run, Path(scratch)).prepare(DIRECTIVE, lambda: True)
 
 
 @contextmanager
@@ -221,7 +209,7 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
                 unpacked.mkdir()
                 fetcher = Fetcher(*open_stored(run, CHECKPOINT, lambda: True))
                 plan = build_plan(configure(output), fetcher, {0: fetcher.read_part(0)}, 0, root=str(unpacked))
-                saves = DirectorySaves(configure(output), run, PodGroup())
+                saves = create_source(configure(output), run, base / "pod")
                 place_files(saves.begin_preparation(DIRECTIVE, lambda: True).confine(plan, is_automatic=True))
         assert set(list_escaping_links(output)) <= {output / "old"}
         assert not list_escaping_links(unpacked)

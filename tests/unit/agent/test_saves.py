@@ -283,7 +283,7 @@ def test_slow_pods_upload_the_same_checkpoint(tmp_path: Path) -> None:
     job.is_store_up = False
     for step in (10, 20, 30, 40, 50):
         save_state(job, step, f"{step}.pt")
-        assert [pod.saves.list_pending()[0].step for pod in job.pods] == [10, 10]
+        assert [pod.saves.list_pending()[0].checkpoint.step for pod in job.pods] == [10, 10]
     job.is_store_up = True
     job.wait()
     job.wait()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
-from ciuic_api.wire.messages import Holder, Report, RunState, StoreState, Tier
+from ciuic_api.wire.messages import Report, RunState, StoreState, Tier
 from ciuic_operator.model.status import join_sentences
 from ciuic_operator.model.world import get_run
 
@@ -58,19 +58,6 @@ def select_tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Repor
     if peer is None or checkpoint in peer.replica_checkpoints:
         return Tier.PEER
     return Tier.STORE
-
-
-def list_holders(checkpoint: CheckpointId, reports: Mapping[int, Report], nodes: int) -> tuple[Holder, ...]:
-    """Return the place of each slot's part of an automatic save. Every pod may need files from every part."""
-    holders = []
-    for slot in range(nodes):
-        tier = select_tier(checkpoint, slot, reports, nodes)
-        if tier is Tier.STORE and slot not in reports:
-            tier = Tier.MEMORY  # The pod has yet to reconnect.
-        report = {Tier.MEMORY: reports.get(slot), Tier.PEER: reports.get((slot + 1) % nodes)}.get(tier)
-        listener = report.listener if report is not None else None
-        holders.append(Holder(tier=tier, listener=listener))
-    return tuple(holders)
 
 
 def find_automatic_saves(reports: Mapping[int, Report]) -> set[CheckpointId]:

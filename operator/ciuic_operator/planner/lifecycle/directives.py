@@ -36,7 +36,7 @@ from ciuic_operator.planner.checkpoints.requests import (
     get_save_cost_milliseconds,
     prefers_automatic_save,
 )
-from ciuic_operator.planner.checkpoints.selection import list_holders, merge_attempts, select_tier
+from ciuic_operator.planner.checkpoints.selection import merge_attempts, select_tier
 from ciuic_operator.planner.checkpoints.snapshots import (
     assign_handoffs,
     find_replicated_snapshot,
@@ -161,15 +161,7 @@ def _assign_restores(world: World, slots: list[int]) -> dict[int, Restore]:
     }
     if resume is None or not resume.is_automatic or resume.checkpoint != checkpoint:
         return restores
-
-    holders = None
-    for slot in slots:
-        restores[slot] = replace(restores[slot], is_automatic=True, base=resume.base)
-        # The list of holders is long, so only the pods that still need it get it.
-        if _is_restoring(world, slot):
-            holders = holders or list_holders(checkpoint, reports, nodes)
-            restores[slot] = replace(restores[slot], holders=holders)
-    return restores
+    return {slot: replace(restore, is_automatic=True, base=resume.base) for slot, restore in restores.items()}
 
 
 def _is_restoring(world: World, slot: int) -> bool:

@@ -8,7 +8,7 @@ import pytest
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.messages import Listener, Report, RestoreFailure, SaveReport, StopSave, Tier
+from ciuic_api.wire.messages import Listener, Report, RestoreFailure, SaveReport, StopSave
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner.checkpoints.requests import estimate_failure_interval_seconds
@@ -65,7 +65,7 @@ def test_new_pod_restores_from_its_peer_on_the_newest_complete_own_save() -> Non
         restore = directive.restore
         assert restore is not None and directive.token
         assert (restore.checkpoint, restore.is_automatic, restore.base) == (AUTOMATIC, True, OWN)
-        assert [(item.tier, item.listener) for item in restore.holders] == [(Tier.PEER, peer), (Tier.MEMORY, peer)]
+        assert directive.listeners[1] == peer
 
 
 def test_damaged_automatic_save_in_the_store_does_not_fail_a_job_without_own_saves() -> None:
