@@ -14,7 +14,7 @@ def describe_part(root: Path | str, checkpoint: CheckpointId, slot: int = 0, nod
     """Return a part whose save has all files in a directory."""
     if "files" not in fields:
         fields["files"] = {name: FileEntry(version, Role.SAVE) for name, version in list_versions(Path(root)).items()}
-    defaults = {"token": "save", "kind": SaveKind.FRAMEWORK, "name": ".", "world_size": nodes}
+    defaults: dict[str, Any] = {"token": "save", "kind": SaveKind.FRAMEWORK, "name": ".", "world_size": nodes}
     return Part(checkpoint=checkpoint, root=str(root), slots=(slot,), nodes=nodes, **defaults | fields)
 
 
