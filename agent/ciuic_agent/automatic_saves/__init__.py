@@ -1,1 +1,1 @@
-"""Keeps the saves that a script makes for the agent between its own, and restores them."""
+"""The memory and the disk in which a pod keeps automatic saves. `ciuic_agent.saves` takes and restores them."""

@@ -5,9 +5,9 @@ entry point, and a save passes through the other modules in this order:
 
 1. In each pod, `watcher.py` lists the `disk.py`, reads what `processes.py` reports, and gives both to `tracker.py`.
 2. In slot 0, `coordinator.py` collects the views of all pods, and `rules.py` decides that a save is complete.
-3. Each pod keeps its part in `holdings.py` until it is uploaded.
+3. Each pod keeps its part in `holdings.py` until it is uploaded. `collector.py` takes automatic saves instead.
 
-After a restart:
+After a restart, `preparation.py` continues:
 
 4. `plan.py` finds each file of the selected checkpoint, and `confinement.py` checks where it may be written.
 5. `restore.py` undoes unfinished saves and writes what is missing.

@@ -20,7 +20,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from ciuic_agent.automatic_saves.collector import Collector
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -32,6 +31,7 @@ from ciuic_agent.checkpoints.source import (
 )
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.attempt import UPDATE_SECONDS, Attempt, name_files
+from ciuic_agent.saves.collector import Collector
 from ciuic_agent.saves.disk import Disk, find_state_dir
 from ciuic_agent.saves.holdings import Holdings
 from ciuic_agent.saves.plan import build_plan, open_stored
