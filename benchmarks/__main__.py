@@ -42,6 +42,7 @@ BENCHMARKS = {
     "save-pauses": Benchmark("save_pauses", "A pooled automatic save compared with an ordinary one"),
     "restore-cost": Benchmark("restore_cost", "A restart with a 2 GB shard compared with one read and one checksum"),
     "transfers": Benchmark("transfers", "Shard transfers; ARGS is throttled, unthrottled or peer"),
+    "peer-copy": Benchmark("peer_copy", "The CPU time and GIL time of a copy to a peer", measures_time=False),
     "memory-growth": Benchmark("memory_growth", "A rank's memory over 5,000 steps", measures_time=False),
     "simulated-ranks": Benchmark("simulated_ranks.__main__", "Host CPU time and memory of one rank of a large job"),
     "scale": Benchmark("scale", "The operator with 10,000 agents"),
