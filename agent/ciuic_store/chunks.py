@@ -6,7 +6,6 @@ the store has, so it skips both the files that an earlier checkpoint has stored 
 Invariant: a file is in a stored part only if it was unchanged after each of its blocks had been read.
 """
 
-import zlib
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -20,6 +19,7 @@ from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.parts import Extent, FileChangedError, FileEntry, FileVersion, LocalPart, Part, Role
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader, list_blocks
+from ciuic_store.snapshots import checksum
 
 CHUNK_BYTES = 32 * BLOCK_BYTES
 """An interruption loses at most this much of each running upload. Smaller chunks would mean millions of objects."""
@@ -156,7 +156,7 @@ class ChunkWriter:
         for name, piece in pieces:
             with suppress(FileChangedError):  # `upload` notices what is missing.
                 data = local.read_file(name, piece.span)
-                packed[piece] = _Stored(Extent(chunk, len(pack), len(data)), (zlib.crc32(data),))
+                packed[piece] = _Stored(Extent(chunk, len(pack), len(data)), (checksum.crc32(data),))
                 pack += data
         if packed:
             self._repository.put_chunk(chunk, MemoryReader(memoryview(pack), is_needed))

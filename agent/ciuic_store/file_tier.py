@@ -9,7 +9,6 @@ Nothing is locked. The ranks may delete or reuse any part except the newest, so 
 
 import shutil
 import tempfile
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -27,6 +26,7 @@ from ciuic_store.locations import Download, Fetcher, Location
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import FileChangedError, FileTree, LocalPart, Part, apply_version
 from ciuic_store.shards import ShardReader, list_blocks
+from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.checksum import MAX_THREADS
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartSummary, Shard
@@ -218,7 +218,7 @@ def _preparing(directory: Path) -> Iterator[Path]:
 
 def _commit(partial: Path, part: Part, directory: Path) -> None:
     index = msgspec.json.encode(part)
-    (partial / RECORD_FILE).write_bytes(msgspec.json.encode(_Record(msgspec.Raw(index), zlib.crc32(index))))
+    (partial / RECORD_FILE).write_bytes(msgspec.json.encode(_Record(msgspec.Raw(index), checksum.crc32(index))))
     directory.mkdir(exist_ok=True)
     partial.rename(directory / str(part.checkpoint))
 
@@ -226,7 +226,7 @@ def _commit(partial: Path, part: Part, directory: Path) -> None:
 @lru_cache(2 * MAX_PARTS)
 def _load_part(path: Path, slot: int, _modified_ns: int) -> LocalPart:
     record = msgspec.json.decode((path / RECORD_FILE).read_bytes(), type=_Record)
-    if zlib.crc32(record.index) != record.crc32:
+    if checksum.crc32(record.index) != record.crc32:
         raise SnapshotNotFoundError(f"the index in {path} fails its checksum")
     return _view_files(msgspec.json.decode(record.index, type=Part), slot, path / "files")
 
@@ -239,5 +239,5 @@ def _compute_checksums(local: LocalPart, names: Iterable[str]) -> dict[str, tupl
     blocks = {name: list_blocks(local.part.files[name].version.size_bytes) for name in names}
     reads = [(name, block) for name in blocks for block in blocks[name]]
     with ThreadPoolExecutor(min(MAX_THREADS, count_usable_cpus()), "checksum") as threads:
-        crc32s = threads.map(lambda read: zlib.crc32(local.read_file(*read)), reads)
+        crc32s = threads.map(lambda read: checksum.crc32(local.read_file(*read)), reads)
         return {name: tuple(next(crc32s) for _ in blocks[name]) for name in blocks}

@@ -4,7 +4,6 @@ A `Location` is one pod's part in one place. A `Fetcher` tries the locations of 
 has written, so an interrupted download continues.
 """
 
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -15,6 +14,7 @@ from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, S
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, Part, Role, SaveKind, decode_part
 from ciuic_store.shards import ShardReader, list_blocks
+from ciuic_store.snapshots import checksum
 from ciuic_store.volume_watch import watch_volume
 
 WRITER_THREADS = 4
@@ -97,7 +97,7 @@ class Location:
         """A file that was never uploaded has no checksums. Its pod checks its version after each read instead."""
         number = block.span.start // BLOCK_BYTES
         expected = self.part.files[block.name].crc32s[number : number + 1]
-        return len(data) == len(block.span) and all(zlib.crc32(data) == crc32 for crc32 in expected)
+        return len(data) == len(block.span) and all(checksum.crc32(data) == crc32 for crc32 in expected)
 
 
 def _is_stored_whole(entry: FileEntry) -> bool:

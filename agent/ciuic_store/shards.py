@@ -5,14 +5,13 @@ read, and one block per source shard is cached.
 """
 
 import logging
-import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
-from ciuic_store.snapshots.checksum import combine_crc32s
+from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
 from ciuic_store.snapshots.resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard
 from ciuic_store.snapshots.shard_format import ShardFormatError, ShardHeader, parse_header
@@ -144,7 +143,7 @@ class ShardReader:
 
     def _is_valid(self, block: _Block, data: bytes) -> bool:
         record = self.manifest.shards[block.source]
-        return (len(data), zlib.crc32(data)) == (len(record.block_range(block.number)), record.crc32s[block.number])
+        return (len(data), checksum.crc32(data)) == (len(record.block_range(block.number)), record.crc32s[block.number])
 
 
 def list_blocks(size_bytes: int) -> list[range]:
@@ -185,9 +184,9 @@ class ChecksumReader(RangeReader):
     def read_range(self, part: range) -> memoryview:
         data = self._source.read_range(part)
         for offset in range(0, len(data), BLOCK_BYTES):
-            self._checksums[part.start + offset] = zlib.crc32(data[offset : offset + BLOCK_BYTES])
+            self._checksums[part.start + offset] = checksum.crc32(data[offset : offset + BLOCK_BYTES])
         if self._expected is not None and len(self._checksums) == len(self._blocks):
-            total = combine_crc32s((self._checksums[block.start], len(block)) for block in self._blocks)
+            total = checksum.combine_crc32s((self._checksums[block.start], len(block)) for block in self._blocks)
             if total != self._expected:
                 raise ShardCorrupt("it fails its checksum")
         return data

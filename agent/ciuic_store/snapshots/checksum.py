@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 
 from ciuic.system.cgroup_cpu import count_usable_cpus
+
+try:
+    from zlib_ng.zlib_ng import crc32 as crc32
+except ImportError:  # Only the agent has this faster implementation of the same checksum.
+    from zlib import crc32 as crc32  # type: ignore[assignment]
 
 CHUNK_BYTES = 32 * 1024**2
 MAX_THREADS = 8
@@ -22,16 +26,16 @@ def compute_crc32(data: memoryview) -> int:
     """Return the same value as `zlib.crc32` for a flat view of bytes, using several threads."""
     chunks = [data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES)]
     if len(chunks) < 2:
-        return zlib.crc32(data)
+        return crc32(data)
     with ThreadPoolExecutor(min(MAX_THREADS, count_usable_cpus()), "checksum") as threads:
-        return combine_crc32s(zip(threads.map(zlib.crc32, chunks), map(len, chunks), strict=True))
+        return combine_crc32s(zip(threads.map(crc32, chunks), map(len, chunks), strict=True))
 
 
 def combine_crc32s(blocks: Iterable[tuple[int, int]]) -> int:
     """Return the CRC-32 of consecutive blocks, given the CRC-32 and the size in bytes of each."""
     total = 0
-    for crc32, size_bytes in blocks:
-        total = _multiply(total, _compute_shift(size_bytes)) ^ crc32
+    for block_crc32, size_bytes in blocks:
+        total = _multiply(total, _compute_shift(size_bytes)) ^ block_crc32
     return total
 
 

@@ -24,7 +24,6 @@ import os
 import shutil
 import struct
 import uuid
-import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -32,6 +31,7 @@ from pathlib import Path
 from typing import Self
 
 from ciuic.protocol.records import CheckpointId
+from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.checksum import compute_crc32
 
 BUFFERS = 3
@@ -155,7 +155,7 @@ class Reservation(Buffer):
             header.crc32,
             header.persist,
         )
-        os.pwrite(self._descriptor, fields + _CRC.pack(zlib.crc32(fields)), 0)
+        os.pwrite(self._descriptor, fields + _CRC.pack(checksum.crc32(fields)), 0)
         os.pwrite(self._descriptor, _WORD.pack(_COMMITTED), _COMMIT_OFFSET)
         self.close()
 
@@ -326,7 +326,7 @@ class MemoryTier:
                 if offset + chunk.nbytes > size_bytes:
                     raise MemoryTierError(f"the snapshot is larger than the expected {size_bytes} bytes")
                 reservation.write(chunk, offset)
-                crc = zlib.crc32(chunk, crc)  # Checksum the source, so that readers detect a faulty copy.
+                crc = checksum.crc32(chunk, crc)  # Checksum the source, so that readers detect a faulty copy.
                 offset += chunk.nbytes
             if expected_crc32 not in (None, crc):
                 raise self._describe_corruption(checkpoint)
@@ -466,7 +466,7 @@ def _read_header(descriptor: int) -> SnapshotHeader | None:
     if len(raw) < HEADER_BYTES or _WORD.unpack_from(raw, _COMMIT_OFFSET)[0] != _COMMITTED:
         return None
     fields = raw[: _FIELDS.size]
-    if _CRC.unpack_from(raw, _FIELDS.size)[0] != zlib.crc32(fields):
+    if _CRC.unpack_from(raw, _FIELDS.size)[0] != checksum.crc32(fields):
         return None
     magic, step, attempt, rank, world_size, size_bytes, crc32, persist = _FIELDS.unpack(fields)
     if magic != _MAGIC:

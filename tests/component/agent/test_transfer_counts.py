@@ -27,6 +27,7 @@ from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import list_versions
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots import checksum
 from ciuic_store.tiers import PartTier, Tiers, list_snapshots
 from tests.support.builders import agent_config
 from tests.support.stored_files import describe_part, upload_part
@@ -119,7 +120,8 @@ def job(nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
         original = getattr(owner, function)
         monkeypatch.setattr(owner, function, call)
 
-    count(zlib, "crc32", "checksummed", lambda arguments, _: len(arguments[0]))
+    for module in (checksum, zlib):
+        count(module, "crc32", "checksummed", lambda arguments, _: len(arguments[0]))
     count(transfer, "connect", "connections")
     count(transfer, "request", "requests")
     count(transfer, "request", "fetched", lambda _, response: response.length)
