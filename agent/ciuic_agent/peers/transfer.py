@@ -17,6 +17,7 @@ from ciuic_api.runtime.listener import Limits, ThreadedListener
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.backends.transfers import bypass_socket_wrappers
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder
@@ -78,6 +79,7 @@ def request(
     except (DamagedCheckpointError, StoreUnreachableError):
         connection.close()
         raise
+    bypass_socket_wrappers(response)
     return response
 
 

@@ -36,7 +36,7 @@ from ciuic_store.backends.base import (
     compute_backoff_seconds,
 )
 from ciuic_store.backends.credentials import create_session
-from ciuic_store.backends.transfers import RangeReader, RequestBody, TransferCanceledError
+from ciuic_store.backends.transfers import RangeReader, RequestBody, TransferCanceledError, bypass_socket_wrappers
 from ciuic_store.redaction import redact
 
 CONNECT_SECONDS, READ_SECONDS = 3, 10
@@ -243,6 +243,8 @@ class S3Store(Store):
     # --- Errors ---
 
     def _read(self, response: Any, key: str) -> bytes:
+        with suppress(AttributeError):
+            bypass_socket_wrappers(response["Body"]._raw_stream._fp)
         try:
             return bytes(response["Body"].read())
         except (BotoCoreError, HTTPError, OSError) as error:  # botocore does not wrap all urllib3 errors

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from functools import partial
 from typing import IO, Any, TypeVar
 
 from ciuic_store.volume_watch import watch_volume
@@ -89,6 +90,18 @@ class FileReader(RangeReader):
 
 def as_range_reader(file: io.IOBase | IO[bytes]) -> RangeReader:
     return file if isinstance(file, RangeReader) else FileReader(file)
+
+
+def bypass_socket_wrappers(response: Any) -> None:
+    """Make the body of an `http.client` response go from OpenSSL to its buffer without any Python code.
+
+    The standard library runs several Python functions for each TLS record of 16 KiB, so the GIL limits all connections together:
+    https://github.com/python/cpython/issues/81536. A response without TLS or these private attributes is left as it is.
+    """
+    with suppress(AttributeError):
+        if response.length:  # Otherwise the body may end with the connection, which the wrappers handle.
+            stream = response.fp.raw
+            stream.readinto = partial(stream._sock._sslobj.read, 0)  # 0 stands for the size of the buffer.
 
 
 # --- Runs the parts of many transfers concurrently within one memory budget ---
