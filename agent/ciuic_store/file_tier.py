@@ -20,14 +20,13 @@ import msgspec
 from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import RECORD_FILE
-from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.transfers import count_copy_threads
 from ciuic_store.locations import Download, Fetcher, Location
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import FileChangedError, FileTree, LocalPart, Part, apply_version
 from ciuic_store.shards import ShardReader, list_blocks
 from ciuic_store.snapshots import checksum
-from ciuic_store.snapshots.checksum import MAX_THREADS
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartSummary, Shard
 
@@ -238,6 +237,6 @@ def _view_files(part: Part, slot: int, root: Path) -> LocalPart:
 def _compute_checksums(local: LocalPart, names: Iterable[str]) -> dict[str, tuple[int, ...]]:
     blocks = {name: list_blocks(local.part.files[name].version.size_bytes) for name in names}
     reads = [(name, block) for name in blocks for block in blocks[name]]
-    with ThreadPoolExecutor(min(MAX_THREADS, count_usable_cpus()), "checksum") as threads:
+    with ThreadPoolExecutor(count_copy_threads(), "checksum") as threads:
         crc32s = threads.map(lambda read: checksum.crc32(local.read_file(*read)), reads)
         return {name: tuple(next(crc32s) for _ in blocks[name]) for name in blocks}

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
+from ciuic_store.backends.transfers import count_copy_threads
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, Part, Role, SaveKind, decode_part
 from ciuic_store.shards import ShardReader, list_blocks
 from ciuic_store.snapshots import checksum
 from ciuic_store.volume_watch import watch_volume
 
-WRITER_THREADS = 4
 TASK_BYTES = 64 * BLOCK_BYTES
 INDEX_THREADS = 16
 
@@ -162,7 +162,7 @@ class Fetcher:
                 if block not in tasks[-1][1]:
                     tasks[-1][1][block] = target
                     task_bytes += len(block.span)
-        with watch_volume(None), ThreadPoolExecutor(WRITER_THREADS, "writer") as threads:
+        with watch_volume(None), ThreadPoolExecutor(count_copy_threads(), "writer") as threads:
             list(threads.map(lambda task: self._try_locations(task[0], partial(self._write, *task)), tasks))
 
     def forget(self, targets: Iterable[Path]) -> None:

@@ -14,14 +14,14 @@ from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
-from ciuic_store.backends.transfers import TransferCanceledError, TransferPool
+from ciuic_store.backends.transfers import TransferCanceledError, TransferPool, count_copy_threads
 from ciuic_store.locations import Location
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, PartSummary, PartTier, Tiers, list_missing
 
-CONNECTIONS = 4
+CONNECTIONS = count_copy_threads()
 INDEX_PREFIX_BYTES = 64 * 1024
 """Most indexes fit into one request of this size."""
 BUSY_PEER_SECONDS = 20.0

@@ -2,14 +2,18 @@
 
 import ctypes
 import io
+import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import IO, Any, TypeVar
 
+from ciuic.system import cgroup_memory
+from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_store.volume_watch import watch_volume
 
 
@@ -111,12 +115,31 @@ Result = TypeVar("Result")
 _M_ARENA_MAX = -8
 FEW_THREADS = 8
 """A pool of this size leaves the memory allocator alone, so it does not slow down the other threads of a rank."""
+FREE_BYTES_PER_PART = 64 * 1024**2
+"""Parts of 8 MiB get an eighth of the free memory, because several pools work at once and the script may still grow."""
+MIN_COPY_THREADS = 4
+
+
+def count_affordable_parts() -> int:
+    """Return how many parts may be in memory at once. The container's limit also applies to the script."""
+    return _sample_free_bytes(int(time.monotonic())) // FREE_BYTES_PER_PART
+
+
+@lru_cache(1)
+def _sample_free_bytes(_second: int) -> int:
+    stats = cgroup_memory.read_memory_stats()
+    return max(0, (stats.limit_bytes or sys.maxsize) - stats.used_bytes)
+
+
+def count_copy_threads() -> int:
+    """Return the threads for one stage of a copy, each of which holds a part. More would only wait for the GIL."""
+    return max(MIN_COPY_THREADS, min(FEW_THREADS, count_usable_cpus(), count_affordable_parts()))
 
 
 class TransferPool:
     """Shares `concurrency` parts equally among the running transfers. A part counts until its result is consumed.
 
-    Every transfer may have one part beyond the budget, so a stalled consumer cannot block the others.
+    The budget shrinks with the free memory. Every transfer may have one part beyond it, so a stalled consumer cannot block others.
     """
 
     def __init__(self, concurrency: int) -> None:
@@ -166,8 +189,9 @@ class TransferPool:
                 self._used -= len(pending) * weight
 
     def _reserve(self, held: int, weight: int) -> bool:
+        budget = min(self._concurrency, count_affordable_parts())
         with self._lock:
-            if held and (self._used + weight > self._concurrency or held >= self._concurrency / self._transfers):
+            if held and (self._used + weight > budget or held >= budget / self._transfers):
                 return False
             self._used += weight
             return True
