@@ -31,7 +31,7 @@ class BufferTier(MemoryTier):
     def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
         """A snapshot has only one checksum, so it is verified as a whole while it is written."""
         record = reader.manifest.shards[rank]
-        ranges = [(reader.key(rank), block) for block in list_blocks(record.size_bytes)]
+        ranges = [(reader.key(rank), block) for block in list_blocks(record.size_bytes, reader.request_bytes)]
         with closing(reader.store.read_ranges(ranges, reader.is_needed)) as blocks:
             content = ShardStream(record.size_bytes, (memoryview(block) for block in blocks))
             try:

@@ -51,13 +51,13 @@ class Location:
             raise DamagedCheckpointError("its file index is inconsistent")
 
     def read(self, blocks: Sequence[Block]) -> Iterator[memoryview]:
-        """Yield the verified bytes of each block. Small neighbors share one request."""
+        """Yield the verified bytes of each block. Neighbors share one request."""
         requests: list[tuple[str, range]] = []
         members: list[list[Block]] = []
         for block in blocks:
             key, span = self._locate(block)
             last_key, last = requests[-1] if requests else ("", span)
-            if (key, span.start) == (last_key, last.stop) and len(last) + len(span) <= BLOCK_BYTES:
+            if (key, span.start) == (last_key, last.stop) and len(last) + len(span) <= self._reader.request_bytes:
                 requests[-1] = key, range(last.start, span.stop)
                 members[-1].append(block)
             else:

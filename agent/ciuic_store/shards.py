@@ -50,6 +50,7 @@ class ShardReader:
     place: str = "the store"
     chunk_key: Callable[[str], str] | None = None
     """Returns the object key of a chunk. A pod has no chunks, and serves the files after their index."""
+    request_bytes: int = BLOCK_BYTES
 
     def read_original(self, rank: int) -> ShardStream:
         """Stream a rank's shard exactly as it was written."""
@@ -146,8 +147,8 @@ class ShardReader:
         return (len(data), checksum.crc32(data)) == (len(record.block_range(block.number)), record.crc32s[block.number])
 
 
-def list_blocks(size_bytes: int) -> list[range]:
-    return [range(start, min(start + BLOCK_BYTES, size_bytes)) for start in range(0, size_bytes, BLOCK_BYTES)]
+def list_blocks(size_bytes: int, block_bytes: int = BLOCK_BYTES) -> list[range]:
+    return [range(start, min(start + block_bytes, size_bytes)) for start in range(0, size_bytes, block_bytes)]
 
 
 def _locate_blocks(

@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from functools import cache
 from http.client import HTTPException, HTTPSConnection
 
@@ -14,14 +15,21 @@ from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
-from ciuic_store.backends.transfers import TransferCanceledError, TransferPool, count_copy_threads
+from ciuic_store.backends.transfers import (
+    TransferCanceledError,
+    TransferPool,
+    count_affordable_parts,
+    count_copy_threads,
+)
 from ciuic_store.locations import Location
-from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, PartSummary, PartTier, Tiers, list_missing
 
 CONNECTIONS = count_copy_threads()
+LARGE_REQUEST_BYTES, MIN_PARTS_FOR_LARGE_REQUESTS = 3 * BLOCK_BYTES, 128
+"""Each request holds the GIL for a while. glibc reuses freed buffers only if they are smaller than 32 MiB."""
 INDEX_PREFIX_BYTES = 64 * 1024
 """Most indexes fit into one request of this size."""
 BUSY_PEER_SECONDS = 20.0
@@ -71,6 +79,8 @@ class PartReader:
     def copy(self, number: int, tier: PartTier, before_write: Callable[[], None] = lambda: None) -> None:
         """Copy a part into a tier. `before_write` is called once its holder has answered. See `PartTier.receive`."""
         reader = self.open([number])
+        if count_affordable_parts() >= MIN_PARTS_FOR_LARGE_REQUESTS:
+            reader = replace(reader, request_bytes=LARGE_REQUEST_BYTES)
         before_write()
         tier.receive(reader, 0, persist=self.summaries[number].persist)
 

@@ -26,6 +26,8 @@ PATH = "/v1/peer"
 AUTH_SCHEME = "Bearer"
 SLICE_HEADER = "X-Ciuic-Slice"
 TIMEOUT_SECONDS = 10.0
+WRITE_BYTES = 4 * 1024**2
+"""The timeout applies to a whole write, which must succeed on a slow link too."""
 MAX_CALL_BYTES = 128 * 1024**2
 """A call can carry the listing of a whole directory."""
 
@@ -210,7 +212,8 @@ class _Handler(BaseHTTPRequestHandler):
         if len(self.server.trusted) > MAX_CONNECTIONS // 2:
             self.send_header("Connection", "close")  # Other pods are waiting for their turn.
         self.end_headers()
-        self.wfile.write(body)
+        for start in range(0, len(body), WRITE_BYTES):
+            self.wfile.write(memoryview(body)[start : start + WRITE_BYTES])
 
     def log_message(self, *_: object) -> None:
         """Keep requests out of the training log."""

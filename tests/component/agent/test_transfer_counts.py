@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import ssl
 import threading
 import zlib
 from collections import Counter
@@ -122,6 +123,7 @@ def job(nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
     for module in (checksum, zlib):
         count(module, "crc32", "checksummed", lambda arguments, _: len(arguments[0]))
+    count(ssl.SSLSocket, "read", "TLS reads in Python")
     count(transfer, "connect", "connections")
     count(transfer, "request", "requests")
     count(transfer, "request", "fetched", lambda _, response: response.length)
@@ -206,6 +208,18 @@ def test_snapshots_of_all_ranks_share_their_connections(job: Job, tmp_path: Path
     parts.copy_parts(replicas, job.listeners[0], "", SAVE, lambda: True)
     job.check(fetched_parts=2, checksummed_parts=2, connections=len(own) + parts.CONNECTIONS, indexes=2)
     assert list_snapshots(replicas) == (SAVE,)
+
+
+@pytest.mark.parametrize("nodes", [2])
+@pytest.mark.parametrize(("affordable_parts", "requests"), [(3, 6), (1000, 2)])
+def test_copy_uses_large_requests_only_with_plenty_of_memory(
+    job: Job, affordable_parts: int, requests: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(parts, "count_affordable_parts", lambda: affordable_parts)
+    job.pods[1].save(["state"], PART_BYTES)
+    parts.copy_parts({1: job.pods[0].tiers[1]}, job.listeners[1], "", SAVE, lambda: True)
+    assert job.counts["requests"] == requests + 2, "the summary and the index need one each"
+    assert job.counts["TLS reads in Python"] < 100, "each block has 512 TLS records"
 
 
 @pytest.mark.parametrize("nodes", [2])
