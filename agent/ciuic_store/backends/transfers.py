@@ -49,6 +49,12 @@ class RangeReader(io.RawIOBase):
     def read(self, size: int = -1) -> bytes:
         return bytes(self._read_next(size))
 
+    def readinto(self, buffer: Any) -> int:
+        """botocore signs a request through this method if awscrt is installed."""
+        data = self._read_next(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
     def _read_next(self, size: int) -> memoryview:
         if not self.is_needed():
             raise TransferCanceledError

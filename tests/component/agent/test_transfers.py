@@ -14,7 +14,7 @@ from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
-from ciuic_store.backends.transfers import MemoryReader, RangeReader, TransferCanceledError, TransferPool
+from ciuic_store.backends.transfers import MemoryReader, RangeReader, RequestBody, TransferCanceledError, TransferPool
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.repository import CheckpointRepository
@@ -51,6 +51,11 @@ def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:
         assert len(started) == index + 1
     stalled.close()
     assert len(list(pool.map(lambda _: together.wait(), range(4)))) == 4
+
+
+def test_request_body_can_be_read_as_awscrt_does() -> None:
+    body, buffer = RequestBody(memoryview(b"abc")), memoryview(bytearray(2))
+    assert [bytes(buffer[: body.readinto(buffer)]) for _ in range(3)] == [b"ab", b"c", b""]
 
 
 @pytest.mark.parametrize("backend", ["s3", "directory"])
