@@ -185,7 +185,7 @@ class Checkpoint(Schema):
     transfer_concurrency: Annotated[int, bounded("checkpoint.transferConcurrency", 1, 512, "64 is common")] = (
         TRANSFER_CONCURRENCY
     )
-    """The number of parts that each pod uploads or downloads at the same time. Each needs up to 8 MiB of memory."""
+    """The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little free memory uses fewer."""
     memory: MemoryTier = MemoryTier()
     keep: RetentionPolicy = RetentionPolicy()
 

@@ -1826,8 +1826,8 @@ spec:
                       rule: self >= 1 && self <= 1000000000
                   transferConcurrency:
                     type: integer
-                    description: The number of parts that each pod uploads or downloads at the same time. Each needs up to
-                      8 MiB of memory.
+                    description: The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little
+                      free memory uses fewer.
                     default: 64
                     x-kubernetes-validations:
                     - message: checkpoint.transferConcurrency must be from 1 to 512; 64 is common

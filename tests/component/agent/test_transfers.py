@@ -7,11 +7,14 @@ import threading
 import zlib
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from ciuic.system import cgroup_memory
 from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_store.backends import transfers
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.transfers import MemoryReader, RangeReader, RequestBody, TransferCanceledError, TransferPool
@@ -56,6 +59,19 @@ def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:
 def test_request_body_can_be_read_as_awscrt_does() -> None:
     body, buffer = RequestBody(memoryview(b"abc")), memoryview(bytearray(2))
     assert [bytes(buffer[: body.readinto(buffer)]) for _ in range(3)] == [b"ab", b"c", b""]
+
+
+@pytest.mark.parametrize(("limit_mib", "parts"), [(800, 1), (1024, 3), (8192, 64), (None, 64)])
+def test_transfers_leave_most_free_memory_to_the_script(
+    limit_mib: int | None, parts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stats = cgroup_memory.MemoryStats(limit_bytes=limit_mib and limit_mib * 2**20, used_bytes=830 * 2**20)
+    monkeypatch.setattr(cgroup_memory, "read_memory_stats", lambda: stats)
+    monkeypatch.setattr(transfers, "_sample_free_bytes", transfers._sample_free_bytes.__wrapped__)
+    pool = TransferPool(64)
+    with patch.object(pool._threads, "submit", wraps=pool._threads.submit) as submit:
+        next(pool.map(str, range(100)))
+    assert submit.call_count == parts
 
 
 @pytest.mark.parametrize("backend", ["s3", "directory"])
