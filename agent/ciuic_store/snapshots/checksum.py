@@ -11,7 +11,7 @@ from ciuic.system.cgroup_cpu import count_usable_cpus
 try:
     from zlib_ng.zlib_ng import crc32 as crc32
 except ImportError:  # Only the agent has this faster implementation of the same checksum.
-    from zlib import crc32 as crc32  # type: ignore[assignment]
+    from zlib import crc32 as crc32
 
 CHUNK_BYTES = 32 * 1024**2
 MAX_THREADS = 8
