@@ -4,7 +4,6 @@ A `Location` is one pod's part in one place. A `Fetcher` tries the locations of 
 has written, so an interrupted download continues.
 """
 
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -12,12 +11,13 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
+from ciuic_store.backends.transfers import count_copy_threads
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, Part, Role, SaveKind, decode_part
 from ciuic_store.shards import ShardReader, list_blocks
+from ciuic_store.snapshots import checksum
 from ciuic_store.volume_watch import watch_volume
 
-WRITER_THREADS = 4
 TASK_BYTES = 64 * BLOCK_BYTES
 INDEX_THREADS = 16
 
@@ -51,13 +51,13 @@ class Location:
             raise DamagedCheckpointError("its file index is inconsistent")
 
     def read(self, blocks: Sequence[Block]) -> Iterator[memoryview]:
-        """Yield the verified bytes of each block. Small neighbors share one request."""
+        """Yield the verified bytes of each block. Neighbors share one request."""
         requests: list[tuple[str, range]] = []
         members: list[list[Block]] = []
         for block in blocks:
             key, span = self._locate(block)
             last_key, last = requests[-1] if requests else ("", span)
-            if (key, span.start) == (last_key, last.stop) and len(last) + len(span) <= BLOCK_BYTES:
+            if (key, span.start) == (last_key, last.stop) and len(last) + len(span) <= self._reader.request_bytes:
                 requests[-1] = key, range(last.start, span.stop)
                 members[-1].append(block)
             else:
@@ -97,7 +97,7 @@ class Location:
         """A file that was never uploaded has no checksums. Its pod checks its version after each read instead."""
         number = block.span.start // BLOCK_BYTES
         expected = self.part.files[block.name].crc32s[number : number + 1]
-        return len(data) == len(block.span) and all(zlib.crc32(data) == crc32 for crc32 in expected)
+        return len(data) == len(block.span) and all(checksum.crc32(data) == crc32 for crc32 in expected)
 
 
 def _is_stored_whole(entry: FileEntry) -> bool:
@@ -162,7 +162,7 @@ class Fetcher:
                 if block not in tasks[-1][1]:
                     tasks[-1][1][block] = target
                     task_bytes += len(block.span)
-        with watch_volume(None), ThreadPoolExecutor(WRITER_THREADS, "writer") as threads:
+        with watch_volume(None), ThreadPoolExecutor(count_copy_threads(), "writer") as threads:
             list(threads.map(lambda task: self._try_locations(task[0], partial(self._write, *task)), tasks))
 
     def forget(self, targets: Iterable[Path]) -> None:
