@@ -44,10 +44,11 @@ FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
 """PyArrow, which datasets imports, starts this allocator thread. jemalloc's fork handlers make the child work without it."""
 THREAD_EXIT_TIMEOUT_SECONDS = 0.5
 REQUEST_TIMEOUT_SECONDS = 5.0
-POLL_SECONDS = 1.0
+POLL_SECONDS = 1
 STOP_POLL_SECONDS = 0.02
 STOP_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
 _PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
+_SIGNAL_SET_BYTES = 128
 
 _libc = ctypes.PyDLL(None, use_errno=True)
 
@@ -180,9 +181,9 @@ class Parent:
     def _wait_for_request(self) -> Request:
         """Run the parent's main loop. It returns only in the process that carries out a request."""
         while True:
-            received = signal.sigtimedwait(signal.valid_signals(), POLL_SECONDS)
-            if received is not None and received.si_signo not in (signal.SIGCHLD, fork_points.WAKE_SIGNAL):
-                self._forward(received.si_signo)
+            number = _wait_for_signal(POLL_SECONDS)
+            if number is not None and number not in (signal.SIGCHLD, fork_points.WAKE_SIGNAL):
+                self._forward(number)
             self._reap()
             if not self._children and not procfs.is_running(self._agent_pid):
                 self._exit()
@@ -268,6 +269,18 @@ class Parent:
             os.kill(os.getpid(), -self._exit_code)
         _libc._exit(self._exit_code)
         raise AssertionError
+
+
+def _wait_for_signal(timeout_seconds: int) -> int | None:
+    """Take a blocked signal and return its number, or return None after the timeout or a pause.
+
+    Python's `signal.sigtimedwait` returns uninitialized memory if the process was stopped for longer than the timeout.
+    """
+    signals = ctypes.create_string_buffer(_SIGNAL_SET_BYTES)
+    _libc.sigfillset(signals)
+    timeout = (ctypes.c_long * 2)(timeout_seconds, 0)
+    number: int = _libc.sigtimedwait(signals, None, timeout)
+    return number if number > 0 else None
 
 
 def _read_file_offsets() -> dict[int, int]:
