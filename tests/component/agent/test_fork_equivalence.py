@@ -56,13 +56,10 @@ It may set `late` to the PID of an import that must not be repeated either.
 """
 FILES = {
     "site-packages/asks_gpus.py": """
-import torch
 from torch import cuda
 kept = cuda.get_device_properties(1)
 answers = [cuda.get_device_capability(cuda.device(index)) for index in range(cuda.device_count())]
 answers += [cuda.current_device(), cuda.get_device_name(), cuda.is_bf16_supported(), cuda.is_tf32_supported()]
-answers += [isinstance(kept, torch._C._CudaDeviceProperties)]
-answers += [(name, getattr(kept, name)) for name in dir(kept) if name[0] != "_" and name != "uuid"]
 """,
     "site-packages/slow.py": "import os\npid = os.getpid()",
     "site-packages/busy.py": """
@@ -181,9 +178,8 @@ torch.manual_seed(1)
 value = [torch.rand(4).tolist(), torch.ones(1 << 20).sum().item(), torch.__config__.parallel_info()]
 """
 GPU = f"""
-import torch, torchao.prototype.mx_formats.kernels, asks_gpus
+import torch, busy, torchao.prototype.mx_formats.kernels, asks_gpus
 memory = torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory
-import busy
 from torch.utils._triton import has_triton
 late, device = busy.pid, [has_triton(), torch.cuda.get_device_capability(), torch.cuda.is_bf16_supported()]
 device += [memory, asks_gpus.answers, str(asks_gpus.kept.uuid), repr(asks_gpus.kept)]
@@ -332,7 +328,7 @@ async def test_torch_generator_and_threads_match_exec(comparison: Comparison) ->
 
 @pytest.mark.suite("frameworks")
 async def test_warm_restart_matches_exec_on_gpus(comparison: Comparison, tmp_path: Path) -> None:
-    """Imports ask about the GPUs, and rank 0 looks for its newest checkpoint before it initializes anything."""
+    """An import that initializes CUDA is the fork point, so the imports before it are not repeated."""
     variables = simulated_gpus.build_variables(tmp_path / "gpus")
     obstacles = await comparison.compare({"rank 0": GPU, "rank 1": GPU}, attempts=3, environment=variables)
     assert obstacles == [None, None]

@@ -6,7 +6,7 @@ Lifecycle
 2. The fork point is the first statement that is not inert (see `statements`), or the first call of one of the program's
    functions. There the process becomes a `forking.Parent`.
 3. Installed packages are not traced. Temporary guards move the fork point into their import if they start a thread, initialize
-   CUDA or use something that changes between attempts. Questions about the GPUs need no CUDA (see `device_queries`).
+   CUDA or use something that changes between attempts.
 4. Each worker continues from there, after it has received its attempt's variables and registered with the agent. In a warm-up,
    the parent waits for the agent's request before it forks the first one.
 5. At the first restart, the parent also imports the packages that its worker has imported later (see `imports`). Doing that
@@ -53,7 +53,6 @@ from .. import exits, registration, shell_scripts
 from ..launcher_support import hold_worker, is_warming_up
 from ..patching import after_import, before_call, log, run_fork_callbacks
 from . import forking, imports, statements
-from .device_queries import DeviceQueries
 
 SCRIPT_SUFFIXES = (".sh", ".bash", ".py", ".yaml", ".yml", ".toml")
 STORE_WAIT_SECONDS = 300.0
@@ -158,7 +157,6 @@ class _ForkPoint:
         self._worker_pid = 0
         self._is_watching = False
         self._is_observing = False
-        self._devices = DeviceQueries(self._replace, lambda: self._is_watching)
 
     # --- The program's own code ---
 
@@ -214,7 +212,6 @@ class _ForkPoint:
         after_import("random", self._watch_generator)
         after_import("numpy.random", self._watch_generator)
         after_import("torch.cuda", self._watch_cuda)
-        after_import("torch._dynamo.device_interface", self._devices.patch_triton_query)
         after_import("torch.distributed.distributed_c10d", self._watch_process_groups)
         after_import("torch", self._note_torch_seed)
 
@@ -223,13 +220,7 @@ class _ForkPoint:
         if not self._is_watching:
             return
         original = vars(owner)[name]
-        wrapper: Any
-        if isinstance(original, staticmethod):
-            wrapper = staticmethod(call)
-        elif isinstance(original, FunctionType):
-            wrapper = functools.wraps(original)(call)
-        else:
-            wrapper = _Builtin(original, call)
+        wrapper = functools.wraps(original)(call) if isinstance(original, FunctionType) else _Builtin(original, call)
         self._patches.append((owner, name, original, wrapper))
         setattr(owner, name, wrapper)
 
@@ -314,10 +305,9 @@ class _ForkPoint:
         for name in ("rendezvous", "_new_process_group_helper"):
             self._observe(c10d, name, _always)
 
-    def _watch_cuda(self, cuda: Any) -> None:
+    def _watch_cuda(self, _cuda: Any) -> None:
         for name in ("_cuda_init", "_cuda_getDeviceCount", "_cuda_setDevice"):
             self._observe(sys.modules["torch._C"], name, _has_cuda_driver)
-        self._devices.patch_cuda(cuda)
 
     # --- The fork ---
 

@@ -24,9 +24,6 @@ _INERT_FUNCTIONS = frozenset(
         *("warnings.filterwarnings", "warnings.simplefilter", "logging.getLogger", "logging.get_logger"),
         *("dataclass", "dataclasses.dataclass", "field", "dataclasses.field", "TypeVar", "torch.no_grad"),
         *("property", "staticmethod", "classmethod", "abstractmethod", "contextmanager"),
-        # A pod keeps its GPUs, and `device_queries` answers these without CUDA.
-        *("torch.cuda.current_device", "torch.cuda.get_device_properties", "torch.cuda.get_device_capability"),
-        *("torch.cuda.get_device_name", "torch.cuda.is_bf16_supported"),
     }
 )
 _ARGUMENT_LISTS = ("argv", "orig_argv")
