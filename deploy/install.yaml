@@ -2296,7 +2296,8 @@ spec:
                 type: object
                 description: A local disk cache, mounted at /cache and exported as CIUIC_CACHE_DIR. Token shards from S3 are
                   stored in its ciuic-tokens directory, which jobs on the same node can share. The least recently used shards
-                  are evicted to stay below `size` and below 90% disk usage.
+                  are evicted to stay below `size` and below 90% disk usage. Without `size`, it also holds the caches of Hugging
+                  Face, Triton and Inductor, unless you or the image have placed them.
                 x-kubernetes-validations:
                 - message: cache.path is required with medium HostPath; set it to a directory on the node's local disk
                   rule: self.medium != 'HostPath' || has(self.path)

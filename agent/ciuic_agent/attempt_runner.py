@@ -72,6 +72,7 @@ class AttemptRunner:
         self.ranks = RankGroup(config, launcher, setup.survivors, setup.standby, wakeup.set_threadsafe)
         self._adoption_thread = ThreadPoolExecutor(1, "adoption")
         """A blocked volume can hold this thread forever, so nothing else depends on it."""
+        self._eviction_thread = ThreadPoolExecutor(1, "cache eviction")
         self._adoption: asyncio.Task[None] | None = None
         self._warm_up: asyncio.Task[None] | None = None
         self.verified_checkpoints: tuple[CheckpointId, ...] | None = None
@@ -369,6 +370,7 @@ class AttemptRunner:
         self._wakeup.set()
         # This comes last, so that it delays no restart, and nothing refers to an older directory anymore.
         await run_in_thread(self._adoption_thread, self._remove_old_attempts)
+        await run_in_thread(self._eviction_thread, self._pod.launcher.caches.evict)
 
     async def _identify_entry_script(self, attempt: int) -> None:
         config = self._pod.config

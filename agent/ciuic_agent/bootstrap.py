@@ -46,11 +46,13 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     memory_dir = Path(environ.get("CIUIC_MEMORY_PATH") or agent_config.MEMORY_TIER_PATH)
     memory_dir.mkdir(parents=True, exist_ok=True)
     scratch_dir = Path(environ.get("CIUIC_SCRATCH_PATH") or agent_config.SCRATCH_PATH)
-    is_in_container = Path(__file__).is_relative_to(AGENT_PATH)
-    if config.command and config.startup_hook and is_in_container:
-        mount_points = {partition.mountpoint for partition in psutil.disk_partitions(all=True)}
-        install_pth_files(environ.get("PATH", os.defpath), mount_points)
     launcher = Launcher(config, environ, memory_dir, scratch_dir)
+    is_in_container = Path(__file__).is_relative_to(AGENT_PATH)
+    if is_in_container:
+        mount_points = {partition.mountpoint for partition in psutil.disk_partitions(all=True)}
+        launcher.caches.prepare(mount_points)
+        if config.command and config.startup_hook:
+            install_pth_files(environ.get("PATH", os.defpath), mount_points)
     survivors = processes.Survivors()
     standby = None
     if config.prefork and not config.command:

@@ -18,6 +18,7 @@ facts = {
     "gloo": os.environ.get("GLOO_SOCKET_IFNAME"),
     "shm": os.statvfs("/dev/shm").f_blocks * os.statvfs("/dev/shm").f_frsize,
     "cache": os.environ.get("CIUIC_CACHE_DIR"),
+    "kernels": [os.readlink(entry)[:7] for entry in os.scandir("/tmp") if entry.name.startswith("torchinductor_")],
     "world": os.environ["WORLD_SIZE"],
     "secret": [name for name in os.environ if name.startswith("AWS_") or name == "CIUIC_AGENT_CONFIG"],
 }
@@ -51,6 +52,7 @@ def test_pod_settings_reach_the_ranks(apply: Apply, deepseek: Command) -> None:
         "gloo": "eth0",
         "shm": 96 * 1024**2,
         "cache": "/cache",
+        "kernels": ["/cache/"],
         "world": "2",
         "secret": [],
     }

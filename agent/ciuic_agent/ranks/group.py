@@ -232,8 +232,13 @@ class RankGroup:
         else:
             start = self._prepare_cold_start(directive, specs)
             placeholders = dict(self.processes.members)
+
+        def attach_caches_and_start() -> None:
+            self._launcher.caches.attach(directive.slot)
+            start()
+
         self.is_starting = True
-        return self._start_in_thread(start, placeholders)
+        return self._start_in_thread(attach_caches_and_start, placeholders)
 
     def _begin_observing(self, directive: Directive, specs: Sequence[RankSpec]) -> None:
         self._attempt = directive.attempt

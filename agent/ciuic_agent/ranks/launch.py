@@ -27,6 +27,7 @@ from ciuic.system import cgroup_memory, numa
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.interpreter import activate_packages, build_python_path, find_trainer_python
 from ciuic_agent.ranks import shell
+from ciuic_agent.ranks.caches import LibraryCaches
 from ciuic_api.names import SPARE
 from ciuic_api.training.snapshot_layout import MIN_BUFFERS, SnapshotSpace, choose_snapshot_layout
 from ciuic_api.wire.agent_config import DISK_PATH, REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
@@ -113,6 +114,7 @@ class Launcher:
         """The directory of the memory tier, which holds the in-memory checkpoints."""
         self.disk_dir = memory_dir.with_name(Path(DISK_PATH).name)
         self.scratch_dir = scratch_dir
+        self.caches = LibraryCaches(config, environ)
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
         self.trackers = [kind for kind in (config.training or {}).get("trackers", []) if kind != "JsonStdout"]

@@ -23,6 +23,13 @@ DATASETS_PATH = "/ciuic/datasets"
 STORE_VOLUME_PATH = "/ciuic/checkpoints"
 TRANSFER_CONCURRENCY = 64
 CACHE_ENV = "CIUIC_CACHE_DIR"
+TMP_PATH = "/tmp"
+READ_ONLY_ROOT_VARIABLES = {
+    "XDG_CACHE_HOME": f"{TMP_PATH}/.cache",
+    "TRITON_HOME": TMP_PATH,
+    "TRITON_CACHE_DIR": f"{TMP_PATH}/.triton",
+}
+"""Hugging Face, PyTorch, Triton and DeepSpeed write to the home directory unless these variables are set."""
 STORE_KEYS_ENV = "CIUIC_STORE_KEYS_DIR"
 SESSION_TOKEN = "AWS_SESSION_TOKEN"
 STORE_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", SESSION_TOKEN)

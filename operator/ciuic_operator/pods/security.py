@@ -9,17 +9,11 @@ from typing import Any
 from ciuic_api import API_VERSION, KIND, names
 from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.settings import CacheMedium, RdmaMode
+from ciuic_api.wire.agent_config import READ_ONLY_ROOT_VARIABLES, TMP_PATH
 from ciuic_operator.model.world import Job
 
 SCRATCH_VOLUME = "ciuic-scratch"
 OUTPUT_VOLUME = "ciuic-output"
-TMP_PATH = "/tmp"
-CACHE_VARIABLES = {
-    "XDG_CACHE_HOME": f"{TMP_PATH}/.cache",
-    "TRITON_HOME": TMP_PATH,
-    "TRITON_CACHE_DIR": f"{TMP_PATH}/.triton",
-}
-"""Hugging Face, PyTorch, Triton and DeepSpeed write to the home directory unless these variables are set."""
 
 
 def add_scratch_volume(pod_spec: dict[str, Any], trainer: dict[str, Any], redirect_caches: bool) -> None:
@@ -33,7 +27,7 @@ def add_scratch_volume(pod_spec: dict[str, Any], trainer: dict[str, Any], redire
     defined = {entry["name"] for entry in trainer["env"]}
     if redirect_caches and "HOME" not in defined:
         trainer["env"] += [
-            {"name": name, "value": path} for name, path in CACHE_VARIABLES.items() if name not in defined
+            {"name": name, "value": path} for name, path in READ_ONLY_ROOT_VARIABLES.items() if name not in defined
         ]
 
 
