@@ -1,6 +1,6 @@
 """Measure recoveries and saves under several launchers, and write docs/comparison.md and the summary in the READMEs.
 
-SCHEMES is a comma-separated list. The run adds jobs until each of them has ROUNDS (default 3) complete samples, and
+SCHEMES is a comma-separated list. The run adds jobs until each of them has its number of complete samples, or ROUNDS, and
 publishes after each job, so it continues where an earlier run has stopped. A scheme's samples are replaced once the
 product's code has changed. MINUTES limits the whole run. All samples and logs also go to reports/comparison.
 """
@@ -65,10 +65,16 @@ def count_complete_samples(samples: list[Sample], scheme: str, code_hash: str) -
     return sum((sample.scheme, sample.code_hash, sample.error) == (scheme, code_hash, None) for sample in samples)
 
 
+def plan_jobs(rounds: dict[str, int]) -> list[str]:
+    """Return the schemes in turns. Each has one extra turn, which replaces a job that was disturbed or incomplete."""
+    return [name for turn in range(max(rounds.values()) + 1) for name in rounds if turn <= rounds[name]]
+
+
 def main() -> None:
-    names, rounds = list_schemes(), int(os.environ.get("ROUNDS", "3"))
+    names = list_schemes()
     if unknown := set(names) - set(SCHEMES):
         sys.exit(f"SCHEMES contains {', '.join(sorted(unknown))}. Choose from {', '.join(SCHEMES)}.")
+    rounds = {name: int(os.environ.get("ROUNDS") or SCHEMES[name].samples) for name in names}
     deadline = time.monotonic() + 60 * float(os.environ.get("MINUTES", "inf"))
     REPORTS.mkdir(parents=True, exist_ok=True)
     is_published = PATIENCE == 1
@@ -81,8 +87,8 @@ def main() -> None:
         build_python_image(faults.SECOND_NODE.name)
         install()
         installed = cleanup.enter_context(controllers.Installation())
-        for name in names * (rounds + 1):  # The last round replaces a job that was disturbed or incomplete.
-            if time.monotonic() > deadline or count_complete_samples(samples, name, get_code_hash()) >= rounds:
+        for name in plan_jobs(rounds):
+            if time.monotonic() > deadline or count_complete_samples(samples, name, get_code_hash()) >= rounds[name]:
                 continue
             print(f"{datetime.now():%H:%M:%S} {name}", flush=True)
             host_load.take_disturbance()

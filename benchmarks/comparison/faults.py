@@ -32,7 +32,7 @@ from tools.localcluster.layout import Node
 SECOND_NODE = Node(2)
 TAINT = "comparison/reserved:NoSchedule"
 INDEX_LABELS = (LABEL_SLOT, "apps.kubernetes.io/pod-index", "batch.kubernetes.io/job-completion-index")
-START_SECONDS, RECOVERY_SECONDS = 90 * PATIENCE, 75 * PATIENCE
+START_SECONDS, RECOVERY_SECONDS = 90 * PATIENCE, 120 * PATIENCE
 POLL_SECONDS = 0.02
 MIN_TRAINING_STEPS = 20
 IDLE_SECONDS, IDLE_CORES, MAX_SETTLE_SECONDS = 1.5, 0.2, 25 * PATIENCE
@@ -203,6 +203,9 @@ class Job:
             return self._lose_node(pod)
         if fault is Fault.CRASH:
             worker.send_signal(signal.SIGKILL)
+        elif fault is Fault.HANG:
+            # The script then sleeps. After SIGSTOP, it could not react to SIGTERM, which would cost torchrun another 30 s.
+            worker.send_signal(signal.SIGRTMIN)
         else:
             name = pod["metadata"]["name"]
             eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}

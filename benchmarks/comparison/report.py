@@ -31,7 +31,12 @@ MODELS: dict[str, Callable[[model.Job, Rates, float], model.Outcome]] = {
     TITLES[TORCHRUN]: model.model_torchrun,
     BEST_PEER: model.model_best_peer,
 }
-SPEEDUP_TARGETS = {OURS: 1, WITH_SPARE: 5}
+RECOVERY_TARGETS = {
+    (OURS, Fault.CRASH): 0.55,
+    (OURS, Fault.DRAIN): 0.75,
+    (OURS, Fault.LOST_NODE): 0.95,
+    (WITH_SPARE, Fault.LOST_NODE): 0.75,
+}
 TOLERANCE_POINTS = 0.1
 UNKNOWN = "not measured"
 
@@ -56,9 +61,9 @@ def select_recoveries(results: Results, scheme: str, fault: Fault) -> list[Recov
     return [item for sample in select_samples(results, scheme) for item in sample.recoveries if item.fault is fault]
 
 
-def find_restart_seconds(results: Results, scheme: str, fault: Fault) -> float | None:
-    """Return the median restart time, or None unless the job recovered every time."""
-    times = [recovery.restart_seconds for recovery in select_recoveries(results, scheme, fault)]
+def find_recovery_seconds(results: Results, scheme: str, fault: Fault) -> float | None:
+    """Return the median time from the fault to the next step, or None unless the job recovered every time."""
+    times = [recovery.total_seconds for recovery in select_recoveries(results, scheme, fault)]
     if not times or None in times:
         return None
     return statistics.median(filter(None, times))
@@ -72,19 +77,18 @@ def format_seconds(values: Iterable[float | None], digits: int = 1) -> str | Non
     return f"{statistics.median(known):.{digits}f} s ({min(known):.{digits}f} to {max(known):.{digits}f})"
 
 
-def render_restart_targets(results: Results) -> str:
+def render_recovery_targets(results: Results) -> str:
     rows = []
-    for scheme, target in SPEEDUP_TARGETS.items():
-        for fault in (Fault.LOST_NODE, Fault.DRAIN):
-            ours, theirs = (find_restart_seconds(results, name, fault) for name in (scheme, TORCHRUN))
-            if ours and theirs:
-                result = f"{theirs / ours:.2f}x: {judge(theirs > target * ours)}"
-            elif ours is None and select_recoveries(results, scheme, fault):
-                result = f"did not always recover: {judge(False)}"
-            else:
-                result = UNKNOWN
-            rows.append((TITLES[scheme], fault, f"more than {target}x", result))
-    return render_table(("Scheme", "Fault", "Target for the restart's speed, against torchrun", "Result"), rows)
+    for (scheme, fault), target in RECOVERY_TARGETS.items():
+        ours, theirs = (find_recovery_seconds(results, name, fault) for name in (scheme, TORCHRUN))
+        if ours and theirs:
+            result = f"{ours / theirs:.2f}: {judge(ours <= target * theirs)}"
+        elif ours is None and select_recoveries(results, scheme, fault):
+            result = f"did not always recover: {judge(False)}"
+        else:
+            result = UNKNOWN
+        rows.append((TITLES[scheme], fault, f"at most {target}", result))
+    return render_table(("Scheme", "Fault", "Target, as a share of torchrun's time to the next step", "Result"), rows)
 
 
 def render_recoveries(results: Results) -> str:
@@ -97,9 +101,9 @@ def render_recoveries(results: Results) -> str:
             done = [item for item in recoveries if item.restart_seconds is not None]
             detection = format_seconds(item.detection_seconds for item in recoveries)
             restart = format_seconds(item.restart_seconds for item in done)
-            total = format_seconds((item.detection_seconds or 0) + (item.restart_seconds or 0) for item in done)
-            rows.append((fault, title, f"{len(done)} of {len(recoveries)}", detection, restart, total))
-    return render_table(("Fault", "Scheme", "Recovered", "Detection", "Restart", "Both"), rows)
+            total = format_seconds(item.total_seconds for item in done)
+            rows.append((fault, title, f"{len(done)} of {len(recoveries)}", total, detection, restart))
+    return render_table(("Fault", "Scheme", "Recovered", "Fault to next step", "Detection", "Restart"), rows)
 
 
 def render_saves(results: Results) -> str:
@@ -110,7 +114,7 @@ def render_saves(results: Results) -> str:
             size = f"{min(sample.checkpoint_bytes or 0 for sample in samples) / 1e9:.2f} GB"
             own = format_seconds((sample.save_seconds for sample in samples), 2)
             automatic = format_seconds((sample.automatic_save_seconds for sample in samples), 2)
-            rows.append((title, size, own, automatic if scheme in SPEEDUP_TARGETS else "none"))
+            rows.append((title, size, own, automatic if scheme in (OURS, WITH_SPARE) else "none"))
     return render_table(("Scheme", "Checkpoint", "Pause of the script's save", "Pause of an automatic save"), rows)
 
 
@@ -122,19 +126,28 @@ def render_measurements(results: Results) -> str:
     if missing := [title for scheme, title in TITLES.items() if not select_samples(results, scheme)]:
         parts.append(f"Not run: {', '.join(missing)}.")
     parts += [f"A job of {TITLES[item.scheme]} is incomplete: {item.error}." for item in results.samples if item.error]
-    return "\n\n".join((*parts, render_restart_targets(results), render_recoveries(results), render_saves(results)))
+    return "\n\n".join((*parts, render_recovery_targets(results), render_recoveries(results), render_saves(results)))
 
 
 class Summary(NamedTuple):
     header: tuple[str, ...]
     titles: dict[str, str]
     unknown: str
+    failed: str
 
 
 SUMMARIES = {
-    "README.md": Summary(("Restart after a", "crash", "lost node", "drain"), TITLES, UNKNOWN),
+    "README.md": Summary(
+        ("Time to the next step after a", "crash", "hang", "lost node", "drain"),
+        TITLES,
+        UNKNOWN,
+        "did not always recover",
+    ),
     "README.zh-CN.md": Summary(
-        ("重启耗时", "崩溃", "节点丢失", "节点排空"), TITLES | {WITH_SPARE: "DeepSeekJob（有备用 Pod）"}, "未测量"
+        ("从故障到下一步的耗时", "崩溃", "卡死", "节点丢失", "节点排空"),
+        TITLES | {WITH_SPARE: "DeepSeekJob（有备用 Pod）"},
+        "未测量",
+        "未能每次恢复",
     ),
 }
 
@@ -143,8 +156,12 @@ def render_summary(results: Results, summary: Summary) -> str:
     rows = []
     for scheme, title in summary.titles.items():
         if scheme in (OURS, WITH_SPARE, TORCHRUN) or select_samples(results, scheme):
-            times = (find_restart_seconds(results, scheme, fault) for fault in Fault)
-            rows.append((title, *(f"{seconds:.1f} s" if seconds else summary.unknown for seconds in times)))
+            cells = []
+            for fault in Fault:
+                seconds = find_recovery_seconds(results, scheme, fault)
+                missing = summary.failed if select_recoveries(results, scheme, fault) else summary.unknown
+                cells.append(f"{seconds:.1f} s" if seconds else missing)
+            rows.append((title, *cells))
     return render_table(summary.header, rows)
 
 

@@ -7,6 +7,7 @@ from pydantic import BaseModel
 
 class Fault(enum.StrEnum):
     CRASH = "crash"
+    HANG = "hang"
     LOST_NODE = "lost node"
     DRAIN = "drain"
 
@@ -23,6 +24,13 @@ class Recovery(BaseModel):
     resumed_step: int | None = None
     status: dict[str, object] | None = None
     """The entry in the failure history of a DeepSeekJob."""
+
+    @property
+    def total_seconds(self) -> float | None:
+        """The time from the fault, or from a later last step, until the next step. None if there was none."""
+        if self.detection_seconds is None or self.restart_seconds is None:
+            return None
+        return self.detection_seconds + self.restart_seconds
 
 
 class Sample(BaseModel):

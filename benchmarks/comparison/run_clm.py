@@ -4,6 +4,7 @@ Every compared launcher runs this file unchanged. It resumes from the last check
 """
 
 import json
+import signal
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -62,6 +63,7 @@ class FirstSave(TrainerCallback):  # type: ignore[misc]
 
 
 def train() -> None:
+    signal.signal(signal.SIGRTMIN, lambda *_: time.sleep(3600))  # The benchmark injects a hang with this signal.
     parser: Any = HfArgumentParser([Inputs, TrainingArguments])
     inputs, arguments = parser.parse_args_into_dataclasses()
     torch.distributed.set_timeout(arguments.ddp_timeout_delta)  # The Trainer applies this option only on GPUs.

@@ -45,8 +45,10 @@ main()
 @dataclass(frozen=True)
 class Scheme:
     build: Callable[[Workload], list[Resource]]
-    faults: tuple[Fault, ...] = (Fault.LOST_NODE, Fault.CRASH, Fault.DRAIN)
+    faults: tuple[Fault, ...] = (Fault.LOST_NODE, Fault.CRASH, Fault.DRAIN, Fault.HANG)
     """Only the first fault finds a pod on the second node."""
+    samples: int = 1
+    """The number of jobs to measure. The schemes on which a target depends need a median."""
     spares: int = 0
     controllers: tuple[str, ...] = ()
 
@@ -155,9 +157,11 @@ def build_train_job(workload: Workload) -> list[Resource]:
 
 
 SCHEMES = {
-    "deepseekjob": Scheme(build_deepseekjob),
-    "deepseekjob-spare": Scheme(partial(build_deepseekjob, spares=1), (Fault.LOST_NODE, Fault.DRAIN), spares=1),
-    "torchrun": Scheme(build_torchrun),
+    "deepseekjob": Scheme(build_deepseekjob, samples=3),
+    "deepseekjob-spare": Scheme(
+        partial(build_deepseekjob, spares=1), (Fault.LOST_NODE, Fault.DRAIN), samples=3, spares=1
+    ),
+    "torchrun": Scheme(build_torchrun, samples=3),
     "nvrx": Scheme(build_nvrx),
     "dlrover": Scheme(build_dlrover),
     "jobset": Scheme(build_job_set, controllers=("jobset",)),

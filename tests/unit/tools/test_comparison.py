@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.comparison import model, report
-from benchmarks.comparison.__main__ import add_sample, count_complete_samples
+from benchmarks.comparison.__main__ import add_sample, count_complete_samples, plan_jobs
 from benchmarks.comparison.results import Fault, Recovery, Results, Sample
 from tests.support import ROOT
 
@@ -29,20 +29,24 @@ def render(*samples: Sample) -> str:
     return report.render_pages(Results(rates=report.read_rates(), samples=list(samples)))["docs/comparison.md"]
 
 
-def test_restart_targets_use_the_median() -> None:
+def test_targets_use_the_median_and_include_the_detection() -> None:
     ours = [build_sample(report.OURS, seconds) for seconds in (9, 10, 70)]
-    text = render(*ours, build_sample(report.WITH_SPARE, 5), build_sample(report.TORCHRUN, 20))
-    assert "| DeepSeekJob | drain | more than 1x | 2.00x: met |" in text
-    assert "| DeepSeekJob with a spare | lost node | more than 5x | 4.00x: **missed** |" in text
-    assert "| crash | DeepSeekJob | 3 of 3 | 1.0 s (1.0 to 1.0) | 10.0 s (9.0 to 70.0) |" in text
+    text = render(*ours, build_sample(report.WITH_SPARE, 15), build_sample(report.TORCHRUN, 20))
+    assert "| DeepSeekJob | drain | at most 0.75 | 0.52: met |" in text
+    assert "| DeepSeekJob with a spare | lost node | at most 0.75 | 0.76: **missed** |" in text
+    assert "| hang | DeepSeekJob | 3 of 3 | 11.0 s (10.0 to 71.0) | 1.0 s (1.0 to 1.0) | 10.0 s (9.0 to 70.0) |" in text
     assert "Not run: NVRx, DLRover, JobSet, Kubeflow Trainer." in text
 
 
 def test_one_failed_recovery_misses_the_target() -> None:
     text = render(build_sample(report.OURS), build_sample(report.OURS, None), build_sample(report.TORCHRUN, 20))
-    assert "| drain | more than 1x | did not always recover: **missed** |" in text
-    assert "| drain | more than 5x | not measured |" in text
+    assert "| drain | at most 0.75 | did not always recover: **missed** |" in text
+    assert "| lost node | at most 0.75 | not measured |" in text
     assert "| drain | DeepSeekJob | 1 of 2 |" in text
+
+
+def test_schemes_take_turns_and_have_one_extra_job() -> None:
+    assert plan_jobs({"a": 3, "b": 1}) == list("ababaa")
 
 
 def test_samples_of_other_code_are_replaced_and_do_not_count() -> None:
