@@ -112,7 +112,9 @@ class _ShardSource(RangeReader):
 def fork_run(options: argparse.Namespace) -> None:
     """Copy one checkpoint and the run's code to an unused run. An interrupted copy can be repeated."""
     run = open_run(options)
-    with hold_checkpoint(run, options.checkpoint, f"fork to {options.destination}") as manifest:
+    with hold_checkpoint(run, options.checkpoint, f"fork to {options.destination}", options.ranks) as manifest:
+        if obstacle := manifest.find_size_obstacle(options.ranks):
+            print(f"Keep the job's size to continue from checkpoint {manifest.checkpoint}: {obstacle}.")
         _copy_checkpoint(run, manifest, options)
 
 
@@ -169,6 +171,8 @@ def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
         else:
             add_destination_option(command)
             add_checkpoint_option(command)
+        if action is fork_run:
+            command.add_argument("--ranks", type=int, help="the number of ranks of the job that continues the new run")
     return parser.parse_args(arguments)
 
 

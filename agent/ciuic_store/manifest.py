@@ -38,6 +38,8 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The chunks that hold those files, each with the size in bytes that it must at least have."""
     is_automatic: bool = False
     """Whether the shard belongs to an automatic save, which the script has not made in its own directory."""
+    required_ranks: int | None = None
+    """The number of ranks that a job must have to load the save, if it is known that it cannot be resharded."""
 
     @property
     def crc32(self) -> int:
@@ -64,6 +66,13 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_automatic(self) -> bool:
         return any(shard.is_automatic for shard in self.shards)
+
+    def find_size_obstacle(self, ranks: int | None) -> str:
+        """Return why a job with this number of ranks cannot load the checkpoint, or "". None stands for any number."""
+        for shard in self.shards:
+            if shard.required_ranks not in (None, ranks):
+                return f"it is an automatic save that only a job with {shard.required_ranks} ranks can load"
+        return ""
 
     @property
     def size_bytes(self) -> int:

@@ -190,6 +190,8 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The training state of the pod's ranks at this save, and at older ones that the script might load instead."""
     is_automatic: bool = False
     """Whether the script made the save for the agent, outside its own directory."""
+    is_rank_local: bool = False
+    """Whether each rank can load only what it has saved itself, so that the save needs the same `world_size`."""
     base: CheckpointId | None = None
     """The script's newest own checkpoint at the time of an automatic save."""
     signed_directories: dict[str, str] = {}
@@ -221,6 +223,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             token=self.token,
             chunks=self.list_chunks(),
             is_automatic=self.is_automatic,
+            required_ranks=self.world_size if self.is_rank_local else None,
         )
         return Shard(record, MemoryReader(index))
 

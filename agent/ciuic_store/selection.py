@@ -83,6 +83,27 @@ def select_checkpoint(run: CheckpointRepository, requested: CheckpointSelector) 
         ) from error
 
 
+def select_loadable_checkpoint(run: CheckpointRepository, requested: CheckpointSelector, ranks: int | None) -> Manifest:
+    """Select a checkpoint for a job with this number of ranks. The newest one gives way if it needs another number.
+
+    If the number is unknown, a checkpoint that needs no particular one is preferred. Raises ExportError.
+    """
+    selected = select_checkpoint(run, requested)
+    obstacle = selected.find_size_obstacle(ranks)
+    if obstacle and requested in (None, LATEST):
+        for checkpoint in list_current_checkpoints(run):
+            with suppress(DamagedCheckpointError, ObjectNotFoundError):
+                manifest = run.get_manifest(checkpoint)
+                if not manifest.find_size_obstacle(ranks):
+                    return manifest
+    if obstacle and ranks is not None:
+        raise ExportError(
+            f"checkpoint {selected.checkpoint} cannot be used: {obstacle}; keep that size until the script has saved a"
+            " checkpoint of its own"
+        )
+    return selected
+
+
 def parse_checkpoint(text: str) -> CheckpointSelector:
     """Parse the value of a --checkpoint option. Raises ExportError."""
     if text in (BEST, LATEST):
@@ -96,9 +117,11 @@ def parse_checkpoint(text: str) -> CheckpointSelector:
 
 
 @contextmanager
-def hold_checkpoint(run: CheckpointRepository, requested: CheckpointSelector, reason: str) -> Iterator[Manifest]:
+def hold_checkpoint(
+    run: CheckpointRepository, requested: CheckpointSelector, reason: str, ranks: int | None = None
+) -> Iterator[Manifest]:
     """Select a checkpoint and pin it while it is read. A store that is full or read-only can still be read without a pin."""
-    manifest, key = select_checkpoint(run, requested), None
+    manifest, key = select_loadable_checkpoint(run, requested, ranks), None
     try:
         key = run.pin(manifest, user=None, reason=reason, expires=datetime.now(UTC) + READER_PIN_DURATION)
     except (PinRefusedError, StoreRejectedError) as error:

@@ -725,6 +725,11 @@ class CheckpointEvents:
         """The resolved paths of the restored files that are downloaded only on request."""
         return set(self._briefing.remote_files)
 
+    def is_in_automatic_save(self, path: str) -> bool:
+        """Return whether a path belongs to the automatic save that this attempt has restored."""
+        directory = self._briefing.automatic_directory
+        return directory is not None and Path(_resolve(path)).is_relative_to(directory)
+
     def fetch_ranges(self, ranges: Mapping[str, Sequence[tuple[int, int]]]) -> dict[str, str]:
         """Fetch byte ranges, given as offset and length by absolute path, of files that are only in the store.
 

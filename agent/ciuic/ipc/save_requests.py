@@ -35,7 +35,7 @@ class Orders:
     failure_interval_seconds: float = 0.0
     """The expected time between two failures of the job."""
     cost_seconds: float = 0.0
-    """The pause of the job's last automatic save in any attempt, or 0 if there was none."""
+    """The pause of a periodic save as any attempt has last measured it, or 0 if none has."""
     runs_user_hooks: bool = False
     """Whether an automatic save may call save hooks from the user's own code."""
     automatic_directory: str | None = None
@@ -54,6 +54,8 @@ class AutomaticSave:
     stage: str = ""
     """The identity of the training stage."""
     digest: Digest | None = None
+    is_rank_local: bool = False
+    """Whether each rank can load only what it has saved itself."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,7 @@ class SaverState:
     interval_seconds: float = 0.0
     """The training time between automatic saves."""
     cost_seconds: float = 0.0
-    """The time for which the last automatic save has paused the training."""
+    """The time for which a periodic save pauses the training, or 0 until that is measured."""
     total_seconds: float = 0.0
     """The time for which all automatic saves, and the meetings about them, have paused the training."""
     training_seconds: float = 0.0

@@ -252,6 +252,7 @@ class ScriptSource(CheckpointSource):
             saved_step=save.step,
             digests=limit_digests(replace(digest, step=save.step) for digest in digests),
             is_automatic=True,
+            is_rank_local=save.is_rank_local,
             base=next(iter(self._own.list_local()), attempt.base),
         )
         return attempt.signer.sign_part(part)

@@ -253,14 +253,18 @@ class RunScanner:
         return valid, errors, compatibility_key
 
     def _check_manifest(self, store: CheckpointRepository, checkpoint: CheckpointId) -> _ManifestCheck | None:
-        """Check a checkpoint's manifest and that its shards exist. Returns None if it was deleted after the listing."""
+        """Check that a checkpoint is complete and fits this job's size. Returns None if it was deleted after the listing."""
         cached = self._checked.get(checkpoint)
         if cached is not None and not cached.error:
             return cached
         try:
             manifest = store.get_manifest(checkpoint)
             store.check_present(manifest)
-            result = _ManifestCheck(compatibility_key=manifest.compatibility_key, is_automatic=manifest.is_automatic)
+            result = _ManifestCheck(
+                compatibility_key=manifest.compatibility_key,
+                error=manifest.find_size_obstacle(self._config.nodes * self._config.ranks_per_node),
+                is_automatic=manifest.is_automatic,
+            )
         except ObjectNotFoundError:
             return None
         except DamagedCheckpointError as error:

@@ -25,7 +25,7 @@ class AutomaticSaveStatus(Schema):
     interval_seconds: int | None = None
     """The training time between two saves. Absent if none are made."""
     cost_milliseconds: int | None = None
-    """The time for which the last one has paused the training."""
+    """The time for which each one pauses the training. Absent until the third one, because the first two are slower."""
     overhead_percent: str | None = None
     """The measured share of this attempt's training time that they have taken, such as `1.7`."""
     limitation: SaveLimitation | None = None

@@ -3365,7 +3365,8 @@ spec:
                             description: The training time between two saves. Absent if none are made.
                           costMilliseconds:
                             type: integer
-                            description: The time for which the last one has paused the training.
+                            description: The time for which each one pauses the training. Absent until the third one, because
+                              the first two are slower.
                           overheadPercent:
                             type: string
                             description: The measured share of this attempt's training time that they have taken, such as

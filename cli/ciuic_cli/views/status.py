@@ -324,7 +324,7 @@ def _render_automatic_saves(automatic: AutomaticSaveStatus) -> Text:
         return _render_limitation("no automatic saves", automatic.limitation)
     text = f"saves every {format_duration(automatic.interval_seconds or 0)}"
     if automatic.cost_milliseconds is not None:
-        text += f"; the last took {automatic.cost_milliseconds / 1000:.2f} s"
+        text += f"; each takes {automatic.cost_milliseconds / 1000:.2f} s"
     if automatic.overhead_percent is not None:
         text += f"; {automatic.overhead_percent} % of this attempt so far"
     return Text(text)

@@ -18,7 +18,7 @@ from ciuic_api.status.job import TERMINAL, State
 from ciuic_store.manifest import Manifest
 from ciuic_store.redaction import MASK
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.selection import LATEST, list_current_checkpoints, select_checkpoint
+from ciuic_store.selection import LATEST, list_current_checkpoints, select_loadable_checkpoint
 from deepseekjob.cluster.job_summary import read_status
 from deepseekjob.cluster.kube import Cluster, Json, merge_class
 from deepseekjob.cluster.location import RunLocation
@@ -36,6 +36,8 @@ class Continuation:
     source: RunLocation
     target: RunLocation
     manifest: Manifest
+    ranks: int
+    """The size of the new job."""
 
 
 def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClass) -> Continuation:
@@ -51,7 +53,8 @@ def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClas
     source = _locate_source(name, earlier, target)
     if source.run == target.run and name != new_name:  # Both jobs come from a file that names its run.
         target = replace(target, run=default_run(cluster.namespace, new_name))
-    manifest, earlier_spec = _read_source(cluster, name, source, earlier)
+    ranks = effective["spec"].get("nodes", 1) * effective["spec"].get("ranksPerNode", 1)
+    manifest, earlier_spec = _read_source(cluster, name, source, earlier, ranks)
     if bool(manifest.compatibility_key) != ("training" in job["spec"]):
         raise ClientError(f"only one of job {name} and the new job uses the built-in trainer; remove --resume")
 
@@ -72,7 +75,7 @@ def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClas
     if inherited:
         hint += ", and takes its " + ", ".join(f"checkpoint.{key}" for key in inherited)
     report_hint(f"{hint}.")
-    return Continuation(source, target, manifest)
+    return Continuation(source, target, manifest, ranks)
 
 
 def _get_checkpoint_settings(spec: Json) -> Json:
@@ -105,8 +108,10 @@ def _locate_source(name: str, earlier: Json | None, target: RunLocation) -> RunL
     return replace(target, run=location.run)
 
 
-def _read_source(cluster: Cluster, name: str, source: RunLocation, earlier: Json | None) -> tuple[Manifest, Json]:
-    """Return a job's newest checkpoint, and its spec, which the store also has for a deleted job."""
+def _read_source(
+    cluster: Cluster, name: str, source: RunLocation, earlier: Json | None, ranks: int
+) -> tuple[Manifest, Json]:
+    """Return a job's newest checkpoint that `ranks` can load, and its spec, which the store also has for a deleted job."""
     with open_run_store(cluster, source) as store:
         run = CheckpointRepository(store, source.prefix, compatibility_key="")
         summary = run.archive.read_summary()
@@ -122,7 +127,7 @@ def _read_source(cluster: Cluster, name: str, source: RunLocation, earlier: Json
                     " For a deleted job that had another store, add its --store options"
                 )
             raise ClientError(_explain_missing_checkpoint(name, cluster.namespace, spec))
-        return select_checkpoint(run, LATEST), spec
+        return select_loadable_checkpoint(run, LATEST, ranks), spec
 
 
 def _explain_missing_checkpoint(name: str, namespace: str, spec: Json) -> str:
@@ -167,7 +172,7 @@ def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
             new.put_fingerprint(old.read_fingerprint())
     report_hint(f"Copying the newest checkpoint (about {format_bytes(manifest.size_bytes)}).")
     # The pod selects and pins it, because a running job may have deleted the planned one by the time that the pod starts.
-    arguments, lines = [target.uri, f"--checkpoint={LATEST}"], [""]
+    arguments, lines = [target.uri, f"--checkpoint={LATEST}", f"--ranks={continuation.ranks}"], [""]
     if run_in_pod(cluster, source, (*STORE_COMMAND, "fork"), arguments, lines.append):
         raise ClientError(f"the checkpoint was not copied, so no job was created: {lines[-1]}")
     report_hint(lines[-1])

@@ -51,6 +51,14 @@ def test_a_restart_in_a_new_folder_continues_exactly(tmp_path: Path) -> None:
         add_saves(program, "requested", 3, automatic),
         ["--output-dir", str(tmp_path / "run-20260101-140000")],
     )
-    third = run_attempt(tmp_path / "third", requesting, arguments, restored=restored, variables=asynchronous)
+    third = run_attempt(
+        tmp_path / "third",
+        requesting,
+        arguments,
+        restored=restored,
+        variables=asynchronous,
+        automatic_directory=automatic,
+    )
+    assert (automatic / "1/step-1/__1.metadata").exists() and "Traceback" not in third.output
     assert third.progress[0] is not None and third.progress[0].loss == progress.loss
     assert [save.step for save in third.saves] == [2, 3, 4]

@@ -59,11 +59,14 @@ def run_attempt(
     digests: Sequence[Digest] = (),
     remote_files: Mapping[Path, Path] | None = None,
     variables: Mapping[str, str] | None = None,
+    automatic_directory: Path | None = None,
 ) -> Attempt:
     """Run both ranks to their successful end. `remote_files` maps each file that is only in the store to its content."""
     directory.mkdir()
     hooked, attempt, remote_files = HookedAttempt(directory), Attempt(), remote_files or {}
     briefing = Briefing("uid", (restored,) if restored else (), tuple(map(str, remote_files)), digests=tuple(digests))
+    if automatic_directory is not None:
+        briefing = replace(briefing, automatic_directory=str(automatic_directory))
     write_instruction(directory, briefing)
     environment = {
         **os.environ,

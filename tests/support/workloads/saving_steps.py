@@ -17,6 +17,7 @@ from unittest import mock
 
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.saves.file_pool import pooled_writer
+from ciuic.hook.saves.rank_local import rank_local_saves
 from ciuic.hook.saves.save_hooks import find_user_code
 from ciuic.hook.saves.save_requests import Saver, save_requests
 
@@ -25,6 +26,11 @@ def _save_to_full_disk(original: Callable[..., None], /, *args: Any, **kwargs: A
     if kwargs.get("_use_new_zipfile_serialization", True):  # Otherwise a tensor is pickled, as for a collective.
         raise OSError(errno.ENOSPC, "The disk is full")
     original(*args, **kwargs)
+
+
+def _announce_plan(step: int, original: Callable[[Any], Any], plans: Any) -> Any:
+    print(f"Step {step} has a new common plan", flush=True)
+    return original(plans)
 
 
 class Requester:
@@ -73,6 +79,10 @@ class Requester:
         with ExitStack() as stack:
             stack.enter_context(checkpoints.hiding_saves())
             stack.enter_context(pooled_writer.pooling(directory, directory.with_name("pool")))
+            stack.enter_context(rank_local_saves.allowing(saver.allows_rank_local))
+            if (megatron := sys.modules.get("megatron.core.dist_checkpointing.strategies.torch")) is not None:
+                announce = partial(_announce_plan, step, megatron.create_default_global_save_plan)
+                stack.enter_context(mock.patch.object(megatron, "create_default_global_save_plan", announce))
             if is_full and os.environ["RANK"] == "0":
                 stack.enter_context(mock.patch("torch.save", partial(_save_to_full_disk, torch.save)))
             try:

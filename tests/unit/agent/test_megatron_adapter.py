@@ -143,4 +143,5 @@ def test_a_program_with_its_own_setup_may_add_files_to_a_save(tmp_path: Path) ->
 def test_only_shards_are_fetched_in_ranges() -> None:
     paths = ("step-3/__12_0.distcp", "step-3/.metadata", "iter_0000003/common.pt")
     assert [path for path in paths if re.search(distributed_checkpoint.ADAPTER.ranged_files or "", path)] == [paths[0]]
+    assert is_read_by_range("step-3/__12.metadata")
     assert is_read_by_range(paths[0]) and not is_read_by_range(paths[0], (distributed_checkpoint.ADAPTER.name,))

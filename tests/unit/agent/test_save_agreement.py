@@ -13,6 +13,7 @@ import pytest
 
 from ciuic.hook.saves import save_requests as protocol
 from ciuic.hook.saves.meetings import Meetings
+from ciuic.hook.saves.rank_local import rank_local_saves
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Answer, Orders, SaverState, StopSave
 from tests.support.waiting import GUARD_SECONDS
 
@@ -241,7 +242,9 @@ def test_a_hook_in_one_rank_stops_automatic_saves_in_all_unless_it_is_allowed(
     [(0.1, 0.001, 1e6, 5), (5.0, 2.0, 90_000, 600), (40.0, 2.0, 1e9, 2000), (20.0, 60.0, 3600, 3000)],
     ids=["shortest interval", "optimum", "negligible cost", "overhead limit"],
 )
+@pytest.mark.parametrize("is_restarted", [False, True])
 def test_interval_follows_the_pause_and_the_failure_rate(
+    is_restarted: bool,
     step_seconds: float,
     save_seconds: float,
     failure_seconds: float,
@@ -253,32 +256,38 @@ def test_interval_follows_the_pause_and_the_failure_rate(
     orders = Orders(
         overhead_fraction=0.02,
         failure_interval_seconds=failure_seconds,
-        cost_seconds=save_seconds,
+        cost_seconds=save_seconds if is_restarted else 0,
         automatic_directory=str(tmp_path),
     )
     monkeypatch.setattr(protocol, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(protocol, "_read_orders", lambda: orders)
 
     def save_automatically(directory: Path) -> Path:
-        clock.now += save_seconds
+        is_measured = len(rank.saves) > (0 if is_restarted else protocol.WARMUP_SAVES)
+        assert rank.state.cost_seconds == pytest.approx(save_seconds if is_measured else 0)
+        clock.now += save_seconds * (3 if len(rank.saves) < protocol.WARMUP_SAVES else 1)
         return directory
 
-    saver = protocol.Saver("test", lambda: None, save_automatically, lambda: 10**11)
+    saver = protocol.Saver("test", lambda: None, save_automatically, lambda: 10**6)
     loop = protocol._Loop(saver, Meetings(None, 1, ""), rank.publish)
     while len(rank.saves) < 13:
         clock.now, rank.step = clock.now + step_seconds, rank.step + 1
         if (decision := loop.decide(rank.step, is_resumable=True)) is not None:
             loop.execute(decision, rank.step)
+        assert not rank.state.automatic_error
     interval_seconds = (rank.saves[-1][1] - rank.saves[2][1]) * step_seconds / 10
-    assert (rank.saves[0][1] - 3) * step_seconds <= max(5, save_seconds / 0.02), "the earlier cost is used"
+    if is_restarted:
+        assert 3 * wanted_seconds <= rank.saves[2][1] * step_seconds <= 3 * (wanted_seconds + 2 * step_seconds)
+    else:
+        assert (rank.saves[0][1] - 3) * step_seconds <= protocol.MIN_INTERVAL_SECONDS
     assert wanted_seconds <= interval_seconds <= wanted_seconds + 2 * step_seconds
 
 
 @pytest.mark.parametrize(("own_seconds", "due_seconds"), [(4500, 2800), (3600, 3600 + 1400)])
 def test_no_automatic_save_comes_shortly_before_an_own_one(own_seconds: int, due_seconds: int) -> None:
     """The interval is 2,800 s. A save that waits for the script's next one is made after all if that does not come."""
-    schedule = protocol.Schedule(0, 0, 0.02, 28)
-    schedule.failure_interval_seconds, schedule.save_count = 140_000, protocol.WARMUP_SAVES + 1
+    schedule = protocol.Schedule(0, 0, 0.02, 28, is_measured=True)
+    schedule.failure_interval_seconds = 140_000
     schedule.record_own_save(own_seconds)
     assert next(seconds for seconds in range(10_000) if schedule.is_due(own_seconds + seconds)) == due_seconds
 
@@ -290,3 +299,27 @@ def test_a_drain_does_not_repeat_a_save_of_the_script(
     orders = Orders(is_stopping=True, prefers_automatic=True, overhead_fraction=0.02, automatic_directory=str(tmp_path))
     run_ranks(rank := Rank(lambda _: orders))
     assert (rank.saves, rank.state.stop) == ([], StopSave.SAVED)
+
+
+def test_the_save_before_a_stop_stays_reshardable_and_is_not_the_measured_pause(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    orders = Orders(prefers_automatic=True, overhead_fraction=0.02, automatic_directory=str(tmp_path))
+    clock, rank = SimpleNamespace(now=0.0), Rank(lambda step: replace(orders, is_stopping=step == 6))
+    monkeypatch.setenv(MIN_INTERVAL_ENV, "0")
+    monkeypatch.setattr(protocol, "HOLD_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr(protocol, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(protocol, "_read_orders", lambda: rank.get_orders(rank.step))
+
+    def save_automatically(directory: Path) -> Path:
+        rank_local_saves.was_used = rank_local_saves.is_allowed
+        clock.now += 3 if rank_local_saves.was_used else 48
+        return directory
+
+    saver = protocol.Saver("test", lambda: None, save_automatically, allows_rank_local=True)
+    loop, kinds = protocol._Loop(saver, Meetings(None, 1, ""), rank.publish), []
+    for rank.step in range(1, 7):
+        if (decision := loop.decide(rank.step, is_resumable=True)) is not None:
+            loop.execute(decision, rank.step)
+            kinds.append(rank.state.automatic and rank.state.automatic.is_rank_local)
+    assert (kinds, rank.state.cost_seconds) == ([True, True, True, False], 3)

@@ -40,7 +40,7 @@ def test_new_job_gets_its_own_run_after_the_copy(project: Project, earlier: Any)
     assert "job tiny had 2 pods" in project.run(arguments).stderr
     ((_, job),) = project.list_writes()
     assert job["spec"]["checkpoint"] == {"run": "x/fixed", "directory": "/volume/out"}
-    assert copy.call_args.args[3] == ["s3://bucket/runs/x/fixed", "--checkpoint=latest"]
+    assert copy.call_args.args[3] == ["s3://bucket/runs/x/fixed", "--checkpoint=latest", "--ranks=1"]
 
 
 def test_job_with_the_name_of_a_deleted_one_needs_no_copy(project: Project, earlier: Any) -> None:

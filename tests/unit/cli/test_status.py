@@ -115,7 +115,7 @@ def test_overhead_of_automatic_saves_is_shown_as_a_share_of_the_attempt() -> Non
     automatic = {"intervalSeconds": 21, "costMilliseconds": 410, "overheadPercent": "8.1"}
     body["status"].setdefault("checkpoints", {})["saves"] = {"onRequest": True, "automatic": automatic}
     text = render(summarize_job(body, []))
-    assert "automatic    saves every 21 s; the last took 0.41 s; 8.1 % of this attempt so far" in text
+    assert "automatic    saves every 21 s; each takes 0.41 s; 8.1 % of this attempt so far" in text
 
 
 @pytest.mark.parametrize(("saved_in", "duration"), [(2, " (52 s)"), (1, ""), (None, "")])

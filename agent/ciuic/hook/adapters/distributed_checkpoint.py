@@ -6,6 +6,8 @@ Each rank writes `__<rank>_<n>.distcp`. The coordinator then writes `.metadata`,
 every shard. Values that several ranks hold are stored once, so a rank also reads small parts of other ranks' files. A pod
 therefore downloads only its own files, and the reader fetches the other byte ranges when it knows its load plan.
 
+A periodic automatic save has `__<rank>.metadata` instead, and each rank reads only its own files. See `saves/rank_local.py`.
+
 torchtitan
 ----------
 The loop calls `load` of its checkpoint manager once and `save` after every step. These two calls delimit the stage and
@@ -16,6 +18,7 @@ boundary follows `save`. torchtitan saves no random state, so a requested or aut
 from __future__ import annotations
 
 import copy
+import inspect
 import os
 import re
 import sys
@@ -31,8 +34,9 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_call, before_call, get_argument, guarded, log, wrap
+from ..patching import after_call, before_call, find_distributed, get_argument, guarded, log, wrap
 from ..saves.file_pool import pooled_writer
+from ..saves.rank_local import is_fully_sharded, rank_local_saves, require_whole_shards
 from ..saves.save_hooks import list_state_hooks
 from ..saves.save_requests import Saver, save_requests
 from . import pytorch, remote_files, saving
@@ -72,6 +76,8 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     path = _get_local_path(getattr(writer, "path", None))
     if pooled_writer.is_pooled(path):
         with saving.replacing(writer, sync_files=False):  # An automatic save does not outlive its node anyway.
+            if _may_save_rank_locally(original, args, kwargs):
+                return _save_rank_locally(original, kwargs)
             return original(*args, **kwargs)
     if path is None or os.path.normpath(path) in _asynchronous_saves:
         with checkpoints.hiding_saves():  # Each shard is written with `torch.save`.
@@ -79,6 +85,31 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     with checkpoints.saving(path, Scope.FILES):
         checkpoints.inspect_file(get_argument(args, kwargs, 0, "state_dict"))
         return original(*args, **kwargs)
+
+
+def _may_save_rank_locally(original: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Decide together with the other ranks, because the stages of a pipeline hold different tensors."""
+    distributed = find_distributed()
+    if not rank_local_saves.is_allowed or distributed is None or distributed.get_world_size() == 1:
+        return False
+    is_for_all_ranks = not args and kwargs.get("process_group") is None and not kwargs.get("no_dist")
+    if not is_for_all_ranks or "use_collectives" not in inspect.signature(original).parameters:
+        return False
+    votes = [None] * distributed.get_world_size()
+    distributed.all_gather_object(votes, guarded(is_fully_sharded)(kwargs["state_dict"], len(votes)))
+    return all(votes)
+
+
+def _save_rank_locally(original: Callable[..., Any], kwargs: dict[str, Any]) -> Any:
+    """Save without the common plan. Like an ordinary save, this raises the error of any rank in all of them."""
+    group_class, results = sys.modules[f"{NAME}.utils"]._DistWrapper, []
+    rank_local_saves.was_used = True
+    # A rank that fails would not reach DCP's barrier, and a slow one would take the first rank's files for an older save.
+    without_barrier = saving.replacing(group_class, barrier=saving.do_nothing)
+    with without_barrier, saving.replacing(kwargs["storage_writer"], _metadata_exists=lambda: False):
+        group = group_class(group=None, use_dist=True, coordinator_rank=0)
+        group.all_gather("write", lambda: results.append(original(**{**kwargs, "use_collectives": False})))
+    return results[0]
 
 
 def _save_asynchronously(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -124,15 +155,34 @@ def _attach_reader(module: Any) -> None:
     wrap(getattr(module, "FileSystem", None), "create_stream", _open_stream)
     if checkpoints.require(NAME, module.FileSystemReader, "read_data"):
         wrap(module.FileSystemReader, "read_data", _read_data)
+    wrap(module.FileSystemReader, "read_metadata", _read_metadata)
+
+
+def _is_rank_local(reader: Any) -> bool:
+    """Return whether a reader's directory belongs to the restored automatic save, and has no common metadata."""
+    directory = _get_local_path(getattr(reader, "path", None))
+    if directory is None or find_distributed() is None or not checkpoints.is_in_automatic_save(directory):
+        return False
+    own = Path(directory, f"__{find_distributed().get_rank()}.metadata").resolve()
+    return own.exists() or str(own) in checkpoints.remote_files
+
+
+def _read_metadata(original: Callable[..., Any], reader: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Read the rank's own metadata at once. DCP would first log a traceback, and its optimizer loader would fail."""
+    if _is_rank_local(reader):
+        kwargs.setdefault("rank", find_distributed().get_rank())
+    return original(reader, *args, **kwargs)
 
 
 def _read_data(original: Callable[..., Any], reader: Any, /, *args: Any, **kwargs: Any) -> Any:
     directory = _get_local_path(getattr(reader, "path", None))
     if directory is None or not hasattr(reader, "storage_data"):
         return original(reader, *args, **kwargs)
-    locations = reader.storage_data
+    locations, plan = reader.storage_data, get_argument(args, kwargs, 0, "plan")
+    if _is_rank_local(reader):
+        require_whole_shards(get_argument(args, kwargs, 1, "planner").state_dict, plan)
     try:
-        redirected = _fetch_plan(Path(directory).absolute(), locations, get_argument(args, kwargs, 0, "plan"))
+        redirected = _fetch_plan(Path(directory).absolute(), locations, plan)
     except (AttributeError, LookupError, TypeError) as error:
         log(f"cannot interpret the load plan of {NAME} ({error!r}), so missing files are downloaded completely")
         redirected = {}
@@ -235,6 +285,7 @@ class TorchtitanLoop:
                 estimate_bytes=partial(_estimate_bytes, manager),
                 wait_for_saves=partial(self._wait_for_saves, manager),
                 list_hooks=partial(_list_hooks, manager),
+                allows_rank_local=True,
             )
             save_requests.offer(saver)
             self._is_offered = True
@@ -411,7 +462,7 @@ ADAPTER = BuiltInAdapter(
         f"{NAME}.filesystem": _attach_reader,
     },
     pytorch.TESTED_VERSIONS,
-    ranged_files=r"(^|/)__\d+_\d+\.distcp$",
+    ranged_files=r"(^|/)__\d+(_\d+\.distcp|\.metadata)$",
 )
 TORCHTITAN_ADAPTER = BuiltInAdapter(
     TORCHTITAN,

@@ -271,6 +271,7 @@ class _Loop:
             self._save_automatically,
             lambda: _estimate_bytes(self.trainer),
             list_hooks=lambda: _list_hooks(self.trainer),
+            allows_rank_local=True,
         )
         save_requests.offer(saver, limitation=limitation, automatic_obstacle=automatic_obstacle)
         self._is_offered = True

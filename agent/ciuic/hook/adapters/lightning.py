@@ -268,6 +268,7 @@ class _Loop:
             lambda: _estimate_bytes(trainer),
             self._wait_for_saves,
             lambda: _list_hooks(trainer),
+            allows_rank_local=True,
         )
         save_requests.offer(saver, limitation=limitation, automatic_obstacle=automatic_obstacle)
         self._is_offered = True

@@ -48,6 +48,7 @@ from ..patching import after_fork, find_distributed, guarded, log
 from ..training_stages import CauseAndRemedy
 from .file_pool import pooled_writer
 from .meetings import Meetings, Tally
+from .rank_local import rank_local_saves
 from .save_hooks import find_user_code
 
 REQUEST_TIMEOUTS_SECONDS = (1.0, 2.0, 4.0, 8.0)
@@ -101,6 +102,9 @@ class Saver:
     called with `automaticSaves.mode: Always`."""
     is_alone: bool = False
     """Whether this process is a driver that saves for the whole job, so that there are no other ranks to agree with."""
+    allows_rank_local: bool = False
+    """Whether periodic saves through `torch.distributed.checkpoint` may skip its common plan. The framework must then load
+    the same shards into each rank, and must not look for the file `.metadata` itself."""
 
 
 class Kind(str, enum.Enum):
@@ -149,11 +153,15 @@ def choose_interval_seconds(cost_seconds: float, failure_interval_seconds: float
 class Schedule:
     """The times of automatic saves. Each rank keeps its own clock, and the one that decides a meeting uses it for all."""
 
-    def __init__(self, step: int, now: float, overhead_fraction: float, cost_seconds: float) -> None:
+    def __init__(
+        self, step: int, now: float, overhead_fraction: float, cost_seconds: float, *, is_measured: bool
+    ) -> None:
         self.next_meeting = step + FIRST_MEETING_STEPS
         self.cost_seconds = cost_seconds
+        self.is_measured = is_measured
+        """Whether `cost_seconds` is from a save after the warmup, in this attempt or an earlier one."""
         self.failure_interval_seconds = 0.0
-        self.save_count = 0
+        self._save_count = 0
         self.saved_at = self.began_at = now
         """The monotonic time at which the last save of any kind ended."""
         self._own_saved_at, self._next_own_save_at = now, math.inf
@@ -165,15 +173,26 @@ class Schedule:
     def interval_seconds(self) -> float:
         if records.MIN_INTERVAL_ENV in os.environ:
             return float(os.environ[records.MIN_INTERVAL_ENV])
-        if self.save_count <= WARMUP_SAVES:  # Find the real cost as soon as the limit allows.
+        if not self.is_measured:  # Find the real cost as soon as the limit allows.
             return choose_interval_seconds(self.cost_seconds, 0.0, self._overhead_fraction)
         return choose_interval_seconds(self.cost_seconds, self.failure_interval_seconds, self._overhead_fraction)
 
     def is_due(self, now: float) -> bool:
         is_near_own_save = abs(self._next_own_save_at - now) < OWN_SAVE_GAP * self.interval_seconds
-        if is_near_own_save and self.save_count > WARMUP_SAVES:
+        if is_near_own_save and self.is_measured:
             return False
         return now - self.saved_at >= self.interval_seconds
+
+    def count_periodic_save(self) -> None:
+        self._save_count += 1
+        if self._save_count > WARMUP_SAVES:
+            self.is_measured = True
+
+    def record_pause(self, seconds: float) -> None:
+        """Take the pause of the last counted save as the cost. A slow warmup does not replace a measured cost."""
+        if self.is_measured and self._save_count <= WARMUP_SAVES:
+            seconds = min(seconds, self.cost_seconds)
+        self.cost_seconds = seconds
 
     def record_own_save(self, now: float) -> None:
         """Start the interval again, and expect the script's next save after the same time as this one."""
@@ -371,7 +390,9 @@ class _Loop:
         self._publish(estimated_bytes=size_bytes)
         if self._orders.overhead_fraction > 0:
             cost_seconds = self._orders.cost_seconds or size_bytes / ASSUMED_BYTES_PER_SECOND
-            self._schedule = Schedule(step, now, self._orders.overhead_fraction, cost_seconds)
+            self._schedule = Schedule(
+                step, now, self._orders.overhead_fraction, cost_seconds, is_measured=self._orders.cost_seconds > 0
+            )
             self._publish(interval_seconds=self._schedule.interval_seconds)
 
     def _has_room(self) -> bool:
@@ -453,8 +474,8 @@ class _Loop:
         with heartbeats.within(Phase.CHECKPOINT, is_typical=kind is Kind.REQUESTED):
             if kind is not Kind.AUTOMATIC:
                 self._save_requested(step, is_saved=kind is Kind.OWN)
-            elif not self._save_automatically(step) and decision.is_stop:  # A stop falls back to an ordinary save.
-                self._save_requested(step, is_saved=False)
+            elif not self._save_automatically(step, is_periodic=not decision.is_stop) and decision.is_stop:
+                self._save_requested(step, is_saved=False)  # A stop falls back to an ordinary save.
         if decision.request_id:
             self._answered_id = decision.request_id
             self._publish(answer=Answer(decision.request_id, step))
@@ -468,8 +489,11 @@ class _Loop:
             self._saver.save()
         self._conclude(step, Meeting.AFTER_REQUESTED_SAVE, {}, None)
 
-    def _save_automatically(self, step: int) -> bool:
-        """Make an automatic save, and return whether all ranks have succeeded."""
+    def _save_automatically(self, step: int, *, is_periodic: bool) -> bool:
+        """Make an automatic save, and return whether all ranks have succeeded.
+
+        The save before a stop stays reshardable, because the run may continue at another size. Its pause is not typical.
+        """
         assert self._saver.save_automatically is not None and self._orders.automatic_directory is not None
         began_at, directory = time.monotonic(), Path(self._orders.automatic_directory, str(step))
         path, votes = directory, {}
@@ -477,11 +501,13 @@ class _Loop:
             directory.mkdir(parents=True, exist_ok=True)
             _delete_older_saves(directory.parents[1])
             checkpoints.read_state()
-            with checkpoints.hiding_saves(), pooled_writer.pooling(directory, directory.parents[1] / records.POOL_DIR):
+            pooling = pooled_writer.pooling(directory, directory.parents[1] / records.POOL_DIR)
+            rank_local = rank_local_saves.allowing(is_periodic and self._saver.allows_rank_local)
+            with checkpoints.hiding_saves(), pooling, rank_local:
                 path = self._saver.save_automatically(directory)
         except Exception as error:  # noqa: BLE001 - the script has not asked for this save
             votes = {"error": f"{error!r}"[:MAX_ERROR_CHARACTERS]}
-        error_text = self._conclude(step, Meeting.AFTER_AUTOMATIC_SAVE, votes, began_at)
+        error_text = self._conclude(step, Meeting.AFTER_AUTOMATIC_SAVE, votes, began_at if is_periodic else None)
         self._total_seconds += time.monotonic() - began_at
         if error_text:
             self._failed_saves += 1
@@ -490,22 +516,29 @@ class _Loop:
             self._publish(automatic_error=error_text)
             return False
         self._failed_saves = 0
-        save = AutomaticSave(step, str(directory), str(path), checkpoints.stage_identity, checkpoints.describe_state())
+        save = AutomaticSave(
+            step,
+            str(directory),
+            str(path),
+            checkpoints.stage_identity,
+            checkpoints.describe_state(),
+            is_rank_local=rank_local_saves.was_used,
+        )
         self._publish(automatic=save, automatic_error="")
         return True
 
     def _conclude(self, step: int, meeting: Meeting, votes: dict[str, str], began_at: float | None) -> str:
-        """Wait until all ranks have saved, and return an error of any of them. `began_at` is given for an automatic save."""
+        """Wait until all ranks have saved, and return an error of any of them. `began_at` is given for a periodic save."""
         schedule = self._schedule
         if schedule is not None and began_at is not None:
-            schedule.save_count += 1
+            schedule.count_periodic_save()
 
         def summarize(tally: Tally) -> tuple[str, float, int]:
             if schedule is None:
                 return tally("error") or "", 0.0, 0
             schedule.saved_at = now = time.monotonic()
             if began_at is not None:
-                schedule.cost_seconds = now - began_at
+                schedule.record_pause(now - began_at)
             return tally("error") or "", schedule.cost_seconds, schedule.plan_meeting(step, now)
 
         try:
@@ -519,7 +552,7 @@ class _Loop:
             schedule.saved_at = time.monotonic()
             schedule.cost_seconds, schedule.next_meeting = cost_seconds, next_meeting
             self._publish(interval_seconds=schedule.interval_seconds)
-            if began_at is not None:
+            if schedule.is_measured:
                 self._publish(cost_seconds=cost_seconds)
         return str(error_text)
 

@@ -132,7 +132,7 @@ def estimate_failure_interval_seconds(world: World) -> int:
 
 
 def get_save_cost_milliseconds(status: JobStatus) -> int | None:
-    """Return the pause of the last automatic save, which may be from an earlier attempt."""
+    """Return the measured pause of an automatic save, which may be from an earlier attempt."""
     if status.saves is None or status.saves.automatic is None:
         return None
     return status.saves.automatic.cost_milliseconds
@@ -179,12 +179,12 @@ def _describe_automatic_saves(world: World, answers: list[SaveReport]) -> Automa
     if not first.interval_seconds:
         return before.automatic if before is not None else None
     interval_seconds = max(1, round(first.interval_seconds))
+    cost_milliseconds = math.ceil(1000 * first.cost_seconds) or get_save_cost_milliseconds(world.job.status)
     if not first.training_seconds:
-        cost_milliseconds = get_save_cost_milliseconds(world.job.status)
         return AutomaticSaveStatus(interval_seconds=interval_seconds, cost_milliseconds=cost_milliseconds)
     return AutomaticSaveStatus(
         interval_seconds=interval_seconds,
-        cost_milliseconds=round(1000 * first.cost_seconds),
+        cost_milliseconds=cost_milliseconds,
         overhead_percent=f"{min(100, 100 * first.total_seconds / first.training_seconds):.1f}",
     )
 

@@ -17,7 +17,7 @@ from ciuic_api.wire.messages import CheckpointUse, Report
 from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan
 from ciuic_operator.model.status import find_warning, is_overdue, join_sentences, update_last_failure, update_status
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, get_save_cost_milliseconds, saves_on_request
+from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, saves_on_request
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.sizing import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
@@ -87,7 +87,8 @@ def check_automatic_saves(world: World, status: JobStatus) -> Notice | None:
     if status.saves is None or status.saves.automatic is None or status.state is not State.RUNNING:
         return None
     limitation = status.saves.automatic.limitation
-    has_worked = get_save_cost_milliseconds(world.job.status) is not None
+    before = world.job.status.saves.automatic if world.job.status.saves else None
+    has_worked = before is not None and bool(before.cost_milliseconds or before.overhead_percent)
     if limitation is None or not (has_worked or find_warning(status, Reason.AUTOMATIC_SAVES_STOPPED)):
         return None
     return Notice(limitation.cause, remedy=limitation.remedy)
