@@ -31,6 +31,7 @@ def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: t
 
     first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 4, automatic, full_disk_step=1), arguments)
     assert "The automatic save failed" in first.output
+    assert re.findall(r"Step (\d) has a new common plan", first.output) == ["1"], "step 4 reuses it"
     assert [(Path(item.path).name, item.step) for item in first.saves] == [("iter_0000003", 3), ("iter_0000006", 6)]
     for item, files in first.saves.items():
         assert files >= {*POINTERS, f"{Path(item.path).name}/.metadata"}

@@ -228,6 +228,41 @@ def _attach_checkpointing(module: Any) -> None:
     _attach_asynchronous_saves(module)
 
 
+class PlanCache:
+    """Connects Megatron's planner to PyTorch's cache. Newer versions use their own only for asynchronous saves."""
+
+    def __init__(self) -> None:
+        self._saved_plan: Any = None
+        """This rank's plan in the last automatic save, if that has succeeded."""
+
+    @contextmanager
+    def reusing(self) -> Iterator[None]:
+        module = sys.modules.get("torch.distributed.checkpoint")
+        with saving.replacing(module, save=partial(self._save, getattr(module, "save", None))):
+            yield
+
+    def _save(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        planner: Any = kwargs.get("planner")
+        if type(planner).__name__ != "MCoreSavePlanner" or not hasattr(planner, "_cached_metadata"):
+            return original(*args, **kwargs)
+        previous, self._saved_plan = self._saved_plan, None
+        create_plan, plan = planner.create_local_plan, None
+
+        def create_if_changed() -> Any:
+            nonlocal plan
+            plan = create_plan()
+            return type(plan)([], usable=False) if plan == previous else plan
+
+        caching = {"_enable_plan_caching": True, "_cached_plans_key": __name__}
+        with saving.replacing(planner, create_local_plan=create_if_changed, **caching):
+            result = original(*args, **kwargs)
+        self._saved_plan = plan
+        return result
+
+
+_plan_cache = PlanCache()
+
+
 @contextmanager
 def _isolating_ranks() -> Iterator[None]:
     """Keep a rank's write error from blocking the others. The barriers of a save only order writes to a shared directory."""
@@ -397,13 +432,14 @@ class MegatronLoop:
 
         def save(*args: Any, **kwargs: Any) -> None:
             try:
-                with _isolating_ranks():
+                with _isolating_ranks(), _plan_cache.reusing():
                     save_checkpoint(*args, **kwargs)
             except Exception as error:  # noqa: BLE001 - the caller has stopped timers, which it must start again
                 errors.append(error)
 
         changes = {"save": str(directory), "async_save": False, "save_retain_interval": None, "log_progress": False}
         changes.update(most_recent_k=-1, also_save_hf_checkpoint=False)
+        changes.update(ckpt_assume_constant_structure=True)  # Only the first save distributes and checks the shards.
         trackers = dict.fromkeys(("on_save_checkpoint_success", "on_save_checkpoint_end"), saving.do_nothing)
         with ExitStack() as stack:
             stack.enter_context(_override(self._settings, **changes))
@@ -672,7 +708,7 @@ def _save_swift_automatically(trainer: Any, directory: Path) -> Path:
     arguments, step = copy.copy(trainer.args), trainer.state.iteration
     arguments.async_save, arguments.consumed_train_samples = False, trainer.state.consumed_train_samples
     path = directory / f"checkpoint-{step}"
-    with _gathering_swift_parameters(trainer), _isolating_ranks():
+    with _gathering_swift_parameters(trainer), _isolating_ranks(), _plan_cache.reusing():
         sys.modules[_SWIFT_TRAINERS].save_mcore_checkpoint(
             arguments,
             trainer.wrapped_models,
