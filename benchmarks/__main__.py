@@ -40,6 +40,9 @@ BENCHMARKS = {
     "data-loading": Benchmark("data_loading", "Data loading compared with PyTorch's DataLoader"),
     "checkpoint-costs": Benchmark("checkpoint_costs", "Snapshots and uploads compared with DeepSpeed and boto3"),
     "save-pauses": Benchmark("save_pauses", "A pooled automatic save compared with an ordinary one"),
+    "save-planning": Benchmark(
+        "save_planning", "The CPU time of a sharded save at 64 simulated ranks", measures_time=False
+    ),
     "restore-cost": Benchmark("restore_cost", "A restart with a 2 GB shard compared with one read and one checksum"),
     "transfers": Benchmark("transfers", "Shard transfers; ARGS is throttled, unthrottled or peer"),
     "memory-growth": Benchmark("memory_growth", "A rank's memory over 5,000 steps", measures_time=False),

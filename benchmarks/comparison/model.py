@@ -36,8 +36,10 @@ class Job:
     """The weights that rank 0 also writes in the script's own save."""
     foreign_gb: float = 0
     """The part of other pods' files that a pod loads."""
-    planning_seconds: float
-    """The part of a save that does not depend on the speed of the copy."""
+    assumed_planning_seconds: float | None = None
+    """The part of a save that does not depend on the speed of the copy, unless it is measured."""
+    is_rank_local: bool = False
+    reuses_plan: bool = False
     import_seconds: float
     setup_seconds: float
     """The time for NCCL, the model, the data and the first step."""
@@ -59,12 +61,25 @@ class Job:
     def warm_start_seconds(self) -> float:
         return self.setup_seconds + self.rank_gb / LOAD_RATE
 
+    def get_planning_seconds(self, rates: Rates) -> float:
+        return self.assumed_planning_seconds or rates.planning.common_seconds
+
+    def get_periodic_planning_seconds(self, rates: Rates) -> float:
+        if self.is_rank_local:
+            return rates.planning.rank_local_seconds
+        if self.reuses_plan:
+            return self.get_planning_seconds(rates) * rates.planning.reused_seconds / rates.planning.common_seconds
+        return self.get_planning_seconds(rates)
+
     def get_own_pause_seconds(self, rates: Rates) -> float:
-        return self.planning_seconds + (self.rank_gb + self.gathered_gb) / rates.saves[self.file_format].ordinary
+        return (
+            self.get_planning_seconds(rates)
+            + (self.rank_gb + self.gathered_gb) / rates.saves[self.file_format].ordinary
+        )
 
     def get_pooled_pause_seconds(self, rates: Rates) -> float:
-        """Return the pause of an automatic save, in which the framework plans as usual and each rank writes once."""
-        return self.planning_seconds + self.rank_gb / rates.saves[self.file_format].pooled
+        """Return the pause of a periodic automatic save, in which each rank writes once."""
+        return self.get_periodic_planning_seconds(rates) + self.rank_gb / rates.saves[self.file_format].pooled
 
 
 JOBS = (
@@ -75,7 +90,7 @@ JOBS = (
         pods=2,
         rank_gb=6,
         gathered_gb=16,
-        planning_seconds=1,
+        assumed_planning_seconds=1,
         import_seconds=30,
         setup_seconds=45,
     ),
@@ -85,7 +100,7 @@ JOBS = (
         file_format="torch.distributed.checkpoint",
         pods=8,
         rank_gb=13.2,
-        planning_seconds=5,
+        is_rank_local=True,
         import_seconds=30,
         setup_seconds=150,
     ),
@@ -96,7 +111,8 @@ JOBS = (
         pods=128,
         rank_gb=9.2,
         foreign_gb=15,
-        planning_seconds=30,
+        assumed_planning_seconds=30,
+        reuses_plan=True,
         import_seconds=60,
         setup_seconds=180,
     ),
@@ -157,7 +173,8 @@ def model_torchrun(job: Job, rates: Rates, failure_seconds: float) -> Outcome:
 
 def model_best_peer(job: Job, rates: Rates, failure_seconds: float) -> Outcome:
     """A changed script saves to memory at the optimal interval and before a drain. A spare node is ready."""
-    pause = PEER_PLANNING_SHARE * job.planning_seconds + job.rank_gb / PEER_STAGING_RATE
+    planning = min(PEER_PLANNING_SHARE * job.get_planning_seconds(rates), job.get_periodic_planning_seconds(rates))
+    pause = planning + job.rank_gb / PEER_STAGING_RATE
     interval = math.sqrt(2 * pause * failure_seconds / SUDDEN_SHARE)
     saves = MemorySaves(pause, interval, OWN_SAVE_GAP * interval)
     copy, start = job.pod_gb / PEER_COPY_RATE, job.import_seconds + job.warm_start_seconds
@@ -188,8 +205,16 @@ def model_deepseekjob(job: Job, rates: Rates, failure_seconds: float, *, has_spa
     lost_node = OUR_NODE_DETECTION_SECONDS + replacement + resume + saves.newest_share * 2 * copy
     # The save goes to the next pod, and from there to the new one.
     drain = saves.pause_seconds + 2 * copy + foreign + replacement + job.warm_start_seconds
-    # Each attempt measures the pause with its first saves. Those that allocate memory take as long as ordinary ones.
-    allocating_pause = job.planning_seconds + job.rank_gb / rates.saves[job.file_format].ordinary
-    warmup = WARMUP_SAVES * allocating_pause + saves.pause_seconds
+    skipped_planning = job.get_planning_seconds(rates) - job.get_periodic_planning_seconds(rates)
+    rate = rates.saves[job.file_format]
+    allocation = job.rank_gb / rate.ordinary - job.rank_gb / rate.pooled
+    if not (job.reuses_plan and saves.count):  # The save before a stop needs the common plan.
+        drain += skipped_planning
+    # A restart forces no saves. Its first scheduled ones allocate memory, and one makes the plan that the others reuse.
+    warmup = 0.0
+    if saves.count:
+        warmup = WARMUP_SAVES * allocation + (skipped_planning if job.reuses_plan else 0)
+    else:
+        drain += allocation
     save_fraction = saves.get_save_fraction(job.get_own_pause_seconds(rates))
     return Outcome(save_fraction, statistics.mean((crash, lost_node, drain)) + warmup, failure_seconds)

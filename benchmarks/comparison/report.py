@@ -9,7 +9,7 @@ from typing import NamedTuple
 from benchmarks import save_pauses
 from benchmarks.comparison import model
 from benchmarks.comparison.chart import render_chart
-from benchmarks.comparison.results import Fault, Rates, Recovery, Results, Sample, SaveRate
+from benchmarks.comparison.results import Fault, Planning, Rates, Recovery, Results, Sample, SaveRate
 from ciuic_operator.planner.checkpoints.requests import GPU_SECONDS_PER_FAILURE
 from tests.support import ROOT, benchmark_report
 
@@ -199,6 +199,9 @@ def render_inputs(rates: Rates) -> str:
         rate = rates.saves[job.file_format]
         return f"{rate.ordinary:.2f}; {rate.pooled:.2f} GB/s"
 
+    def format_planning(job: model.Job) -> str:
+        return f"{job.get_planning_seconds(rates):.1f}; {job.get_periodic_planning_seconds(rates):.1f} s"
+
     lines: dict[tuple[str, str], Callable[[model.Job], object]] = {
         ("Framework", "chosen"): lambda job: job.framework,
         ("Pods x GPUs", "chosen"): lambda job: f"{job.pods} x {job.ranks_per_pod}",
@@ -207,7 +210,7 @@ def render_inputs(rates: Rates) -> str:
         ("A rank's ordinary save; its pooled save", "measured"): format_rates,
         ("Copy between two pods", "measured"): lambda _: f"{rates.peer:.2f} GB/s",
         ("Loaded from the files of other pods", "assumed"): lambda job: f"{job.foreign_gb} GB",
-        ("Planning of a save", "assumed"): lambda job: f"{job.planning_seconds} s",
+        ("Planning of the script's save; of a periodic one", "70B measured, others assumed"): format_planning,
         ("Imports", "assumed"): lambda job: f"{job.import_seconds} s",
         ("NCCL, model setup and the first step", "assumed"): lambda job: f"{job.setup_seconds} s",
         ("Pause of the script's save", "calculated"): lambda job: f"{job.get_own_pause_seconds(rates):.1f} s",
@@ -222,7 +225,8 @@ def render_inputs(rates: Rates) -> str:
 - A crash is detected in {model.CRASH_DETECTION_SECONDS} s, and a new pod starts in {model.NEW_POD_SECONDS} s.
 - DeepSeekJob detects a lost node in {model.OUR_NODE_DETECTION_SECONDS} s, and the others in {model.PEER_NODE_DETECTION_SECONDS} s.
 - The best peer stages at {model.PEER_STAGING_RATE:g} GB/s per rank, copies between pods at {model.PEER_COPY_RATE:g} GB/s, and \
-needs {100 * model.PEER_PLANNING_SHARE:.0f} % of the planning time."""
+needs {100 * model.PEER_PLANNING_SHARE:.0f} % of the planning time, or ours if that is less.
+- Reusing a plan saves Megatron the same share of that time as was measured for the 70B job."""
     return f"{render_table(('Input', 'Source', *(job.name for job in model.JOBS)), rows)}\n\n{assumptions}"
 
 
@@ -235,13 +239,15 @@ def render_ettr_chart(rates: Rates) -> str:
 
 
 def read_rates() -> Rates:
-    """Return the results that the benchmarks `save-pauses` and `transfers` have recorded."""
+    """Return the results that the benchmarks `save-pauses`, `save-planning` and `transfers` have recorded."""
     saves = {}
     for name, ordinary, _, pooled, _ in benchmark_report.read_rows("The pause of an automatic save"):
         size = save_pauses.SIZE_GB
         saves[name.strip("`")] = SaveRate(ordinary=size / float(ordinary), pooled=size / float(pooled))
     megabytes_per_second = benchmark_report.read_rows("Shard transfers: peer")[0][1]
-    return Rates(saves=saves, peer=float(megabytes_per_second) / 1000)
+    common, reused, local = (float(row[1]) for row in benchmark_report.read_rows("The planning of a sharded save"))
+    planning = Planning(common_seconds=common, reused_seconds=reused, rank_local_seconds=local)
+    return Rates(saves=saves, planning=planning, peer=float(megabytes_per_second) / 1000)
 
 
 # Pages

@@ -51,6 +51,14 @@ class SaveRate(BaseModel):
     pooled: float
 
 
+class Planning(BaseModel):
+    """The CPU time of a sharded save of the 70B job without its bytes, by the kind of plan."""
+
+    common_seconds: float
+    reused_seconds: float
+    rank_local_seconds: float
+
+
 class Rates(BaseModel):
     """The results of other benchmarks that the model uses."""
 
@@ -58,6 +66,7 @@ class Rates(BaseModel):
     """The rates by file format."""
     peer: float
     """The speed of a copy between two pods, in GB/s."""
+    planning: Planning
 
 
 class Results(BaseModel):
