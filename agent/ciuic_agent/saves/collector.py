@@ -180,6 +180,7 @@ class Collector:
             saved_step=save.step,
             digests=limit_digests(replace(digest, step=save.step) for digest in digests),
             is_automatic=True,
+            is_rank_local=save.is_rank_local,
             base=max(self._preparation.holdings.parts, default=self._preparation.base),
         )
         return PathSigner(directive.path_key).sign_part(part)
