@@ -25,7 +25,7 @@ async def agent() -> AsyncIterator[heartbeat.PeerMonitor]:
         is_authorized=AUTHORIZATION.__eq__,
         authorization={"Authorization": AUTHORIZATION},
         encode_offer=lambda: b"[]",
-        find_tier=lambda rank: None,
+        find_part=lambda rank, checkpoint: None,
     )
     monitor = heartbeat.PeerMonitor(heartbeat.create_identity(), "127.0.0.1", replicator)
     await monitor.start()

@@ -5,7 +5,6 @@ import hashlib
 import os
 import signal
 import threading
-import zlib
 from collections.abc import Callable
 from dataclasses import replace
 from multiprocessing.context import ForkServerContext
@@ -18,6 +17,7 @@ from ciuic.ipc.messages import Sender
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.buffer_tier import BufferTier
+from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.memory_tier import HEADER_BYTES
 from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support.processes.agents import start_directive
@@ -61,14 +61,14 @@ def list_snapshot_steps(directory: Path) -> list[int]:
 
 def before_each_checksum(callback: Callable[[], object]) -> None:
     """Run a callback before each payload checksum. Header checksums are recognized by their size and ignored."""
-    checksum = zlib.crc32
+    original = checksum.crc32
 
     def crc32(data: Any, *start: int) -> int:
         if memoryview(data).nbytes > HEADER_BYTES:
             callback()
-        return checksum(data, *start)
+        return original(data, *start)
 
-    zlib.crc32 = crc32
+    vars(checksum)["crc32"] = crc32
 
 
 def train_during_commit(directory: Path) -> None:
