@@ -44,13 +44,14 @@ def test_unreadable_manifest_is_reported(s3: S3Server, run: CheckpointRepository
     assert len(state.refused) == 1 and state.refused[0].startswith("20.a1: its manifest")
 
 
-def test_newer_manifest_version_blocks_the_run_instead_of_being_skipped(
-    s3: S3Server, run: CheckpointRepository
+@pytest.mark.parametrize("version", [1, 3])
+def test_other_manifest_version_blocks_the_run_instead_of_being_skipped(
+    s3: S3Server, run: CheckpointRepository, version: int
 ) -> None:
     save(run, 10, FIRST)
-    file(s3, f"manifests/{save(run, 20, FIRST)}.json").write_bytes(b'{"version": 2}')
+    file(s3, f"manifests/{save(run, 20, FIRST)}.json").write_bytes(b'{"version": %d}' % version)
     state = scan_run(s3, run)
-    assert state.store is StoreState.REFUSED and "manifest version 2" in state.message
+    assert state.store is StoreState.REFUSED and f"manifest version {version}" in state.message
 
 
 def test_unrelated_objects_are_ignored(s3: S3Server, run: CheckpointRepository) -> None:
