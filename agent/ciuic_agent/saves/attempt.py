@@ -38,7 +38,7 @@ POLL_SECONDS = (0.25, 5.0)
 REQUEST_POLL_SECONDS = 0.05
 RETRY_SECONDS = 1.0
 PEER_WAIT_SECONDS = 3.0
-"""After a kill, a pod waits this long for one that is silent, or whose ranks still run."""
+"""After a kill, a pod waits this long for one that is silent."""
 SILENCE_SECONDS = 30.0
 """After this time without an answer, a pod warns, and no longer waits for the others."""
 HOLD_SECONDS = 3600.0
@@ -117,7 +117,9 @@ class Attempt:
                 *(_RemotePod(group, slot, directive.attempt) for slot in range(1, config.nodes)),
             ]
             self._coordinator = Coordinator(config, directive.attempt, pods, watcher.newest, has_automatic_save)
-        group.register("look", watcher.look, Orders)
+        self.is_final = False
+        """Whether the ranks have exited and this pod will find no further checkpoint."""
+        group.register("look", lambda orders: None if self.is_final else watcher.look(orders), Orders)
         group.register("offer", watcher.offer, Proposal)
         group.register("hold", watcher.hold, Assignment)
         self._round_seconds = config.nodes / MAX_REQUESTS_PER_SECOND
@@ -132,8 +134,6 @@ class Attempt:
         self.update_at = time.monotonic() + UPDATE_SECONDS
         self.use = CheckpointUse(newest=self._describe_newest())
         self.outputs = SourceOutputs({}, frozenset())
-        self.is_final = False
-        """Whether the ranks have exited and this pod will find no further checkpoint."""
 
     # --- Methods for the event loop ---
 
@@ -281,12 +281,10 @@ class Attempt:
         if watcher.ending is not Ending.KILLED and not self._is_abandoned:
             return self._measure_silence() > SILENCE_SECONDS
         is_busy = watcher.is_asked or watcher.candidate is not None or self._config.nodes == 1
-        waited_seconds = time.monotonic() - self._exited_at - 2 * self._round_seconds
         if self._measure_silence() > (SILENCE_SECONDS if is_busy else PEER_WAIT_SECONDS):
             return True
-        # The pods answer, but their volume may be slow. A restart would undo a finished save that they have not taken.
-        may_follow = is_busy or self._is_abandoned or bool(self._disk.journal.untaken)
-        return waited_seconds > (SILENCE_SECONDS if may_follow else PEER_WAIT_SECONDS)
+        # While the ranks of another pod run, they may still save for a stop. The grace period or the next attempt ends that.
+        return self._is_abandoned and time.monotonic() - self._exited_at > SILENCE_SECONDS
 
     def _coordinate(self) -> None:
         coordinator, watcher = self._coordinator, self.watcher

@@ -20,7 +20,6 @@ import msgspec
 from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
-from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.rules import CompleteSave, Offer, Settings, View
 from ciuic_agent.threads import run_concurrently
@@ -125,7 +124,7 @@ class Coordinator:
                     self.orders, self._failures = replace(self.orders, concluded=proposal.token), 0
                 else:
                     self.orders, self._failures = replace(self.orders, dropped=proposal.token), self._failures + 1
-            if _has_ended(views) and (save is None or self._failures > 1):
+            if all(view.ending for view in views) and (save is None or self._failures > 1):
                 written = tuple({path for view in views for path in view.written})
                 self.orders = replace(self.orders, written=written, is_final=True)
         if self.orders != before:
@@ -233,11 +232,3 @@ def _is_same(save: CompleteSave, fresh: CompleteSave | None) -> bool:
     if fresh is None or (save.kind, save.paths, save.is_confirmed) != (fresh.kind, fresh.paths, fresh.is_confirmed):
         return False
     return save.step == fresh.step or not save.is_confirmed
-
-
-def _has_ended(views: Sequence[View]) -> bool:
-    """Return whether no further save can become complete. After a kill, only one that has begun can."""
-    if all(view.ending for view in views):
-        return True
-    has_begun = any(view.is_saving or view.report or (view.changes.exist and not view.reports_saves) for view in views)
-    return views[0].ending is Ending.KILLED and not has_begun

@@ -75,12 +75,12 @@ async def test_job_resumes_from_the_checkpoint_that_rank_zero_saves_on_sigterm(
     await agent_server.send_directive(1, agent_server.directives[1])
     process.terminate()
     await reconcile_until("the attempt ends", lambda: script.status.attempt == 2)
-    assert "manifests/1.a1.json" in s3.objects()
+    assert "manifests/7.a1.json" in s3.objects()
 
     pods.append(pod(1, 2))
     start_agent(2)
     await reconcile_until(
         "the job resumes and the old agent exits", lambda: script.status.ranks_started and process.poll() is not None
     )
-    assert script.status.restored == CheckpointId(step=1, attempt=1)
+    assert script.status.restored == CheckpointId(step=7, attempt=1)
     assert script.status.restarts.total == script.status.restarts.disruption == 1
