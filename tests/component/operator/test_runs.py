@@ -34,6 +34,8 @@ if "--resume" in sys.argv:
     assert pathlib.Path(sys.argv[-1], "weights").read_text() == "attempt 1"
     first = 5
     progress.restored(first)
+elif os.environ["CIUIC_RESUME_FROM"] and "--pause" in sys.argv:
+    progress.step(1)  # Without PyTorch, only its steps show that it has started again.
 else:
     progress.step(5)
     (output / "step-5").mkdir(parents=True, exist_ok=True)
