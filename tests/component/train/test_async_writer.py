@@ -5,6 +5,7 @@ import hashlib
 import os
 import signal
 import threading
+import zlib
 from collections.abc import Callable
 from dataclasses import replace
 from multiprocessing.context import ForkServerContext
@@ -68,7 +69,7 @@ def before_each_checksum(callback: Callable[[], object]) -> None:
             callback()
         return original(data, *start)
 
-    vars(checksum)["crc32"] = crc32
+    zlib.crc32 = vars(checksum)["crc32"] = crc32  # The trainer uses the first, and the agent the second.
 
 
 def train_during_commit(directory: Path) -> None:
