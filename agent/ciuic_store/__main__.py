@@ -17,6 +17,7 @@ from ciuic_store.isolation import restore_stderr
 from ciuic_store.local_files import write_files
 from ciuic_store.locations import Location, list_saved_files
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
+from ciuic_store.parts import SaveKind
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import (
     add_checkpoint_option,
@@ -153,7 +154,7 @@ def export_files(options: argparse.Namespace) -> None:
     with hold_checkpoint(run, options.checkpoint, "export") as manifest, open_export(options) as directory:
         if manifest.compatibility_key:
             raise ExportError("the built-in trainer wrote this checkpoint; export it with ciuic-export")
-        write_files(list_saved_files(run.open_reader(manifest)), directory)
+        write_files(list_saved_files(run.open_reader(manifest), SaveKind.DECLARED), directory)
     print(f"{options.destination}: the files of checkpoint {manifest.checkpoint}")
 
 

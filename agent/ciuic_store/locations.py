@@ -214,8 +214,8 @@ class StoredFile(NamedTuple):
     link: str = ""
 
 
-def list_saved_files(reader: ShardReader) -> list[StoredFile]:
-    """Return the files of a framework's save, named relative to it, or else all files of the checkpoint.
+def list_saved_files(reader: ShardReader, least_kind: SaveKind = SaveKind.FRAMEWORK) -> list[StoredFile]:
+    """Return the files of a save of at least this kind, named relative to it, or else all files of the checkpoint.
 
     Raises DamagedCheckpointError, and so does reading a file.
     """
@@ -224,11 +224,11 @@ def list_saved_files(reader: ShardReader) -> list[StoredFile]:
     found: dict[str, Location] = {}
     for location in locations:
         for name, entry in location.part.files.items():
-            is_wanted = first.kind is not SaveKind.FRAMEWORK or entry.role is Role.SAVE
+            is_wanted = first.kind < least_kind or entry.role is Role.SAVE
             if is_wanted and (name not in found or entry.step > found[name].part.files[name].step):
                 found[name] = location
     prefix = f"{first.name}/"
-    if first.kind is not SaveKind.FRAMEWORK or not all(name.startswith(prefix) for name in found):
+    if first.kind < least_kind or not all(name.startswith(prefix) for name in found):
         prefix = ""
     files = []
     for name, location in found.items():

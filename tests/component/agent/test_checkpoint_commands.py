@@ -7,6 +7,7 @@ import pytest
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.__main__ import main
 from ciuic_store.backends.factory import open_store, parse_url
+from ciuic_store.parts import SaveKind
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, owner, read, save
@@ -76,7 +77,9 @@ def test_export_merges_the_files_of_all_pods(tmp_path: Path, s3: S3Server, crede
         (root / "step-10/state").mkdir(parents=True)
         for name in ("config", f"state/{slot}"):
             (root / "step-10" / name).write_text(f"pod {slot}")
-        upload_part(run, view_part(describe_part(root, checkpoint, slot, WORLD, name="step-10")))
+        upload_part(
+            run, view_part(describe_part(root, checkpoint, slot, WORLD, name="step-10", kind=SaveKind.DECLARED))
+        )
     run.commit(checkpoint, (FIRST,), WORLD)
     arguments = ["export", str(tmp_path / "run"), f"s3://{s3.bucket}/model", f"--endpoint={s3.endpoint}"]
     main(arguments)
