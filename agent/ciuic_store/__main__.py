@@ -6,6 +6,7 @@ S3 credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 import argparse
 import sys
 from collections.abc import Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -16,7 +17,7 @@ from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.isolation import restore_stderr
 from ciuic_store.local_files import write_files
 from ciuic_store.locations import Location, list_saved_files
-from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
+from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.parts import SaveKind
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import (
@@ -86,28 +87,10 @@ def _verify_files(reader: ShardReader) -> int:
     return size_bytes
 
 
-class _ChunkSource(RangeReader):
-    """Reads a stored chunk while it is uploaded elsewhere. Its checksums are in the indexes, which are copied unchanged."""
-
-    def __init__(self, reader: ShardReader, chunk: str, size_bytes: int) -> None:
-        super().__init__(size_bytes)
-        assert reader.chunk_key is not None
-        self._store, self._key = reader.store, reader.chunk_key(chunk)
-
-    def read_range(self, part: range) -> memoryview:
-        return memoryview(b"".join(self._store.read_ranges([(self._key, part)], self.is_needed)))
-
-
-class _ShardSource(RangeReader):
-    """Reads and verifies a stored shard while it is uploaded elsewhere."""
-
-    def __init__(self, reader: ShardReader, rank: int) -> None:
-        super().__init__(reader.manifest.shards[rank].size_bytes)
-        self._reader = reader
-        self._rank = rank
-
-    def read_range(self, part: range) -> memoryview:
-        return memoryview(b"".join(self._reader.read_range(self._rank, part.start, part.stop)))
+def _read_chunk(reader: ShardReader, chunk: str, part: range) -> bytes:
+    """Read from a stored chunk. Its checksums are in the indexes, which a fork copies unchanged."""
+    assert reader.chunk_key is not None
+    return b"".join(reader.store.read_ranges([(reader.chunk_key(chunk), part)], reader.is_needed))
 
 
 def fork_run(options: argparse.Namespace) -> None:
@@ -138,10 +121,10 @@ def _copy_checkpoint(run: CheckpointRepository, manifest: Manifest, options: arg
     copied = target.find_chunks(manifest.chunks)
     for chunk, size_bytes in manifest.chunks.items():
         if copied.get(chunk, -1) < size_bytes:
-            target.put_chunk(chunk, _ChunkSource(reader, chunk, size_bytes))
+            target.put_chunk(chunk, RangeReader(size_bytes, partial(_read_chunk, reader, chunk)))
     for shard in manifest.shards:
-        record = replace(shard, best=None, block_size_bytes=BLOCK_BYTES)
-        target.put_shard(record, _ShardSource(reader, shard.rank))
+        record = replace(shard, best=None)
+        target.put_shard(record, RangeReader(shard.size_bytes, partial(reader.read_range, shard.rank)))
         print(f"Copied shard {shard.rank + 1} of {manifest.world_size}.")
     if target.commit(checkpoint, lineage, manifest.world_size):
         raise ExportError(f"{options.destination} does not list all copied shards; run the command again")

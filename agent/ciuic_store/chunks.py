@@ -42,15 +42,6 @@ class _Stored(NamedTuple):
     crc32s: tuple[int, ...]
 
 
-class _PieceReader(RangeReader):
-    def __init__(self, local: LocalPart, name: str, span: range, is_needed: Callable[[], bool]) -> None:
-        super().__init__(len(span), is_needed)
-        self._local, self._name, self._span = local, name, span
-
-    def read_range(self, part: range) -> memoryview:
-        return memoryview(self._local.read_file(self._name, self._span[part.start : part.stop]))
-
-
 class ChunkWriter:
     """Uploads the successive parts of one pod. The upload thread calls all methods."""
 
@@ -131,7 +122,11 @@ class ChunkWriter:
         if len(piece.span) <= MAX_PACKED_BYTES:
             self._upload_pack(local, chunk, pieces, is_needed)
             return
-        reader = ChecksumReader(_PieceReader(local, name, piece.span, is_needed))
+
+        def read(part: range) -> bytes:
+            return local.read_file(name, piece.span[part.start : part.stop])
+
+        reader = ChecksumReader(RangeReader(len(piece.span), read, is_needed))
         try:
             earlier = self._find_start_of_log(piece) if local.part.files[name].role is Role.LOG else None
             if earlier is not None and earlier.crc32s == reader.finish():

@@ -65,7 +65,7 @@ from ciuic_store.backends.base import (
     WriteConflictError,
     call_with_retries,
 )
-from ciuic_store.backends.transfers import FileReader, as_range_reader
+from ciuic_store.backends.transfers import RangeReader, as_range_reader
 from ciuic_store.claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
 from ciuic_store.locations import Location
 from ciuic_store.manifest import (
@@ -380,7 +380,7 @@ class CheckpointRepository:
             raise DamagedCheckpointError(f"its chunk {chunk!r:.100} has an invalid name")
         return self._key("chunks", chunk)
 
-    def put_chunk(self, chunk: str, body: io.IOBase) -> None:
+    def put_chunk(self, chunk: str, body: RangeReader) -> None:
         self._store.upload(self._chunk_key(chunk), body)
 
     def list_chunks(self, prefix: str = "") -> dict[str, int]:
@@ -418,12 +418,12 @@ class CheckpointRepository:
 
     # --- Writing ---
 
-    def put_shard(self, record: ShardRecord, body: io.IOBase) -> None:
+    def put_shard(self, record: ShardRecord, body: RangeReader) -> None:
         """Upload a shard and then its record. This is idempotent, because the key identifies the checkpoint and rank."""
         if self._is_inherited(record.checkpoint):
             return
         key = self._shard_key(self._name(record.checkpoint), record.rank)
-        reader = ChecksumReader(as_range_reader(body))
+        reader = ChecksumReader(body)
         try:
             self._store.upload(key, reader)
         except StoreUnreachableError:  # The upload may have succeeded even though its response was lost.
@@ -441,9 +441,9 @@ class CheckpointRepository:
         with ExitStack() as stack:
             if isinstance(content, Path):
                 with watch_volume(content):
-                    reader = FileReader(stack.enter_context(content.open("rb")))
+                    reader = as_range_reader(stack.enter_context(content.open("rb")))
             else:
-                reader = FileReader(io.BytesIO(content))
+                reader = as_range_reader(io.BytesIO(content))
             reader.is_needed = is_needed
             self._store.upload(self._key(name), reader)
         return self._store.get_uri(self._key(name))

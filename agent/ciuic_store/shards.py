@@ -58,15 +58,12 @@ class ShardReader:
         blocks = [_Block(rank, number) for number in range(len(record.crc32s))]
         return ShardStream(record.size_bytes, (data for _, data in self._read(blocks)))
 
-    def read_range(self, rank: int, start: int, end: int) -> Iterator[memoryview]:
-        """Stream the bytes of a shard from offset `start` up to `end` or the end of the shard."""
+    def read_range(self, rank: int, part: range) -> bytes:
+        """Return a byte range of a rank's shard, which must be within the shard."""
         record = self.manifest.shards[rank]
-        end = min(end, record.size_bytes)
-        if start >= end:
-            return
-        for block, data in self._read([_Block(rank, number) for number in record.find_blocks(start, end)]):
-            offset = block.number * record.block_size_bytes
-            yield data[max(start - offset, 0) : end - offset]
+        blocks = [_Block(rank, number) for number in record.find_blocks(part.start, part.stop)]
+        start = part.start % record.block_size_bytes
+        return b"".join(data for _, data in self._read(blocks))[start : start + len(part)]
 
     def read_resharded(self, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ShardStream:
         """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in `kinds`."""
@@ -176,14 +173,13 @@ class ChecksumReader(RangeReader):
     """
 
     def __init__(self, source: RangeReader) -> None:
-        super().__init__(source.size_bytes, source.is_needed)
-        self._source = source
+        super().__init__(source.size_bytes, source.read_range, source.is_needed)
         self._expected = source.crc32
         self._blocks = list_blocks(self.size_bytes)
         self._checksums: dict[int, int] = {}
 
     def read_range(self, part: range) -> memoryview:
-        data = self._source.read_range(part)
+        data = super().read_range(part)
         for offset in range(0, len(data), BLOCK_BYTES):
             self._checksums[part.start + offset] = checksum.crc32(data[offset : offset + BLOCK_BYTES])
         if self._expected is not None and len(self._checksums) == len(self._blocks):

@@ -1,6 +1,5 @@
 """The interface, errors and retry policy that all checkpoint stores share."""
 
-import io
 import random
 import threading
 import time
@@ -106,18 +105,6 @@ class _SourceReadError(Exception):
         self.error = error
 
 
-class _UploadSource(RangeReader):
-    def __init__(self, source: RangeReader) -> None:
-        super().__init__(source.size_bytes, source.is_needed)
-        self._source = source
-
-    def read_range(self, part: range) -> memoryview:
-        try:
-            return self._source.read_range(part)
-        except OSError as error:
-            raise _SourceReadError(error) from error
-
-
 class Store(ABC):
     """A flat set of objects that become visible atomically. All methods block, are thread-safe and raise StoreError."""
 
@@ -193,14 +180,22 @@ class Store(ABC):
 
     # --- Large objects ---
 
-    def upload(self, key: str, body: io.IOBase | IO[bytes]) -> None:
+    def upload(self, key: str, body: RangeReader | IO[bytes]) -> None:
         """Upload a whole seekable file.
 
         If reading it raises an exception, an existing object is left unchanged. That exception is passed on as it is, so
         an OSError always concerns the file and never the store.
         """
+        source = as_range_reader(body)
+
+        def read(part: range) -> memoryview:
+            try:
+                return source.read_range(part)
+            except OSError as error:
+                raise _SourceReadError(error) from error
+
         try:
-            self._upload(key, _UploadSource(as_range_reader(body)))
+            self._upload(key, RangeReader(source.size_bytes, read, source.is_needed))
         except _SourceReadError as failure:
             raise failure.error from None
 

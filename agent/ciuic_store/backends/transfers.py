@@ -1,4 +1,4 @@
-"""Seekable upload sources that several threads can read at once. Snapshots are read without being copied."""
+"""Upload sources that several threads can read at once. Snapshots are read without being copied."""
 
 import ctypes
 import io
@@ -21,19 +21,53 @@ class TransferCanceledError(Exception):
     """The transfer was canceled because its data is no longer needed."""
 
 
-class RangeReader(io.RawIOBase):
-    """A file object of a fixed size that also supports thread-safe reads of byte ranges."""
+class RangeReader:
+    """The source of an upload. It has a fixed size, and several threads can read it at once."""
 
-    def __init__(self, size_bytes: int, is_needed: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self, size_bytes: int, read: Callable[[range], bytes | memoryview], is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
         self.size_bytes = size_bytes
         self.is_needed = is_needed
         self.crc32: int | None = None
         """The expected checksum of all bytes. If it is known, a shard upload verifies it."""
-        self._position = 0
+        self._read = read
 
     def read_range(self, part: range) -> memoryview:
-        """Return a byte range, which must be within the file."""
-        raise NotImplementedError
+        """Return a byte range, which must be within the source."""
+        return memoryview(self._read(part))
+
+
+class MemoryReader(RangeReader):
+    def __init__(
+        self, data: memoryview, is_needed: Callable[[], bool] = lambda: True, crc32: int | None = None
+    ) -> None:
+        """Wrap `data`. If its expected `crc32` is given, a shard upload verifies it."""
+        super().__init__(len(data), lambda part: data[part.start : part.stop], is_needed)
+        self.crc32 = crc32
+
+
+def as_range_reader(file: RangeReader | IO[bytes]) -> RangeReader:
+    """Return a reader for an open file, up to the size that it has now."""
+    if isinstance(file, RangeReader):
+        return file
+    lock = threading.Lock()
+
+    def read(part: range) -> bytes:
+        with lock, watch_volume(getattr(file, "name", None)):
+            file.seek(part.start)
+            return file.read(len(part))
+
+    return RangeReader(file.seek(0, io.SEEK_END), read)
+
+
+class RequestBody(io.RawIOBase):
+    """The bytes of one request as a file object. Reading raises TransferCanceledError once they are no longer needed."""
+
+    def __init__(self, data: memoryview, is_needed: Callable[[], bool] = lambda: True) -> None:
+        self._data = data
+        self._is_needed = is_needed
+        self._position = 0
 
     def readable(self) -> bool:
         return True
@@ -42,64 +76,24 @@ class RangeReader(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        base = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.size_bytes}[whence]
+        base = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self._data)}[whence]
         self._position = max(0, base + offset)
         return self._position
 
-    def read(self, size: int = -1) -> bytes:
-        return bytes(self._read_next(size))
-
-    def readinto(self, buffer: Any) -> int:
-        """botocore signs a request through this method if awscrt is installed."""
-        data = self._read_next(len(buffer))
-        buffer[: len(data)] = data
-        return len(data)
-
-    def _read_next(self, size: int) -> memoryview:
-        if not self.is_needed():
+    def read(self, size: int = -1) -> Any:
+        """Return a view instead of bytes, because copying holds the GIL and would delay the agent's heartbeats."""
+        if not self._is_needed():
             raise TransferCanceledError
-        end = self.size_bytes if size < 0 else min(self.size_bytes, self._position + size)
-        piece = self.read_range(range(self._position, end))
+        end = None if size < 0 else self._position + size
+        piece = self._data[self._position : end]
         self._position += len(piece)
         return piece
 
-
-class MemoryReader(RangeReader):
-    def __init__(
-        self, data: memoryview, is_needed: Callable[[], bool] = lambda: True, crc32: int | None = None
-    ) -> None:
-        """Wrap `data`. If its expected `crc32` is given, a shard upload verifies it."""
-        super().__init__(len(data), is_needed)
-        self._data = data
-        self.crc32 = crc32
-
-    def read_range(self, part: range) -> memoryview:
-        return self._data[part.start : part.stop]
-
-
-class RequestBody(MemoryReader):
-    """Returns views instead of bytes, because copying holds the GIL and would delay the agent's heartbeats."""
-
-    def read(self, size: int = -1) -> Any:
-        return self._read_next(size)
-
-
-class FileReader(RangeReader):
-    """Reads an open file up to the size that it has now."""
-
-    def __init__(self, file: io.IOBase | IO[bytes]) -> None:
-        super().__init__(file.seek(0, io.SEEK_END))
-        self._file = file
-        self._lock = threading.Lock()
-
-    def read_range(self, part: range) -> memoryview:
-        with self._lock, watch_volume(getattr(self._file, "name", None)):
-            self._file.seek(part.start)
-            return memoryview(self._file.read(len(part)))
-
-
-def as_range_reader(file: io.IOBase | IO[bytes]) -> RangeReader:
-    return file if isinstance(file, RangeReader) else FileReader(file)
+    def readinto(self, buffer: Any) -> int:
+        """botocore signs a request through this method if awscrt is installed."""
+        data = self.read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
 
 
 def bypass_socket_wrappers(response: Any) -> None:

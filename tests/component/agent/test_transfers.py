@@ -99,13 +99,12 @@ def test_corrupt_or_canceled_upload_keeps_the_stored_object(
 def test_read_error_of_the_source_is_not_blamed_on_the_store(
     backend: str, size_bytes: int, s3: S3Server, credentials: None, tmp_path: Path
 ) -> None:
-    class StaleFile(RangeReader):
-        def read_range(self, part: range) -> memoryview:
-            raise OSError(errno.ESTALE, "Stale file handle")
+    def read_stale_file(part: range) -> bytes:
+        raise OSError(errno.ESTALE, "Stale file handle")
 
     store = open_store(s3.config()) if backend == "s3" else open_directory(tmp_path)
     with pytest.raises(OSError, match="Stale file handle"):
-        store.upload("run/shard", StaleFile(size_bytes))
+        store.upload("run/shard", RangeReader(size_bytes, read_stale_file))
     assert not store.list("run/")
 
 

@@ -1,6 +1,5 @@
 """Tests how the files of checkpoints get into the store and out of it, and counts their bytes."""
 
-import io
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +14,7 @@ from ciuic_store import chunks
 from ciuic_store.__main__ import main
 from ciuic_store.backends.base import StoreUnreachableError, WriteConflictError
 from ciuic_store.backends.directory import DirectoryStore
-from ciuic_store.backends.transfers import RangeReader
+from ciuic_store.backends.transfers import MemoryReader, RangeReader
 from ciuic_store.chunks import ChunkWriter
 from ciuic_store.locations import Download, Fetcher
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
@@ -122,7 +121,7 @@ def test_lost_or_damaged_chunk_is_found_and_a_lost_one_is_uploaded_again(run: Ru
     (run.root / "model").write_bytes(b"weights")
     run.commit()
     (chunk,) = run.repository.list_chunks()
-    run.repository.put_chunk(chunk, io.BytesIO(b"heights"))
+    run.repository.put_chunk(chunk, MemoryReader(memoryview(b"heights")))
     with pytest.raises(DamagedCheckpointError, match="model in the store fails its checksum"):
         run.download()
     run.repository.delete_chunks([chunk])

@@ -1,6 +1,5 @@
 """Tests what `run --resume` plans, with a fake API server and a directory as the store. A pod test covers the copy."""
 
-import io
 from contextlib import nullcontext
 from typing import Any
 from unittest.mock import Mock
@@ -8,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from tests.support.projects import write_files
@@ -25,7 +25,10 @@ def earlier(project: Project) -> Any:
     )
     run = CheckpointRepository(project.store, "runs/x/tiny", compatibility_key="", job_uid="old")
     checkpoint = CheckpointId(40, 1)
-    run.put_shard(ShardRecord(checkpoint=checkpoint, rank=0, world_size=1, size_bytes=1, crc32s=(0,)), io.BytesIO(b"w"))
+    run.put_shard(
+        ShardRecord(checkpoint=checkpoint, rank=0, world_size=1, size_bytes=1, crc32s=(0,)),
+        MemoryReader(memoryview(b"w")),
+    )
     run.commit(checkpoint, [Attempt(attempt=1)], 1)
     job = project.api.responses[f"GET {TINY}"][1]
     job["metadata"]["namespace"] = "x"
