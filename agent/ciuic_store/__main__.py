@@ -90,7 +90,7 @@ def _verify_files(reader: ShardReader) -> int:
 def _read_chunk(reader: ShardReader, chunk: str, part: range) -> bytes:
     """Read from a stored chunk. Its checksums are in the indexes, which a fork copies unchanged."""
     assert reader.chunk_key is not None
-    return b"".join(reader.store.read_ranges([(reader.chunk_key(chunk), part)], reader.is_needed))
+    return b"".join(reader.download([(reader.chunk_key(chunk), part)]))
 
 
 def fork_run(options: argparse.Namespace) -> None:

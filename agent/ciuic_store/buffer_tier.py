@@ -32,7 +32,7 @@ class BufferTier(MemoryTier):
         """A snapshot has only one checksum, so it is verified as a whole while it is written."""
         record = reader.manifest.shards[rank]
         ranges = [(reader.key(rank), block) for block in list_blocks(record.size_bytes, reader.request_bytes)]
-        with closing(reader.store.read_ranges(ranges, reader.is_needed)) as blocks:
+        with closing(reader.download(ranges)) as blocks:
             content = ShardStream(record.size_bytes, (memoryview(block) for block in blocks))
             try:
                 self.write_stream(record.checkpoint, content, persist=persist, crc32=record.crc32)

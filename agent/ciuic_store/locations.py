@@ -15,7 +15,6 @@ from ciuic_store.backends.transfers import count_copy_threads
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, Part, Role, SaveKind, decode_part
 from ciuic_store.shards import ShardReader, list_blocks
-from ciuic_store.snapshots import checksum
 from ciuic_store.volume_watch import watch_volume
 
 TASK_BYTES = 64 * BLOCK_BYTES
@@ -63,7 +62,7 @@ class Location:
             else:
                 requests.append((key, span))
                 members.append([block])
-        for group, data in zip(members, self._request(requests), strict=True):
+        for group, data in zip(members, self._reader.download(requests), strict=True):
             rest = memoryview(data)
             for block in group:
                 yield self._verify(block, rest[: len(block.span)])
@@ -71,9 +70,6 @@ class Location:
 
     def read_file(self, name: str) -> Iterator[memoryview]:
         return self.read([Block(name, span) for span in list_blocks(self.part.files[name].version.size_bytes)])
-
-    def _request(self, requests: Sequence[tuple[str, range]]) -> Iterator[bytes]:
-        return self._reader.store.read_ranges(requests, self._reader.is_needed)
 
     def _locate(self, block: Block) -> tuple[str, range]:
         reader, start = self._reader, block.span.start
@@ -87,17 +83,10 @@ class Location:
         raise DamagedCheckpointError(f"its file {block.name} is incomplete")
 
     def _verify(self, block: Block, data: memoryview) -> memoryview:
-        if not self._is_valid(block, data):  # The network may have damaged it.
-            data = memoryview(b"".join(self._request([self._locate(block)])))
-            if not self._is_valid(block, data):
-                raise DamagedCheckpointError(f"its file {block.name} in {self._reader.place} fails its checksum")
-        return data
-
-    def _is_valid(self, block: Block, data: memoryview) -> bool:
         """A file that was never uploaded has no checksums. Its pod checks its version after each read instead."""
-        number = block.span.start // BLOCK_BYTES
-        expected = self.part.files[block.name].crc32s[number : number + 1]
-        return len(data) == len(block.span) and all(checksum.crc32(data) == crc32 for crc32 in expected)
+        crc32s, number = self.part.files[block.name].crc32s, block.span.start // BLOCK_BYTES
+        crc32 = crc32s[number] if number < len(crc32s) else None
+        return self._reader.verify(f"its file {block.name}", self._locate(block), data, crc32)
 
 
 def _is_stored_whole(entry: FileEntry) -> bool:

@@ -56,14 +56,14 @@ class ShardReader:
         """Stream a rank's shard exactly as it was written."""
         record = self.manifest.shards[rank]
         blocks = [_Block(rank, number) for number in range(len(record.crc32s))]
-        return ShardStream(record.size_bytes, (data for _, data in self._read(blocks)))
+        return ShardStream(record.size_bytes, self._read(blocks))
 
     def read_range(self, rank: int, part: range) -> bytes:
         """Return a byte range of a rank's shard, which must be within the shard."""
         record = self.manifest.shards[rank]
         blocks = [_Block(rank, number) for number in record.find_blocks(part.start, part.stop)]
         start = part.start % record.block_size_bytes
-        return b"".join(data for _, data in self._read(blocks))[start : start + len(part)]
+        return b"".join(self._read(blocks))[start : start + len(part)]
 
     def read_resharded(self, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ShardStream:
         """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in `kinds`."""
@@ -85,8 +85,8 @@ class ShardReader:
     def _read_headers(self, sources: Sequence[int]) -> tuple[dict[int, ShardHeader], dict[int, tuple[int, memoryview]]]:
         """Return the headers of the given ranks' shards, and the index and data of the last block read from each."""
         headers, cached_blocks = {}, {}
-        for (source, number), block in self._read([_Block(source, 0) for source in sources]):
-            header_bytes = block
+        for source, block in zip(sources, self._read([_Block(source, 0) for source in sources]), strict=True):
+            header_bytes, number = block, 0
             try:
                 while (parsed := parse_header(header_bytes)) is None:
                     number += 1
@@ -94,7 +94,7 @@ class ShardReader:
                         raise DamagedCheckpointError(
                             f"rank-{source:05d} in the store is not a valid shard: it is shorter than its header"
                         )
-                    (block,) = (block for _, block in self._read([_Block(source, number)]))
+                    (block,) = self._read([_Block(source, number)])
                     header_bytes = memoryview(bytes(header_bytes) + bytes(block))
             except ShardFormatError as error:
                 raise DamagedCheckpointError(f"rank-{source:05d} in the store is not a valid shard: {error}") from error
@@ -117,31 +117,33 @@ class ShardReader:
                 yield memoryview(bytes(piece.size_bytes))
             for (source, number), part in _locate_blocks(piece, headers, self.manifest):
                 if cached_blocks[source][0] != number:
-                    _, block = next(downloads)
-                    cached_blocks[source] = number, block
+                    cached_blocks[source] = number, next(downloads)
                 yield cached_blocks[source][1][part]
 
-    def _read(self, blocks: Sequence[_Block]) -> Iterator[tuple[_Block, memoryview]]:
+    def _read(self, blocks: Sequence[_Block]) -> Generator[memoryview]:
         """Download blocks concurrently, and yield each in order once its checksum has been verified."""
-        ranges = [
-            (self.key(block.source), self.manifest.shards[block.source].block_range(block.number)) for block in blocks
-        ]
-        for block, part, data in zip(blocks, ranges, self.store.read_ranges(ranges, self.is_needed), strict=True):
-            if not self._is_valid(block, data):
-                # Rule out corruption in transit, because a checkpoint reported as damaged is never used again.
-                (data,) = self.store.read_ranges([part], self.is_needed)
-                if not self._is_valid(block, data):
-                    raise DamagedCheckpointError(f"rank-{block.source:05d} in {self.place} fails its checksum")
-                logger.warning(
-                    "rank-%05d in %s failed its checksum once but was valid when downloaded again",
-                    block.source,
-                    self.place,
-                )
-            yield block, memoryview(data)
+        records = self.manifest.shards
+        requests = [(self.key(source), records[source].block_range(number)) for source, number in blocks]
+        for (source, number), request, data in zip(blocks, requests, self.download(requests), strict=True):
+            yield self.verify(f"rank-{source:05d}", request, data, records[source].crc32s[number])
 
-    def _is_valid(self, block: _Block, data: bytes) -> bool:
-        record = self.manifest.shards[block.source]
-        return (len(data), checksum.crc32(data)) == (len(record.block_range(block.number)), record.crc32s[block.number])
+    def download(self, requests: Sequence[tuple[str, range]]) -> Generator[bytes]:
+        """Yield byte ranges of objects in order, without verifying them."""
+        return self.store.read_ranges(requests, self.is_needed)
+
+    def verify(self, name: str, request: tuple[str, range], data: bytes | memoryview, crc32: int | None) -> memoryview:
+        """Return the intact bytes of a downloaded block. Without `crc32`, only its size is checked."""
+
+        def is_valid(block: bytes | memoryview) -> bool:
+            return len(block) == len(request[1]) and (crc32 is None or checksum.crc32(block) == crc32)
+
+        if not is_valid(data):
+            # Rule out corruption in transit, because a checkpoint reported as damaged is never used again.
+            (data,) = self.download([request])
+            if not is_valid(data):
+                raise DamagedCheckpointError(f"{name} in {self.place} fails its checksum")
+            logger.warning("%s in %s failed its checksum once but was valid when downloaded again", name, self.place)
+        return memoryview(data)
 
 
 def list_blocks(size_bytes: int, block_bytes: int = BLOCK_BYTES) -> list[range]:
