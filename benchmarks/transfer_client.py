@@ -22,6 +22,7 @@ from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
+from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.buffer_tier import BufferTier
 from tests.support.builders import agent_config
 from tests.support.processes.runs import FIRST, new_run
@@ -103,7 +104,6 @@ class Pod:
         store = import_module("obstore.store").S3Store(
             self.s3.bucket, endpoint=self.s3.endpoint, client_options={"allow_http": True, "timeout": "300s"}
         )
-        run_concurrently = import_module("ciuic_agent.threads").run_concurrently
 
         def upload(rank: int) -> None:
             store.put(str(rank), self.memory / f"rank-{rank:05d}/buffer-0", chunk_size=8 * MIB, max_concurrency=8)

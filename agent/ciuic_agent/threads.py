@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Generic, TypeVar
@@ -17,21 +17,12 @@ from typing import Generic, TypeVar
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import spawn
-from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
 
-Item = TypeVar("Item")
 Result = TypeVar("Result")
-MAX_THREADS = 16
 RESTART_SECONDS = (0.1, 5.0)
 """The initial and the maximum delay before a failed loop is restarted."""
-
-
-def run_concurrently(function: Callable[[Item], Result], items: Collection[Item]) -> list[Result]:
-    """Apply a function to each item in threads. The first item's error is raised once no call is running."""
-    with watch_volume(None), ThreadPoolExecutor(MAX_THREADS, "shards") as pool:
-        return list(pool.map(function, items))
 
 
 async def run_in_thread(threads: Executor, function: Callable[[], Result]) -> Result | Exception:

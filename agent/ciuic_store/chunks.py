@@ -7,14 +7,13 @@ Invariant: a file is in a stored part only if it was unchanged after each of its
 """
 
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ciuic_store.backends.transfers import MemoryReader, RangeReader
+from ciuic_store.backends.transfers import MemoryReader, RangeReader, run_concurrently
 from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.parts import Extent, FileChangedError, FileEntry, FileVersion, LocalPart, Part, Role
 from ciuic_store.repository import CheckpointRepository
@@ -83,8 +82,9 @@ class ChunkWriter:
         ]
         # The script may overwrite the save at any time, so it goes first.
         missing.sort(key=lambda item: part.files[item[0]].role is not Role.SAVE)
-        with ThreadPoolExecutor(CONCURRENT_CHUNKS, "chunks") as threads:
-            list(threads.map(lambda pieces: self._upload_chunk(local, pieces, is_needed), _group(missing)))
+        run_concurrently(
+            lambda pieces: self._upload_chunk(local, pieces, is_needed), _group(missing), CONCURRENT_CHUNKS
+        )
 
         files, self.changed = {}, []
         for name, entry in part.files.items():

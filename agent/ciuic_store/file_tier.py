@@ -10,7 +10,6 @@ Nothing is locked. The ranks may delete or reuse any part except the newest, so 
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
@@ -21,7 +20,7 @@ from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import RECORD_FILE
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.backends.transfers import count_copy_threads
+from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import FileChangedError, FileTree, LocalPart, Part, apply_version
@@ -237,6 +236,5 @@ def _view_files(part: Part, slot: int, root: Path) -> LocalPart:
 def _compute_checksums(local: LocalPart, names: Iterable[str]) -> dict[str, tuple[int, ...]]:
     blocks = {name: list_blocks(local.part.files[name].version.size_bytes) for name in names}
     reads = [(name, block) for name in blocks for block in blocks[name]]
-    with ThreadPoolExecutor(count_copy_threads(), "checksum") as threads:
-        crc32s = threads.map(lambda read: checksum.crc32(local.read_file(*read)), reads)
-        return {name: tuple(next(crc32s) for _ in blocks[name]) for name in blocks}
+    crc32s = iter(run_concurrently(lambda read: checksum.crc32(local.read_file(*read)), reads, count_copy_threads()))
+    return {name: tuple(next(crc32s) for _ in blocks[name]) for name in blocks}

@@ -5,20 +5,18 @@ has written, so an interrupted download continues.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
-from ciuic_store.backends.transfers import count_copy_threads
+from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, Part, Role, SaveKind, decode_part
 from ciuic_store.shards import ShardReader, list_blocks
 from ciuic_store.volume_watch import watch_volume
 
 TASK_BYTES = 64 * BLOCK_BYTES
-INDEX_THREADS = 16
 
 Result = TypeVar("Result")
 
@@ -122,8 +120,7 @@ class Fetcher:
     def read_parts(self) -> list[Part]:
         """Return the part of each pod, in slot order."""
         first = self.read_part(0)
-        with watch_volume(None), ThreadPoolExecutor(INDEX_THREADS, "indexes") as threads:
-            parts = list(threads.map(self.read_part, range(first.nodes)))
+        parts = run_concurrently(self.read_part, range(first.nodes))
         if not parts or any((part.token, part.nodes) != (first.token, first.nodes) for part in parts):
             raise DamagedCheckpointError("its parts belong to different saves")
         return parts
@@ -151,8 +148,9 @@ class Fetcher:
                 if block not in tasks[-1][1]:
                     tasks[-1][1][block] = target
                     task_bytes += len(block.span)
-        with watch_volume(None), ThreadPoolExecutor(count_copy_threads(), "writer") as threads:
-            list(threads.map(lambda task: self._try_locations(task[0], partial(self._write, *task)), tasks))
+        run_concurrently(
+            lambda task: self._try_locations(task[0], partial(self._write, *task)), tasks, count_copy_threads()
+        )
 
     def forget(self, targets: Iterable[Path]) -> None:
         """Note that some targets have been deleted or emptied."""

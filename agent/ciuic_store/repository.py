@@ -41,7 +41,6 @@ import io
 import re
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -65,7 +64,7 @@ from ciuic_store.backends.base import (
     WriteConflictError,
     call_with_retries,
 )
-from ciuic_store.backends.transfers import RangeReader, as_range_reader
+from ciuic_store.backends.transfers import RangeReader, as_range_reader, run_concurrently
 from ciuic_store.claims import AmbiguousOwnerError, ClaimLog, find_attempt_owner
 from ciuic_store.locations import Location
 from ciuic_store.manifest import (
@@ -284,7 +283,7 @@ class CheckpointRepository:
         records = self._list_records("attempts")
         listed = [records[match[0]] for match in self._filter_by_owner(records)]
         fresh = [entry for entry in listed if self._attempts.get(entry.key, (None,))[0] != entry.etag]
-        fresh_links = self._map_concurrently(self._read_attempt, [entry.key for entry in fresh])
+        fresh_links = _request_each(self._read_attempt, [entry.key for entry in fresh])
         for entry, link in zip(fresh, fresh_links, strict=True):
             if link is not None:
                 self._attempts[entry.key] = (entry.etag, link)
@@ -404,7 +403,7 @@ class CheckpointRepository:
         return next((chunk for chunk, size_bytes in sizes.items() if present.get(chunk, -1) < size_bytes), None)
 
     def delete_chunks(self, chunks: Iterable[str]) -> None:
-        self._map_concurrently(self._store.delete, list(map(self._chunk_key, chunks)))
+        _request_each(self._store.delete, list(map(self._chunk_key, chunks)))
 
     def delete_unused_chunks(self, run: Inventory, may_delete: Callable[[], bool]) -> None:
         """Delete the chunks that nothing needs, after `take_inventory` has returned `run` and checkpoints were deleted."""
@@ -519,7 +518,7 @@ class CheckpointRepository:
         if missing:
             return missing
         read_record = partial(self._read_shard_record, checkpoint, world_size=world_size)
-        records = self._map_concurrently(read_record, range(world_size))
+        records = _request_each(read_record, range(world_size))
         manifest = Manifest(
             checkpoint=checkpoint,
             world_size=world_size,
@@ -627,7 +626,7 @@ class CheckpointRepository:
             keys = [entry.key for entry in self._store.list(self._key("steps", name, ""))]
             if not may_delete():
                 return
-            self._map_concurrently(self._store.delete, keys)
+            _request_each(self._store.delete, keys)
             yield checkpoint
 
     def _is_pinned(self, checkpoint: CheckpointId) -> bool:
@@ -651,7 +650,7 @@ class CheckpointRepository:
             others = self._store.list_incomplete_uploads(self._key(directory))
             stale += [upload for upload in others if now - upload.initiated > MAX_UPLOAD_AGE]
         if stale and may_delete():
-            self._map_concurrently(self._store.abort, stale)
+            _request_each(self._store.abort, stale)
 
     def delete_old_records(self, run: Inventory, now: datetime, may_delete: Callable[[], bool]) -> None:
         """Delete expired pins, and what old attempts have stored other than checkpoints."""
@@ -674,7 +673,7 @@ class CheckpointRepository:
         for group in groups:
             keys = [key for keys in group[:MAX_RECORD_DELETIONS] for key in keys]
             if keys and may_delete():
-                self._map_concurrently(self._store.delete, keys)
+                _request_each(self._store.delete, keys)
 
     def _group_by_attempt(self, directory: str, pattern: str) -> dict[int, list[str]]:
         """Return the keys in a directory by the attempt number that `pattern` captures, lowest attempt first."""
@@ -713,16 +712,11 @@ class CheckpointRepository:
         name = self._locate(manifest.checkpoint)
         return ShardReader(self._store, manifest, partial(self._shard_key, name), is_needed, chunk_key=self._chunk_key)
 
-    def _map_concurrently(self, call: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
-        if len(items) < 2:
-            return [call(item) for item in items]
-        with ThreadPoolExecutor(max_workers=MAX_CONCURRENCY, thread_name_prefix="objects") as pool:
-            futures = [pool.submit(call_with_retries, partial(call, item)) for item in items]
-            try:
-                return [future.result() for future in futures]
-            finally:
-                for future in futures:
-                    future.cancel()
+
+def _request_each(call: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+    if len(items) < 2:
+        return [call(item) for item in items]
+    return run_concurrently(lambda item: call_with_retries(partial(call, item)), items, MAX_CONCURRENCY)
 
 
 def _basename(key: str) -> str:

@@ -17,10 +17,9 @@ import gzip
 import re
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial, reduce
+from functools import reduce
 from itertools import groupby
 from typing import Any, TypeVar
 
@@ -31,6 +30,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import LogLine, Position, parse_line
 from ciuic_api.records import History
 from ciuic_store.backends.base import ObjectInfo, ObjectNotFoundError, Store
+from ciuic_store.backends.transfers import run_concurrently
 
 MAX_LOG_BYTES = 1024**3
 MAX_SEGMENTS = 10_000
@@ -298,9 +298,8 @@ def list_runs(store: Store, path: str) -> dict[str, RunSummary]:
     """
     root = f"{path.strip('/')}/".lstrip("/")
     prefixes = [f"{root}{name}" for name in store.list_directories(root)[:MAX_LISTED_RUNS]]
-    with ThreadPoolExecutor(MAX_CONCURRENCY, "archives") as pool:
-        summaries = pool.map(RunArchive.read_summary, map(partial(RunArchive, store), prefixes))
-        return {prefix: summary for prefix, summary in zip(prefixes, summaries, strict=True) if summary is not None}
+    summaries = run_concurrently(lambda prefix: RunArchive(store, prefix).read_summary(), prefixes, MAX_CONCURRENCY)
+    return {prefix: summary for prefix, summary in zip(prefixes, summaries, strict=True) if summary is not None}
 
 
 def _decompress(data: bytes) -> bytes:

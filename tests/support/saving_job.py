@@ -24,11 +24,11 @@ from ciuic_agent.saves.requests import SaveRequester
 from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.saves.tracker import Access
 from ciuic_agent.saves.watcher import Watcher
-from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import Directive, Restore, Tier
 from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.repository import CheckpointRepository
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import read_tree

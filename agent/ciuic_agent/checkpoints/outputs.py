@@ -25,8 +25,7 @@ from typing import Protocol
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.checkpoints.source import CheckpointSource, Ending, SourceOutputs
-from ciuic_agent.threads import MAX_THREADS, run_concurrently
-from ciuic_store.backends.transfers import TransferCanceledError
+from ciuic_store.backends.transfers import MAX_THREADS, TransferCanceledError, run_concurrently
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.volume_watch import watch_volume
 

@@ -16,10 +16,10 @@ from ciuic_agent.checkpoints.source import (
     RestoreDelayedError,
 )
 from ciuic_agent.peers.parts import PartReader
-from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Listener, Tier
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
+from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.buffer_tier import BuffersBusyError, BufferTier
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path, PurePosixPath
 from typing import Annotated, Any
 
@@ -31,6 +30,7 @@ from ciuic_api.wire.messages import (
     Stack,
     Transfer,
 )
+from ciuic_store.backends.transfers import run_concurrently
 
 SAMPLE_INTERVAL_SECONDS = 1.0
 MAX_SEARCHED_CHARACTERS = 16_000
@@ -99,8 +99,9 @@ def inspect_ranks(targets: Sequence[RankInfo]) -> tuple[tuple[Stack, ...], dict[
     This takes about two seconds, and at most seven even if processes cannot be read.
     """
     running = [(target.pid, target) for target in targets if target.pid is not None]
-    with ThreadPoolExecutor(max_workers=len(running) or 1) as pool:
-        results = list(pool.map(lambda entry: _inspect_rank(entry[0], entry[1], len(running)), running))
+    results = run_concurrently(
+        lambda entry: _inspect_rank(entry[0], entry[1], len(running)), running, len(running) or 1
+    )
     return tuple(summary for summary, _ in results), {"ranks": [details for _, details in results], **_inspect_pod()}
 
 

@@ -11,7 +11,6 @@ import sys
 import time
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from ciuic_agent.diagnostics.collect import Frame, format_frame, is_wrapper, rea
 from ciuic_agent.ranks.cleanup import find_latest_attempt
 from ciuic_api.frames import hide_own_frames
 from ciuic_api.wire.stack_samples import Activity, Place, RankSamples, SampledStack
+from ciuic_store.backends.transfers import run_concurrently
 
 INTERVAL_SECONDS = 0.1
 MAX_PLACES, MAX_STACKS, MAX_FRAMES = 32, 256, 128
@@ -157,8 +157,7 @@ def sample_pod(seconds: float, environ: Mapping[str, str]) -> list[RankSamples]:
     if attempt_dir is None:
         return []
     pids = find_rank_pids(attempt_dir)
-    with ThreadPoolExecutor(len(pids) or 1) as pool:
-        return list(pool.map(lambda rank: sample_rank(rank, pids[rank], seconds), pids))
+    return run_concurrently(lambda rank: sample_rank(rank, pids[rank], seconds), pids, len(pids) or 1)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ from http.client import HTTPException, HTTPSConnection
 import msgspec
 
 from ciuic_agent.peers import transfer
-from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
@@ -20,6 +19,7 @@ from ciuic_store.backends.transfers import (
     TransferPool,
     count_affordable_parts,
     count_copy_threads,
+    run_concurrently,
 )
 from ciuic_store.locations import Location
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest

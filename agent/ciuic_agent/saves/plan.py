@@ -30,11 +30,11 @@ from ciuic_agent.saves.patterns import (
     is_within,
     is_within_any,
 )
-from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Finding
 from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location, Opener
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, Part, Role, SaveKind, SaveRecord, apply_version

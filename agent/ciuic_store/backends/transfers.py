@@ -118,6 +118,15 @@ FEW_THREADS = 8
 FREE_BYTES_PER_PART = 64 * 1024**2
 """Parts of 8 MiB get an eighth of the free memory, because several pools work at once and the script may still grow."""
 MIN_COPY_THREADS = 4
+MAX_THREADS = 16
+
+
+def run_concurrently(
+    function: Callable[[Item], Result], items: Iterable[Item], threads: int = MAX_THREADS
+) -> list[Result]:
+    """Apply a function to each item in threads. The first item's error is raised once no call is running."""
+    with watch_volume(None), ThreadPoolExecutor(threads, "concurrent") as pool:
+        return list(pool.map(function, items))
 
 
 def count_affordable_parts() -> int:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_agent.threads import run_concurrently
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.parts import FileChangedError, FileEntry, FileVersion
 from ciuic_store.volume_watch import DEADLINE_SECONDS, MIN_CPU_SECONDS, find_blocked_volume, watch_volume
 from tests.support.stored_files import describe_part, view_part
