@@ -5,8 +5,8 @@ from contextlib import closing, contextmanager, suppress
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint
-from ciuic_store.shards import ShardReader, ShardStream, list_blocks
+from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, list_blocks, read_best_checkpoint
+from ciuic_store.shards import ShardReader, ShardStream
 from ciuic_store.snapshots.memory_tier import (
     MemoryTier,
     MemoryTierError,

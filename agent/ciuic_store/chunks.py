@@ -14,10 +14,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ciuic_store.backends.transfers import MemoryReader, RangeReader, run_concurrently
-from ciuic_store.manifest import BLOCK_BYTES
+from ciuic_store.manifest import BLOCK_BYTES, list_blocks
 from ciuic_store.parts import Extent, FileChangedError, FileEntry, FileVersion, LocalPart, Part, Role
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.shards import ChecksumReader, list_blocks
+from ciuic_store.shards import ChecksumReader
 from ciuic_store.snapshots import checksum
 
 CHUNK_BYTES = 32 * BLOCK_BYTES
@@ -159,10 +159,8 @@ class ChunkWriter:
 
 
 def _split(path: Path, entry: FileEntry) -> list[_Piece]:
-    whole = range(entry.version.size_bytes)
-    return [
-        _Piece(path, entry.version, entry.step, whole[start : start + CHUNK_BYTES]) for start in whole[::CHUNK_BYTES]
-    ]
+    spans = list_blocks(entry.version.size_bytes, CHUNK_BYTES)
+    return [_Piece(path, entry.version, entry.step, span) for span in spans]
 
 
 def _get_crc32s(entry: FileEntry, span: range) -> tuple[int, ...]:

@@ -22,9 +22,9 @@ from ciuic.ipc.save_requests import RECORD_FILE
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location
-from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.manifest import DamagedCheckpointError, list_blocks
 from ciuic_store.parts import FileChangedError, FileTree, LocalPart, Part, apply_version
-from ciuic_store.shards import ShardReader, list_blocks
+from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartSummary, Shard

@@ -11,9 +11,9 @@ from typing import NamedTuple, TypeVar
 
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
-from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, list_blocks
 from ciuic_store.parts import FileEntry, Part, Role, SaveKind, decode_part
-from ciuic_store.shards import ShardReader, list_blocks
+from ciuic_store.shards import ShardReader
 from ciuic_store.volume_watch import watch_volume
 
 TASK_BYTES = 64 * BLOCK_BYTES

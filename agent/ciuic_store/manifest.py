@@ -92,6 +92,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return sizes
 
 
+def list_blocks(size_bytes: int, block_bytes: int = BLOCK_BYTES) -> list[range]:
+    return [range(start, min(start + block_bytes, size_bytes)) for start in range(0, size_bytes, block_bytes)]
+
+
 def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
     """Parse a manifest.
 

@@ -20,8 +20,7 @@ import msgspec
 from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import DamagedCheckpointError, ShardRecord
-from ciuic_store.shards import list_blocks
+from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, list_blocks
 from ciuic_store.tiers import Shard
 from ciuic_store.volume_watch import watch_volume
 

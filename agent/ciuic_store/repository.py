@@ -73,6 +73,7 @@ from ciuic_store.manifest import (
     Manifest,
     ShardRecord,
     UnsupportedVersion,
+    list_blocks,
     merge_attempts,
     read_manifest,
 )
@@ -220,8 +221,7 @@ class CheckpointRepository:
         size_bytes = next((entry.size_bytes for entry in self._store.list(key) if entry.key == key), None)
         if size_bytes is None:
             raise ObjectNotFoundError(f"{key} is not in {self._store.location}")
-        starts = range(0, size_bytes, PART_BYTES)
-        parts = [(key, range(start, min(start + PART_BYTES, size_bytes))) for start in starts]
+        parts = [(key, block) for block in list_blocks(size_bytes, PART_BYTES)]
         return self._store.read_ranges(parts, lambda: True)
 
     def copy_code(self, target: "CheckpointRepository") -> None:

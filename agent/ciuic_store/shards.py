@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from ciuic_store.backends.transfers import RangeReader
-from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest, list_blocks
 from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
 from ciuic_store.snapshots.resharding import PARTITIONED, SourceRange, build_header, find_nearest_rank, plan_reshard
@@ -144,10 +144,6 @@ class ShardReader:
                 raise DamagedCheckpointError(f"{name} in {self.place} fails its checksum")
             logger.warning("%s in %s failed its checksum once but was valid when downloaded again", name, self.place)
         return memoryview(data)
-
-
-def list_blocks(size_bytes: int, block_bytes: int = BLOCK_BYTES) -> list[range]:
-    return [range(start, min(start + block_bytes, size_bytes)) for start in range(0, size_bytes, block_bytes)]
 
 
 def _locate_blocks(

@@ -18,6 +18,7 @@ from ciuic_store.backends.transfers import (
     TransferPool,
     as_range_reader,
 )
+from ciuic_store.manifest import list_blocks
 
 Result = TypeVar("Result")
 PART_BYTES = 8 * 1024**2
@@ -211,15 +212,15 @@ class Store(ABC):
         def is_needed() -> bool:
             return not stop.is_set() and body.is_needed()
 
-        def write_part(start: int) -> Result:
+        def write_part(part: range) -> Result:
             if not is_needed():
                 raise TransferCanceledError
-            data = body.read_range(range(start, min(start + part_bytes, body.size_bytes)))
-            result = write(start // part_bytes, start, RequestBody(data, is_needed))
+            data = body.read_range(part)
+            result = write(part.start // part_bytes, part.start, RequestBody(data, is_needed))
             self.parts_uploaded += 1
             return result
 
-        return tuple(self._pool.map(write_part, range(0, body.size_bytes, part_bytes), weight=weight, stop=stop))
+        return tuple(self._pool.map(write_part, list_blocks(body.size_bytes, part_bytes), weight=weight, stop=stop))
 
     def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
         """Download byte ranges of objects concurrently and yield them in order. A range is cut short at the end of its object.

@@ -25,6 +25,7 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends import base
 from ciuic_store.backends.base import IncompleteUpload, ObjectInfo, Store, StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import RangeReader
+from ciuic_store.manifest import list_blocks
 
 KEEPALIVE_SECONDS = 20.0
 IDLE_SECONDS = 120.0
@@ -103,9 +104,8 @@ class RemoteStore(Store):
 
     def _upload(self, key: str, body: RangeReader) -> None:
         with self._lock:  # The server has one spool file.
-            for start in range(0, body.size_bytes, CHUNK_BYTES):
-                chunk = body.read_range(range(start, min(start + CHUNK_BYTES, body.size_bytes)))
-                self._call(object, "spool", start, chunk)
+            for block in list_blocks(body.size_bytes, CHUNK_BYTES):
+                self._call(object, "spool", block.start, body.read_range(block))
             self._call(object, "upload", key, body.size_bytes)
 
     def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
