@@ -17,12 +17,13 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from functools import partial
 
-from ciuic_agent.checkpoints.source import InsufficientMemoryError, RestoreDelayedError, RestoreRefusedError
+from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
+from ciuic_store.buffer_tier import BuffersBusyError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import MemoryTierFull, ShardCorrupt, SnapshotNotFoundError
 
@@ -119,7 +120,7 @@ class Restorer:
             self._started_at = self._delayed_since = math.inf
             self._delay_message = ""
             return True
-        if isinstance(outcome, (StoreUnreachableError, StoreRejectedError, RestoreDelayedError)):
+        if isinstance(outcome, (StoreUnreachableError, StoreRejectedError, BuffersBusyError)):
             self._record_delay(checkpoint, outcome)  # A transient error must not disqualify a valid checkpoint.
             await asyncio.sleep(RETRY_SECONDS)
         elif isinstance(outcome, Exception):
@@ -138,7 +139,7 @@ class Restorer:
         if checkpoint is not None and isinstance(error, _DAMAGE_ERRORS):
             is_local_copy = isinstance(error, ShardCorrupt)
             self.record_failure(RestoreFailure(checkpoint=checkpoint, message=str(error), is_local_copy=is_local_copy))
-        elif isinstance(error, (InsufficientMemoryError, MemoryTierFull)):
+        elif isinstance(error, MemoryTierFull):
             self._record_pod_failure("MemoryTierFull", str(error))
         elif isinstance(error, RestoreRefusedError):
             self._record_pod_failure("RestoreBroken", str(error))

@@ -10,17 +10,13 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
-from ciuic_agent.checkpoints.source import (
-    CheckpointSource,
-    InsufficientMemoryError,
-    RestoreDelayedError,
-)
+from ciuic_agent.checkpoints.source import CheckpointSource
 from ciuic_agent.peers.parts import PartReader
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Listener, Tier
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.backends.transfers import run_concurrently
-from ciuic_store.buffer_tier import BuffersBusyError, BufferTier
+from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import MemoryTierFull, SnapshotNotFoundError
@@ -92,23 +88,17 @@ def fetch_checkpoint(
 
     These shards are verified during the transfer. Shards that are already in memory are not read.
 
-    Raises RestoreDelayedError during a conflicting upload, InsufficientMemoryError if the volume is too small, and the
+    Raises BuffersBusyError during a conflicting upload, MemoryTierFull if the volume is too small, and the
     peer's or store's error if the checkpoint is corrupt or unavailable. The transfer is aborted once `is_needed` returns False.
     """
 
     def fetch(rank: int) -> None:
         try:
             source = _fetch_shard(tiers[rank], rank, checkpoint, repository, is_needed, peer)
-        except BuffersBusyError as error:
-            raise RestoreDelayedError(str(error)) from error
-        except MemoryTierFull as error:
-            raise InsufficientMemoryError(str(error)) from error
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-            raise InsufficientMemoryError(
-                f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit"
-            ) from error
+            raise MemoryTierFull(f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit") from error
         logger.info("rank %s: fetched checkpoint %s from %s", rank, checkpoint, source)
 
     run_concurrently(fetch, list_missing(tiers, checkpoint))

@@ -112,14 +112,6 @@ class RestoreRefusedError(Exception):
     """The checkpoint may be intact, but this job must not restore it until the user has changed a setting."""
 
 
-class RestoreDelayedError(Exception):
-    """The checkpoint is intact but an upload has to finish first, so the restore must be retried."""
-
-
-class InsufficientMemoryError(Exception):
-    """The memory volume is too small for the checkpoint. The checkpoint itself is valid."""
-
-
 class CheckpointSource(ABC):
     """The checkpoints in this pod. Methods that have a default are for capabilities that a source may lack."""
 
@@ -187,7 +179,7 @@ class CheckpointSource(ABC):
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
         """Do the part of a restore, if any, that must precede the start of the ranks. This is idempotent.
 
-        Raises DamagedCheckpointError if the checkpoint is unusable, and RestoreDelayedError, InsufficientMemoryError,
+        Raises DamagedCheckpointError if the checkpoint is unusable, and BuffersBusyError, MemoryTierFull,
         StoreError or OSError otherwise. It ends early with an exception once `is_needed` returns False.
         """
 
