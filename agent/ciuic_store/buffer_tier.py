@@ -55,6 +55,7 @@ class BufferTier(MemoryTier):
 
     @contextmanager
     def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Shard]:
+        """Pin a snapshot for its upload. Reading raises ShardCorrupt unless it is intact."""
         pinned, header = self.pin(checkpoint)
         try:
             payload = pinned.payload()

@@ -27,7 +27,7 @@ from ciuic_store.parts import FileChangedError, FileTree, LocalPart, Part, apply
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
-from ciuic_store.tiers import PartSummary, Shard
+from ciuic_store.tiers import PartSummary
 
 PARTIAL_PREFIX = "partial-"
 MAX_PARTS = 2
@@ -37,7 +37,7 @@ MAX_PARTS = 2
 class _Header(NamedTuple):
     checkpoint: CheckpointId
     persist: bool
-    upload_finished: bool
+    pending: bool
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -61,7 +61,8 @@ class FileTier:
     def list_snapshots(self) -> list[_Header]:
         headers = []
         for checkpoint, path in self._find_parts().items():
-            headers.append(_Header(checkpoint, (path / "persist").exists(), (path / "uploaded").exists()))
+            persist = (path / "persist").exists()
+            headers.append(_Header(checkpoint, persist, persist and not (path / "uploaded").exists()))
         return sorted(headers, reverse=True)
 
     def get_files_dir(self, checkpoint: CheckpointId) -> Path:
@@ -75,15 +76,6 @@ class FileTier:
             return self.open(checkpoint).read_stream(part)
         except FileChangedError as error:
             raise SnapshotNotFoundError(f"the file {error} of checkpoint {checkpoint} has changed") from error
-
-    @contextmanager
-    def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Shard]:
-        try:
-            shard = self.open(checkpoint).shard
-        except SnapshotNotFoundError:
-            self.finish_upload(checkpoint)  # A part with an unreadable record would stay pending.
-            raise
-        yield shard
 
     def verify(self, checkpoint: CheckpointId, names: Iterable[str]) -> None:
         """Raise DamagedCheckpointError unless these files of a part are intact."""

@@ -2,11 +2,10 @@
 
 A part is what one rank of the built-in trainer, or one pod of a script, contributes to a checkpoint. In the store it is one shard.
 A tier keeps the newest parts of one rank or pod, in memory or on a local disk: `BufferTier` in the trainer's buffers, and
-`FileTier` as files. Uploads, replicas, handoffs and the server for peers use only this interface.
+`FileTier` as files. The upload queue, replicas, handoffs and the server for peers use only this interface.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -26,7 +25,8 @@ class PartHeader(Protocol):
         """Whether the part has been marked for upload."""
 
     @property
-    def upload_finished(self) -> bool: ...
+    def pending(self) -> bool:
+        """Whether that upload has neither finished nor been canceled."""
 
 
 class PartSummary(msgspec.Struct, frozen=True):
@@ -60,9 +60,6 @@ class PartTier(PartHolder, Protocol):
 
     def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
         """Copy and verify the part that is shard `rank` of a reader. Raises its errors, MemoryTierError or OSError."""
-
-    def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> AbstractContextManager[Shard]:
-        """Provide a part for its upload. Reading raises ShardCorrupt or FileChangedError unless it is intact."""
 
     def request_upload(self, checkpoint: CheckpointId) -> None: ...
 

@@ -16,7 +16,7 @@ import msgspec
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic.ipc.save_requests import Orders
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.checkpoints.source import Ending, SourceDamagedError, UploadContext
+from ciuic_agent.checkpoints.source import Ending, SourceDamagedError
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.coordinator import Coordinator
 from ciuic_agent.saves.processes import Activity, ProcessObserver
@@ -187,8 +187,7 @@ class SavingJob:
         for pod in self.pods:
             for upload in pod.saves.list_pending()[:1]:
                 try:
-                    with pod.saves.open_upload(upload, UploadContext(), lambda: True) as (shard,):
-                        self.run.put_shard(*shard)
+                    pod.saves.upload(upload, lambda shard: self.run.put_shard(*shard), lambda: True)
                 except SourceDamagedError:
                     pod.saves.abandon(upload.checkpoint)
                 self.run.commit(upload.checkpoint, self.lineage, len(self.pods))

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
-from ciuic_agent.checkpoints.source import CheckpointSource
+from ciuic_agent.checkpoints.source import CheckpointSource, Upload, finishing_upload
 from ciuic_agent.peers.parts import PartReader
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Listener, Tier
@@ -20,7 +20,7 @@ from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import MemoryTierFull, SnapshotNotFoundError
-from ciuic_store.tiers import Tiers, list_missing
+from ciuic_store.tiers import Shard, Tiers, list_missing
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +72,17 @@ class SnapshotSource(CheckpointSource):
 
         with self._verification:
             run_concurrently(verify, self._get_buffers().values())
+
+    def upload(self, upload: Upload, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]) -> None:
+        tier = self._upload_tiers.get(upload.number)
+        if not isinstance(tier, BufferTier):  # The job was resized.
+            return
+        with (
+            suppress(SnapshotNotFoundError),  # The snapshot was overwritten.
+            tier.open_shard(upload.checkpoint, is_needed) as shard,
+            finishing_upload(tier, upload),
+        ):
+            put_shard(shard)
 
     def count_shards(self, nodes: int, ranks_per_node: int) -> int:
         return nodes * ranks_per_node

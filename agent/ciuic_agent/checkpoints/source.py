@@ -26,8 +26,8 @@ import enum
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -37,8 +37,8 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import CheckpointUse, Directive, RetentionPolicy
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.parts import FileChangedError
-from ciuic_store.snapshots.memory_tier import ShardCorrupt, SnapshotNotFoundError
-from ciuic_store.tiers import PartHeader, PartHolder, Shard, Tiers, discard_parts, list_snapshots
+from ciuic_store.snapshots.memory_tier import ShardCorrupt
+from ciuic_store.tiers import PartHeader, PartHolder, PartTier, Shard, Tiers, discard_parts, list_snapshots
 
 logger = logging.getLogger(__name__)
 
@@ -206,24 +206,19 @@ class CheckpointSource(ABC):
         It does not need the ones off the lineage or, if the restored checkpoint is itself waiting for upload, any older one.
         """
         self._upload_tiers = self._get_tiers() if context.attempt else {}
-        headers = [header for _, header in self._list_headers()]
-        uploaded = {header.checkpoint for header in headers if header.persist and header.upload_finished}
-        pending, restored = self._list_pending_parts(), context.restored
-        is_restored_pending = any(upload.checkpoint == restored for upload in pending)
-        for checkpoint, number in pending:
-            is_superseded = restored is not None and is_restored_pending and checkpoint < restored
-            if is_superseded or not context.is_on_lineage(checkpoint):
-                self._upload_tiers[number].finish_upload(checkpoint)
-        return uploaded
+        headers, restored = self._list_headers(), context.restored
+        is_restored_pending = any(header.pending and header.checkpoint == restored for _, header in headers)
+        for number, header in headers:
+            is_superseded = restored is not None and is_restored_pending and header.checkpoint < restored
+            if header.pending and (is_superseded or not context.is_on_lineage(header.checkpoint)):
+                self._upload_tiers[number].finish_upload(header.checkpoint)
+        return {header.checkpoint for _, header in headers if header.persist and not header.pending}
 
     def list_pending(self) -> list[Upload]:
         """Return the uploads that have not finished, most urgent first. The upload thread calls this too."""
-        return self._list_pending_parts()
-
-    def _list_pending_parts(self) -> list[Upload]:
         pending = []
         for number, header in self._list_headers():
-            if header.persist and not header.upload_finished:
+            if header.pending:
                 pending.append(Upload(header.checkpoint, number))
         return sorted(pending, reverse=True)
 
@@ -244,7 +239,7 @@ class CheckpointSource(ABC):
         replicas = self._get_replica_tiers()
         for tier in replicas.values():
             for header in tier.list_snapshots():
-                if header.persist and not header.upload_finished and header.checkpoint != checkpoint:
+                if header.pending and header.checkpoint != checkpoint:
                     tier.finish_upload(header.checkpoint)
         self._upload_tiers = {**replicas, **self._upload_tiers}
         return set(replicas)
@@ -267,34 +262,13 @@ class CheckpointSource(ABC):
 
     # --- Uploads: blocking methods ---
 
-    @contextmanager
-    def open_upload(
-        self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
-    ) -> Iterator[Sequence[Shard]]:
-        """Provide the shards of a pending upload and protect them from the job. There are none if it has just vanished.
+    @abstractmethod
+    def upload(self, upload: Upload, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]) -> None:
+        """Pass the shard of a pending upload to `put_shard`, unless it has just vanished. It is protected from the job meanwhile.
 
-        The upload stops being pending if the block ends normally, with TransferCanceledError, or with an error in the
+        The upload stops being pending if this ends normally, with TransferCanceledError, or with an error in the
         data, which is raised as SourceDamagedError. After any other exception, it can be retried.
         """
-        checkpoint, number = upload
-        with ExitStack() as stack:
-            try:
-                tier = self._upload_tiers[number]
-                shard = stack.enter_context(tier.open_shard(checkpoint, is_needed))
-            except (KeyError, SnapshotNotFoundError):  # The job was resized, or the part was overwritten.
-                shard = None
-            if shard is None:
-                yield ()
-                return
-            try:
-                yield [shard]
-            except TransferCanceledError:
-                tier.finish_upload(checkpoint)
-                raise
-            except (ShardCorrupt, FileChangedError) as error:
-                tier.finish_upload(checkpoint)
-                raise SourceDamagedError(f"its part {number} was replaced or fails its checksum") from error
-            tier.finish_upload(checkpoint)
 
     def upload_update(self, is_needed: Callable[[], bool]) -> bool:
         """Store what has changed between two checkpoints, and return False if there was nothing. Raises StoreError."""
@@ -311,3 +285,18 @@ class CheckpointSource(ABC):
     def get_outputs(self) -> SourceOutputs:
         """Return what the last ranks have left next to their checkpoints. This does not block, and is final once settled."""
         return SourceOutputs({}, frozenset())
+
+
+@contextmanager
+def finishing_upload(tier: PartTier, upload: Upload) -> Iterator[None]:
+    """Record in a tier that an upload has ended, unless the block raises an error after which a retry can succeed."""
+    checkpoint, number = upload
+    try:
+        yield
+    except TransferCanceledError:
+        tier.finish_upload(checkpoint)
+        raise
+    except (ShardCorrupt, FileChangedError) as error:
+        tier.finish_upload(checkpoint)
+        raise SourceDamagedError(f"its part {number} was replaced or fails its checksum") from error
+    tier.finish_upload(checkpoint)

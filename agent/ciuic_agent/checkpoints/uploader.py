@@ -45,6 +45,7 @@ from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, Inventory, Traits, select_deletions
+from ciuic_store.tiers import Shard
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 
 logger = logging.getLogger(__name__)
@@ -378,21 +379,23 @@ class Uploader:
 
     def _upload(self, upload: Upload, context: UploadContext) -> int:
         """Upload one piece of a checkpoint. Returns its size in bytes, or 0 if it was skipped."""
-        checkpoint, started_at = upload.checkpoint, self._clock()
+        checkpoint, started_at, size_bytes = upload.checkpoint, self._clock(), 0
+
+        def put_shard(shard: Shard) -> None:
+            nonlocal size_bytes
+            self._repository.put_shard(shard.record, shard.body)
+            self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
+            self._queue_commit(checkpoint, context)
+            size_bytes = shard.record.size_bytes + sum(shard.record.chunks.values())
+
         try:
-            with self._source.open_upload(upload, context, lambda: self._is_wanted(checkpoint, context)) as shards:
-                for shard in shards:
-                    self._repository.put_shard(shard.record, shard.body)
-                if shards:
-                    self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
-                    self._queue_commit(checkpoint, context)
-                return sum(shard.record.size_bytes + sum(shard.record.chunks.values()) for shard in shards)
+            self._source.upload(upload, put_shard, lambda: self._is_wanted(checkpoint, context))
         except TransferCanceledError:
             logger.info("canceled the upload of checkpoint %s, which is not on the current lineage", checkpoint)
         except SourceDamagedError as error:
             logger.warning("skipping the upload of checkpoint %s: %s", checkpoint, error)
             self._abandon(checkpoint)
-        return 0
+        return size_bytes
 
     def _record_throughput(self, size_bytes: int, started_at: float) -> None:
         seconds = self._clock() - started_at

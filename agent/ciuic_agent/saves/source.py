@@ -14,8 +14,8 @@ The event loop only reads attributes, which are replaced as a whole. It never ta
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from ciuic_agent.checkpoints.source import (
     SourceOutputs,
     Upload,
     UploadContext,
+    finishing_upload,
 )
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.attempt import UPDATE_SECONDS, Attempt, name_files
@@ -49,6 +50,7 @@ from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import FileChangedError, Part
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, Shard, Tiers, list_snapshots
 
 UPDATE_PAUSE_FACTOR = 10
@@ -303,41 +305,37 @@ class ScriptSource(CheckpointSource):
     def has_last_update(self) -> bool:
         return self.last_started is not None and self.last_started.has_last_update
 
-    @contextmanager
-    def open_upload(
-        self, upload: Upload, context: UploadContext, is_needed: Callable[[], bool]
-    ) -> Iterator[Sequence[Shard]]:
-        if upload.number == OWN_SAVE:
-            with self._upload_own_save(upload.checkpoint, is_needed) as shards:
-                yield shards
+    def upload(self, upload: Upload, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]) -> None:
+        """Upload the files of a part and then its index. A retry continues with the same writer."""
+        checkpoint, number = upload
+        if number == OWN_SAVE:
+            self._upload_own_save(checkpoint, put_shard, is_needed)
             return
-        self._storage.uploading = upload.checkpoint
+        tier, writers = self._upload_tiers.get(number), self._automatic_writers
+        if self._repository is None or not isinstance(tier, FileTier):
+            return
+        for older in [other for other in list(writers) if other.checkpoint != checkpoint]:
+            writers.pop(older, None)
+        writer = writers.setdefault(upload, ChunkWriter(self._repository))
+        self._storage.uploading = checkpoint
         try:
-            with super().open_upload(upload, context, is_needed) as shards:
-                yield [self._upload_automatic_save(upload, is_needed)] if shards else ()
+            # A part with an unreadable record must not stay pending.
+            with finishing_upload(tier, upload), suppress(SnapshotNotFoundError):
+                put_shard(writer.upload(tier.open(checkpoint), is_needed).build_shard(number))
         finally:
             self._storage.uploading = None
 
-    def _upload_automatic_save(self, upload: Upload, is_needed: Callable[[], bool]) -> Shard:
-        """Upload the files of a part in a tier, and return its index. A retry continues with the same writer."""
-        tier, writers = self._upload_tiers[upload.number], self._automatic_writers
-        assert self._repository is not None and isinstance(tier, FileTier)
-        for older in [other for other in list(writers) if other.checkpoint != upload.checkpoint]:
-            writers.pop(older, None)
-        writer = writers.setdefault(upload, ChunkWriter(self._repository))
-        return writer.upload(tier.open(upload.checkpoint), is_needed).build_shard(upload.number)
-
-    @contextmanager
-    def _upload_own_save(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Sequence[Shard]]:
-        """Upload the files of this pod's part and provide its index. The part counts as uploaded if the block succeeds."""
+    def _upload_own_save(
+        self, checkpoint: CheckpointId, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]
+    ) -> None:
+        """Upload a save in the script's directory. It counts as uploaded once `put_shard` has returned."""
         local, writer = self.holdings.parts.get(checkpoint), self._writer
         if local is None or writer is None:
-            yield ()
             return
         self._update_chunks = set()  # The checkpoint may take them over.
         try:
             stored = writer.upload(local, is_needed)
-            yield [stored.build_shard(local.slot)]
+            put_shard(stored.build_shard(local.slot))
         except FileChangedError as error:
             self._changed = [*self._changed, [str(error)]][-REPEATED_CHANGES:]
             raise SourceDamagedError(f"{error} changed before it was uploaded") from error
