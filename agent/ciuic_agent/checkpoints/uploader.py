@@ -64,14 +64,14 @@ GC_INTERVAL_SECONDS = 3600.0
 MAX_CONCURRENT_UPLOADS = 64
 
 
-@dataclass(frozen=True)
+@dataclass
 class _PendingCommit:
-    """A checkpoint that slot 0 cannot commit until the other pods have uploaded their shards."""
+    """A checkpoint that slot 0 cannot commit until the other pods have uploaded their shards. Only the upload thread changes it."""
 
     since: float
     """The monotonic time at which the last shard arrived or the last store outage ended."""
-    missing: int | None = None
-    """The number of shards still missing, or None before the first check."""
+    missing: int = 0
+    """The number of shards still missing, or 0 before the first check."""
     chunks: int = 0
 
 
@@ -321,9 +321,8 @@ class Uploader:
         with self._lock:
             since, self._failing_since, self._message = self._failing_since, None, ""
             if since is not None:  # other pods could not upload during the outage either, so restart their timeout
-                now = self._clock()
-                for checkpoint, waiting in self._uncommitted.items():
-                    self._uncommitted[checkpoint] = replace(waiting, since=now)
+                for waiting in self._uncommitted.values():
+                    waiting.since = self._clock()
         if since is not None:
             logger.info("checkpoint uploads recovered after %.0f s", self._clock() - since)
 
@@ -437,7 +436,7 @@ class Uploader:
                 self._deletions = self._apply_retention(context, has_committed=True)
                 self._delete_next()  # free space now, or a bucket with a quota may reject the next upload
                 return True
-            if self._has_commit_timed_out(checkpoint, len(missing)) and not self._has_new_chunks(checkpoint):
+            if self._has_commit_timed_out(checkpoint, len(missing)):
                 logger.warning(
                     "checkpoint %s cannot be committed: timed out waiting for the shards of ranks %s",
                     checkpoint,
@@ -449,29 +448,24 @@ class Uploader:
         return False
 
     def _has_commit_timed_out(self, checkpoint: CheckpointId, missing: int) -> bool:
+        """Each shard or chunk that arrives restarts the timeout. Other pods may have many more files than slot 0."""
         with self._lock:
-            pending = self._uncommitted.get(checkpoint)
-            if pending is None:
-                return False
-            if self._committed is not None and checkpoint < self._committed:
-                return True  # Other pods may have skipped it in favor of the newer one.
-            if pending.missing is None:
-                pending = _PendingCommit(pending.since, missing)
-            elif missing < pending.missing:  # Each shard that arrives restarts the timeout.
-                pending = _PendingCommit(self._clock(), missing)
-            self._uncommitted[checkpoint] = pending
-            timeout_seconds = max(SHARD_TIMEOUT_SECONDS, SHARD_TIMEOUT_FACTOR * self._slowest_shard_seconds)
-            return self._failing_since is None and self._clock() - pending.since > timeout_seconds
-
-    def _has_new_chunks(self, checkpoint: CheckpointId) -> bool:
-        """Return whether other pods are still uploading files, and restart the timeout if so. Slot 0 may have few itself."""
-        count = self._repository.count_chunks(checkpoint)
-        with self._lock:
-            pending = self._uncommitted.get(checkpoint)
-            if pending is None or count <= pending.chunks:
-                return False
-            self._uncommitted[checkpoint] = replace(pending, since=self._clock(), chunks=count)
+            pending, committed = self._uncommitted.get(checkpoint), self._committed
+        if pending is None:
+            return False
+        if missing < pending.missing:
+            pending.since, pending.chunks = self._clock(), 0
+        pending.missing = missing
+        timeout_seconds = max(SHARD_TIMEOUT_SECONDS, SHARD_TIMEOUT_FACTOR * self._slowest_shard_seconds)
+        is_late = self._failing_since is None and self._clock() - pending.since > timeout_seconds
+        is_superseded = committed is not None and checkpoint < committed  # Other pods may have skipped it.
+        if not is_late and not is_superseded:
+            return False
+        chunks = self._repository.count_chunks(checkpoint)
+        if chunks <= pending.chunks:
             return True
+        pending.since, pending.chunks = self._clock(), chunks
+        return False
 
     def _record_commit(self, checkpoint: CheckpointId) -> None:
         """Report a commit, and stop waiting for the older checkpoints that it supersedes."""
