@@ -117,7 +117,7 @@ class AttemptRunner:
             leftovers=len(processes.list_leftovers()) if pod.is_stopping else 0,  # This reads all of /proc.
             adopting=is_adopting or is_launching or not is_released,
             restored=checkpoints.restorer.restored,
-            prepared=checkpoints.source.is_prepared(pod.local.attempt),
+            prepared=checkpoints.is_prepared(),
             restore_failed=checkpoints.restorer.checkpoint_failure is not None or self.setup_failure is not None,
             uploads_done=self.flush_artifacts() and has_uploaded,
             must_restart=pod.directive is not None and pod.directive.restart_boot == pod.boot_id,

@@ -1,7 +1,7 @@
 """Applies the operator's directives to the checkpoint source and to the workers around it.
 
 The workers upload, restore, replicate to a peer and scan the run in the store. `checkpoints/source.py` describes the order in
-which an attempt uses them. Only `_create_source` knows which source the job has.
+which an attempt uses them.
 """
 
 import asyncio
@@ -65,16 +65,8 @@ class CheckpointCoordinator:
         self.requests = SaveRequester(
             Orders(overhead_fraction=pod.config.save_overhead_fraction, runs_user_hooks=pod.config.runs_user_hooks)
         )
-        self._group = PodGroup()
-        self.source, layout = self._create_source()
-        self.replicator = Replicator(
-            pod.config,
-            layout,
-            is_paused=self.source.is_loading,
-            may_offer=self._needs_replica,
-            find_saved=self.source.find_saved,
-            group=self._group,
-        )
+        self._script: ScriptSource | None = None
+        self.source, self.replicator, layout = self._create_source()
         self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(layout, on_change)
         self._directive_at = time.monotonic()
@@ -95,10 +87,8 @@ class CheckpointCoordinator:
                 upload_outputs=self.outputs.upload_next,
             )
             self._uploader.start()
-        else:
-            self.source.start(lambda: None)
 
-    def _create_source(self) -> tuple[CheckpointSource, TierLayout]:
+    def _create_source(self) -> tuple[CheckpointSource, Replicator, TierLayout]:
         pod = self._pod
         if pod.config.checkpoint_directory is None:
             snapshots = SnapshotSource(
@@ -107,24 +97,27 @@ class CheckpointCoordinator:
                 get_replica_tiers=lambda: self.replicator.replica_tiers,
                 locate_peer=lambda directive: self.peers.get_listener(self.replicator.get_holder_slot(directive)),
             )
-            return snapshots, pod.launcher
+            return snapshots, Replicator(pod.config, pod.launcher, may_offer=self._needs_replica), pod.launcher
         # Even without automatic saves, the store may have an automatic save from before they were turned off.
         storage = AutomaticSaveStorage(pod.config, pod.launcher.memory_dir, pod.launcher.disk_dir)
-        loop = asyncio.get_running_loop()
+        loop, group = asyncio.get_running_loop(), PodGroup()
 
         def handle_saved() -> None:
             loop.call_soon_threadsafe(self.handle_checkpoint_written)
 
-        files = ScriptSource(
+        self._script = script = ScriptSource(
             pod.config,
             self.store,
             storage,
             self.requests,
-            self._group,
+            group,
             get_slot=lambda: pod.slot,
+            get_replica_tiers=lambda: self.replicator.replica_tiers,
             on_saved=handle_saved,
+            on_work=self._wake_uploader,
         )
-        return files, storage
+        replicator = Replicator(pod.config, storage, script.is_loading, self._needs_replica, script.find_saved, group)
+        return script, replicator, storage
 
     def apply_directive(self, directive: Directive, *, changed: bool) -> None:
         """Pass a directive to the workers. A repeated directive also matters: it renews the permission to delete."""
@@ -205,10 +198,14 @@ class CheckpointCoordinator:
         checkpoint = directive.restore.checkpoint if directive.restore else None
         self.restorer.start(checkpoint, prepare, is_needed, complete)
 
+    def is_prepared(self) -> bool:
+        """Return False if the attempt needs a restore even if it has no checkpoint."""
+        return self._script is None or self._script.is_prepared(self._pod.local.attempt)
+
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
         """Return the automatic saves of which this pod holds any part. A script with a directory hands off nothing else."""
         saves = self.source.list_automatic_saves()
-        if self._pod.config.capabilities.has_checkpoint_directory:
+        if self._script is not None:
             saves += self.handoff.received
         return tuple(dict.fromkeys(saves))
 
@@ -227,24 +224,25 @@ class CheckpointCoordinator:
         self.scanner.has_started_ranks = True
         if self.outputs is not None:
             self.outputs.handle_ranks_starting(pod.local.attempt, directive.slot)
-        attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
-        restored = self.source.describe_use().newest
-        pod.launcher.has_resume_args = restored is not None and restored.has_resume_args
-        pod.launcher.checkpoint_environ = dict(self.source.handle_ranks_starting(attempt_dir))
-        if pod.config.capabilities.has_checkpoint_directory:
+        if self._script is not None:
+            attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
+            restored = self._script.describe_use().newest
+            pod.launcher.has_resume_args = restored is not None and restored.has_resume_args
+            pod.launcher.checkpoint_environ = self._script.handle_ranks_starting(attempt_dir)
             self.requests.begin_attempt(attempt_dir)
             self.requests.apply_directive(directive)
         # An earlier start would take the connections that the restore needs.
         self.replicator.begin_attempt(directive)
 
     def handle_rank_failed(self) -> None:
-        if self._ranks_started_at is not None:
-            self.source.handle_rank_failed()
+        if self._script is not None and self._ranks_started_at is not None:
+            self._script.handle_rank_failed()
 
     def handle_ranks_exited(self, ending: Ending) -> None:
         """Tell the source that the ranks of the current attempt, if there were any, write nothing more."""
         if self._ranks_started_at is not None:
-            self.source.handle_ranks_exited(ending)
+            if self._script is not None:
+                self._script.handle_ranks_exited(ending)
             if self.outputs is not None:
                 self.outputs.handle_ranks_exited(ending)
 
@@ -258,14 +256,15 @@ class CheckpointCoordinator:
         if self.outputs.is_busy and not self._has_woken_for_outputs:
             self._uploader.wake()
         self._has_woken_for_outputs = self.outputs.is_busy
-        return has_saved_checkpoints and not self.outputs.is_busy and not self.source.has_last_update()
+        has_last_update = self._script is not None and self._script.has_last_update()
+        return has_saved_checkpoints and not self.outputs.is_busy and not has_last_update
 
     def assess_use(self, now: float) -> CheckpointUse | None:
         """Report whether a script saves and loads checkpoints."""
-        if self._ranks_started_at is None or not self._pod.config.capabilities.has_checkpoint_directory:
+        if self._ranks_started_at is None or self._script is None:
             return None
         return replace(
-            self.source.describe_use(),
+            self._script.describe_use(),
             running_seconds=now - self._ranks_started_at,
             unsaved_outputs=self.outputs.list_unsaved() if self.outputs is not None else (),
             has_no_outputs=self.outputs is not None and self.outputs.has_found_nothing,
@@ -274,6 +273,9 @@ class CheckpointCoordinator:
     def handle_checkpoint_written(self) -> None:
         """Wake replication and upload after a rank has written a checkpoint."""
         self.peers.ping_now()
+        self._wake_uploader()
+
+    def _wake_uploader(self) -> None:
         if self._uploader is not None:
             self._uploader.wake()
 
@@ -333,11 +335,12 @@ class CheckpointCoordinator:
     def _assign_uploads(self, directive: Directive, tip: int, *, confirmed_at: float) -> None:
         if self._uploader is None:
             return
+        shards_per_pod = self._pod.config.ranks_per_node if self._script is None else 1
         context = UploadContext(
             attempt=tip,
             slot=directive.slot,
             lineage=directive.lineage,
-            shard_count=self.source.count_shards(self._pod.launcher.nodes, self._pod.config.ranks_per_node),
+            shard_count=self._pod.launcher.nodes * shards_per_pod,
             keep=directive.keep,
             confirmed_at=confirmed_at,
         )

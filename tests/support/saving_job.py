@@ -48,7 +48,17 @@ def create_source(
     if isinstance(storage, Path):
         storage = AutomaticSaveStorage(config, storage / "memory", storage / "disk")
     requester, group = SaveRequester(Orders()), group or PodGroup()
-    return ScriptSource(config, run, storage, requester, group, get_slot=lambda: slot, on_saved=lambda: None)
+    return ScriptSource(
+        config,
+        run,
+        storage,
+        requester,
+        group,
+        get_slot=lambda: slot,
+        get_replica_tiers=dict,
+        on_saved=lambda: None,
+        on_work=lambda: None,
+    )
 
 
 class Script(ProcessObserver):

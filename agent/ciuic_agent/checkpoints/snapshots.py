@@ -84,9 +84,6 @@ class SnapshotSource(CheckpointSource):
         ):
             put_shard(shard)
 
-    def count_shards(self, nodes: int, ranks_per_node: int) -> int:
-        return nodes * ranks_per_node
-
 
 def fetch_checkpoint(
     tiers: Mapping[int, BufferTier],

@@ -2,15 +2,15 @@
 
 A source keeps parts of checkpoints in tiers (`ciuic_store.tiers`), and lists and uploads them in the same way for every job.
 Its two kinds differ in how the ranks save and load: the built-in trainer uses the tiers itself (`snapshots.py`), and a script uses
-files (`saves/source.py`). The uploader knows the store, and the coordinator knows the operator's directives. Neither
-asks which source it has.
+files (`saves/source.py`). The uploader never asks which source it has. The coordinator also tells a script's source
+when the ranks start and exit, because that source watches their files.
 
 Lifecycle. An agent has one source for its whole life. Each attempt uses it in this order:
 
 1. `verify`, once the old ranks are gone. The operator selects a checkpoint from the results of all pods.
 2. `follow` and `discard_off_lineage`, once that selection has fixed the attempt's lineage.
 3. `prepare`, until it succeeds or the attempt is superseded.
-4. `handle_ranks_starting`, and later `handle_ranks_exited`. `complete_restore` runs while the ranks initialize.
+4. `complete_restore`, while the ranks initialize.
 
 Uploads are independent of these steps. They continue between attempts, so that a restart never waits for the store.
 
@@ -34,11 +34,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
-from ciuic_api.wire.messages import CheckpointUse, Directive, RetentionPolicy
+from ciuic_api.wire.messages import Directive, RetentionPolicy
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.parts import FileChangedError
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
-from ciuic_store.tiers import PartHeader, PartHolder, PartTier, Shard, Tiers, discard_parts, list_snapshots
+from ciuic_store.tiers import PartHeader, PartTier, Shard, Tiers, discard_parts, list_snapshots
 
 logger = logging.getLogger(__name__)
 
@@ -125,10 +125,6 @@ class CheckpointSource(ABC):
         self._upload_tiers: Tiers = {}
         """The tiers from which the current context uploads. The mapping is replaced and never modified."""
 
-    def start(self, on_work: Callable[[], None]) -> None:
-        """Start any background work. `on_work` may be called from any thread when there is something new to upload."""
-        return
-
     # --- Attempts: methods for the event loop ---
 
     def list_local(self) -> tuple[CheckpointId, ...]:
@@ -144,30 +140,6 @@ class CheckpointSource(ABC):
         is_kept = partial(is_on_lineage, tip=directive.attempt, attempts=directive.lineage)
         for checkpoint in discard_parts(self._get_tiers(), is_kept):
             logger.info("discarded snapshot %s, which is not on the current lineage", checkpoint)
-
-    def is_prepared(self, attempt: int) -> bool:
-        """Return False if the attempt needs a call of `prepare` even if it has no checkpoint to restore."""
-        return True
-
-    def handle_ranks_starting(self, attempt_dir: Path) -> Mapping[str, str]:
-        """Begin to expect checkpoints, and return the environment variables that the ranks need."""
-        return {}
-
-    def handle_rank_failed(self) -> None:
-        """Note that a rank has died, possibly in the middle of a write, while others may run. This is called repeatedly."""
-        return
-
-    def handle_ranks_exited(self, ending: Ending) -> None:
-        """Note that nothing more is written in this attempt. This is called repeatedly."""
-        return
-
-    def is_loading(self) -> bool:
-        """Return whether the ranks have yet to train from their checkpoint. Other transfers would delay them."""
-        return False
-
-    def describe_use(self) -> CheckpointUse:
-        """Return what the source has observed about whether the script saves and loads its checkpoints."""
-        return CheckpointUse()
 
     # --- Attempts: blocking methods ---
 
@@ -191,10 +163,6 @@ class CheckpointSource(ABC):
         """
 
     # --- Uploads: methods for the event loop ---
-
-    @abstractmethod
-    def count_shards(self, nodes: int, ranks_per_node: int) -> int:
-        """Return the number of shards in a checkpoint of a job of this size."""
 
     def count_uploads(self) -> int:
         """Return the number of uploads that make up this pod's part of a checkpoint."""
@@ -256,10 +224,6 @@ class CheckpointSource(ABC):
         """Return whether `list_pending` covers everything that the ranks have written."""
         return True
 
-    def has_last_update(self) -> bool:
-        """Return whether a terminating pod should stay for `upload_update`."""
-        return False
-
     # --- Uploads: blocking methods ---
 
     @abstractmethod
@@ -273,10 +237,6 @@ class CheckpointSource(ABC):
     def upload_update(self, is_needed: Callable[[], bool]) -> bool:
         """Store what has changed between two checkpoints, and return False if there was nothing. Raises StoreError."""
         return False
-
-    def find_saved(self, checkpoint: CheckpointId) -> PartHolder | None:
-        """Return what holds this pod's part of a checkpoint outside the tiers, for a peer that asks for it."""
-        return None
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         """Note that a checkpoint will never be committed."""

@@ -139,7 +139,6 @@ class Uploader:
         self._worker = Worker("uploads", self._upload_until_stopped)
 
     def start(self) -> None:
-        self._source.start(self.wake)
         self._worker.start()
 
     # --- Methods for the event loop ---

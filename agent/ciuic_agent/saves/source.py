@@ -14,7 +14,7 @@ The event loop only reads attributes, which are replaced as a whole. It never ta
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -76,13 +76,15 @@ class ScriptSource(CheckpointSource):
         group: PodGroup,
         *,
         get_slot: Callable[[], int],
+        get_replica_tiers: Callable[[], Tiers],
         on_saved: Callable[[], None],
+        on_work: Callable[[], None],
     ) -> None:
-        """Create the source. `on_saved` is called in a worker thread when there is a new part for the peer."""
-        super().__init__(self._find_tiers, self._find_replica_tiers)
+        """Worker threads call `on_saved` when there is a new part for the peer, and `on_work` when there is more to upload."""
+        super().__init__(self._find_tiers, get_replica_tiers)
         self._config, self._repository, self._group = config, repository, group
         self._storage, self._requester, self._get_slot, self._on_saved = storage, requester, get_slot, on_saved
-        self._on_work: Callable[[], None] = lambda: None
+        self._on_work = on_work
         self._collector: Collector | None = None
         self._automatic_writers: dict[Upload, ChunkWriter] = {}
         self._deferred_upload: tuple[CheckpointId, float] | None = None
@@ -102,18 +104,9 @@ class ScriptSource(CheckpointSource):
         self._unstored: Part | None = None
         self._room_findings: tuple[Finding, ...] | None = None
 
-    def start(self, on_work: Callable[[], None]) -> None:
-        self._on_work = on_work
-
     def _find_tiers(self) -> Tiers:
         slot = self._get_slot()
         return {} if slot == SPARE else self._storage.get_tiers(slot)
-
-    def _find_replica_tiers(self) -> Tiers:
-        slot = self._get_slot()
-        if slot == SPARE or not self._config.memory_peers:
-            return {}
-        return self._storage.get_replica_tiers((slot - 1) % self._config.nodes)
 
     # --- Attempts ---
 
@@ -124,6 +117,7 @@ class ScriptSource(CheckpointSource):
         return tuple(sorted({*super().list_local(), *list_snapshots(self._get_replica_tiers())}, reverse=True))
 
     def find_saved(self, checkpoint: CheckpointId) -> PartHolder | None:
+        """Return what holds this pod's part of a checkpoint outside the tiers, for a peer that asks for it."""
         return self.holdings if checkpoint in self.holdings.parts else None
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
@@ -218,12 +212,15 @@ class ScriptSource(CheckpointSource):
             current.complete_restore()
 
     def is_prepared(self, attempt: int) -> bool:
+        """Return False if the attempt needs a call of `prepare` even if it has no checkpoint to restore."""
         return (current := self.attempt) is not None and current.watcher.attempt == attempt
 
     def is_loading(self) -> bool:
+        """Return whether the ranks have yet to train from their checkpoint. Other transfers would delay them."""
         return (attempt := self.attempt) is not None and attempt.is_loading
 
-    def handle_ranks_starting(self, attempt_dir: Path) -> Mapping[str, str]:
+    def handle_ranks_starting(self, attempt_dir: Path) -> dict[str, str]:
+        """Begin to expect checkpoints, and return the environment variables that the ranks need."""
         attempt = self.last_started = self.attempt
         assert attempt is not None
         environ = attempt.start(attempt_dir)
@@ -235,10 +232,12 @@ class ScriptSource(CheckpointSource):
         return environ
 
     def handle_rank_failed(self) -> None:
+        """Note that a rank has died, possibly in the middle of a write, while others may run. This is called repeatedly."""
         if (attempt := self.attempt) is not None:
             attempt.watcher.has_failed_rank = True
 
     def handle_ranks_exited(self, ending: Ending) -> None:
+        """Note that nothing more is written in this attempt. This is called repeatedly."""
         if (attempt := self.attempt) is not None:
             attempt.handle_ranks_exited(ending)
         if (collector := self._collector) is not None:
@@ -252,6 +251,7 @@ class ScriptSource(CheckpointSource):
         return self.last_started.outputs if self.last_started else super().get_outputs()
 
     def describe_use(self) -> CheckpointUse:
+        """Return what the source has observed about whether the script saves and loads its checkpoints."""
         attempt, unstored, changed = self.attempt, self._unstored, self._changed
         if attempt is None:
             return CheckpointUse()
@@ -268,12 +268,6 @@ class ScriptSource(CheckpointSource):
         return replace(attempt.use, findings=tuple(findings))
 
     # --- Uploads ---
-
-    def count_shards(self, nodes: int, ranks_per_node: int) -> int:
-        return nodes
-
-    def count_uploads(self) -> int:
-        return 1
 
     def follow(self, context: UploadContext) -> set[CheckpointId]:
         return super().follow(context) | self.holdings.stored.keys()
@@ -303,6 +297,7 @@ class ScriptSource(CheckpointSource):
         return context.slot > 0 or super().may_have_unsaved_checkpoint(context)
 
     def has_last_update(self) -> bool:
+        """Return whether a terminating pod should stay for `upload_update`."""
         return self.last_started is not None and self.last_started.has_last_update
 
     def upload(self, upload: Upload, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]) -> None:
