@@ -28,10 +28,10 @@ class BufferTier(MemoryTier):
                 return PartSummary(_describe(header), header.persist)
         raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
 
-    def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
+    def receive(self, reader: ShardReader, *, persist: bool) -> None:
         """A snapshot has only one checksum, so it is verified as a whole while it is written."""
-        record = reader.manifest.shards[rank]
-        ranges = [(reader.key(rank), block) for block in list_blocks(record.size_bytes, reader.request_bytes)]
+        record = reader.manifest.shards[0]
+        ranges = [(reader.key(0), block) for block in list_blocks(record.size_bytes, reader.request_bytes)]
         with closing(reader.download(ranges)) as blocks:
             content = ShardStream(record.size_bytes, (memoryview(block) for block in blocks))
             try:

@@ -72,10 +72,7 @@ class FileTier:
         return PartSummary(self.open(checkpoint).shard.record, (self._locate(checkpoint) / "persist").exists())
 
     def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
-        try:
-            return self.open(checkpoint).read_stream(part)
-        except FileChangedError as error:
-            raise SnapshotNotFoundError(f"the file {error} of checkpoint {checkpoint} has changed") from error
+        return self.open(checkpoint).read_stream(part)
 
     def verify(self, checkpoint: CheckpointId, names: Iterable[str]) -> None:
         """Raise DamagedCheckpointError unless these files of a part are intact."""
@@ -131,9 +128,9 @@ class FileTier:
         finally:
             shutil.rmtree(partial, ignore_errors=True)
 
-    def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
-        fetcher = Fetcher(lambda _: Location(reader, rank))
-        part = fetcher.read_part(rank)
+    def receive(self, reader: ShardReader, *, persist: bool) -> None:
+        fetcher = Fetcher(lambda _: Location(reader, 0))
+        part = fetcher.read_part(0)
         tree = FileTree({f"/{name}": entry.version for name, entry in part.files.items()})
         if not part.is_automatic or any(name.startswith("/") or tree.is_directory(f"/{name}") for name in part.files):
             raise DamagedCheckpointError(f"the part of pod {self.slot} is not this automatic save")
@@ -149,7 +146,7 @@ class FileTier:
                     path.symlink_to(entry.version.link)
                 else:
                     path.touch(exist_ok=False)
-                    downloads.append(Download(rank, name, range(entry.version.size_bytes), path))
+                    downloads.append(Download(0, name, range(entry.version.size_bytes), path))
             fetcher.download(downloads)
             for download in downloads:
                 apply_version(download.target, part.files[download.name].version)

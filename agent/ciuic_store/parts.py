@@ -21,6 +21,7 @@ from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, list_blocks
+from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import Shard
 from ciuic_store.volume_watch import watch_volume
 
@@ -246,7 +247,7 @@ def decode_part(index: bytes) -> Part:
 
 
 class LocalPart:
-    """A part whose files are in this pod. Reading raises FileChangedError or OSError."""
+    """A part whose files are in this pod. Reading a changed file raises FileChangedError, or SnapshotNotFoundError for a peer."""
 
     def __init__(self, part: Part, slot: int, locate: Callable[[str], tuple[Path, FileVersion]]) -> None:
         """`locate` returns the path from which a file is read, and the version that it must have there."""
@@ -289,7 +290,10 @@ class LocalPart:
         while position < min(span.stop, offsets[-1]):
             number = bisect.bisect_right(offsets, position) - 1
             start, end = offsets[number], min(span.stop, offsets[number + 1])
-            pieces.append(self.read_file(names[number], range(position - start, end - start)))
+            try:
+                pieces.append(self.read_file(names[number], range(position - start, end - start)))
+            except FileChangedError as error:
+                raise SnapshotNotFoundError(f"its file {error} was changed or deleted") from error
             position = end
         return memoryview(b"".join(pieces))
 

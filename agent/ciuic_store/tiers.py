@@ -58,8 +58,8 @@ class PartTier(PartHolder, Protocol):
     def list_snapshots(self) -> Sequence[PartHeader]:
         """Return the complete parts, newest first, without verifying them."""
 
-    def receive(self, reader: ShardReader, rank: int, *, persist: bool) -> None:
-        """Copy and verify the part that is shard `rank` of a reader. Raises its errors, MemoryTierError or OSError."""
+    def receive(self, reader: ShardReader, *, persist: bool) -> None:
+        """Copy and verify the part that is the only shard of a reader. Raises its errors, MemoryTierError or OSError."""
 
     def request_upload(self, checkpoint: CheckpointId) -> None: ...
 

@@ -101,44 +101,30 @@ def fetch_checkpoint(
     """
 
     def fetch(rank: int) -> None:
+        tier = tiers[rank]
+        peer_error: Exception = DamagedCheckpointError(
+            "the in-memory snapshot is gone and no checkpoint store is configured"
+        )
+        if peer is not None:
+            try:
+                peer.copy(rank, tier)
+                logger.info("rank %s: fetched checkpoint %s from the peer's memory", rank, checkpoint)
+                return
+            except (DamagedCheckpointError, StoreUnreachableError) as error:
+                peer_error = error
+        if repository is None:
+            raise peer_error
         try:
-            source = _fetch_shard(tiers[rank], rank, checkpoint, repository, is_needed, peer)
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                raise
-            raise MemoryTierFull(f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit") from error
-        logger.info("rank %s: fetched checkpoint %s from %s", rank, checkpoint, source)
+            tier.write_stream(checkpoint, repository.read_shard(checkpoint, rank, tier.world_size, is_needed))
+        except (DamagedCheckpointError, ObjectNotFoundError):
+            if isinstance(peer_error, StoreUnreachableError):  # The peer may have a valid shard, so retry the restore.
+                raise peer_error from None
+            raise
+        logger.info("rank %s: fetched checkpoint %s from the store", rank, checkpoint)
 
-    run_concurrently(fetch, list_missing(tiers, checkpoint))
-
-
-def _fetch_shard(
-    tier: BufferTier,
-    rank: int,
-    checkpoint: CheckpointId,
-    repository: CheckpointRepository | None,
-    is_needed: Callable[[], bool],
-    peer: PartReader | None,
-) -> str:
-    """Fetch one shard from the peer or from the store, and return the name of the source.
-
-    If the peer is unreachable and the store has no valid shard, the peer's error is raised so that the restore is retried.
-    """
-    peer_error: DamagedCheckpointError | StoreUnreachableError = DamagedCheckpointError(
-        "the in-memory snapshot is gone and no checkpoint store is configured"
-    )
-    if peer is not None:
-        try:
-            peer.copy(rank, tier)
-            return "the peer's memory"
-        except (DamagedCheckpointError, StoreUnreachableError) as error:
-            peer_error = error
-    if repository is None:
-        raise peer_error
     try:
-        tier.write_stream(checkpoint, repository.read_shard(checkpoint, rank, tier.world_size, is_needed))
-    except (DamagedCheckpointError, ObjectNotFoundError):
-        if isinstance(peer_error, StoreUnreachableError):
-            raise peer_error from None
-        raise
-    return "the store"
+        run_concurrently(fetch, list_missing(tiers, checkpoint))
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        raise MemoryTierFull(f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit") from error

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import cache
@@ -26,6 +26,7 @@ from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, PartSummary, PartTier, Tiers, list_missing
+from ciuic_store.volume_watch import watch_volume
 
 CONNECTIONS = count_copy_threads()
 LARGE_REQUEST_BYTES, MIN_PARTS_FOR_LARGE_REQUESTS = 3 * BLOCK_BYTES, 128
@@ -62,31 +63,29 @@ class PartReader:
         self._index_prefixes: dict[int, bytes] = {}
         self.summaries: dict[int, PartSummary] = {}
 
-    def open(self, numbers: Iterable[int]) -> ShardReader:
-        """Return a reader with one shard for each of these parts. Raises StoreUnreachableError or DamagedCheckpointError."""
-        keys, checkpoint = list(numbers), self._checkpoint
-        self.summaries.update(zip(keys, run_concurrently(self._summarize, keys), strict=True))
-        shards = tuple(self.summaries[number].record for number in keys)
-        manifest = Manifest(checkpoint=checkpoint, world_size=len(keys), compatibility_key="", shards=shards)
-        return ShardReader(self, manifest, lambda rank: str(keys[rank]), self._is_needed, place="the pods")
+    def _open(self, number: int) -> ShardReader:
+        """Return a reader whose only shard is this part. Raises StoreUnreachableError or DamagedCheckpointError."""
+        with watch_volume(None):
+            self.summaries[number] = summary = self._summarize(number)
+        manifest = Manifest(checkpoint=self._checkpoint, world_size=1, compatibility_key="", shards=(summary.record,))
+        return ShardReader(self, manifest, lambda _: str(number), self._is_needed, place="the pods")
 
     def locate(self, slot: int) -> Location:
         """Open a pod's part of a script's checkpoint. This is an `Opener`."""
         if slot not in self._holders:
             raise ObjectNotFoundError(f"no pod has part {slot}")
-        return Location(self.open([slot]), 0)
+        return Location(self._open(slot), 0)
 
     def copy(self, number: int, tier: PartTier, before_write: Callable[[], None] = lambda: None) -> None:
         """Copy a part into a tier. `before_write` is called once its holder has answered. See `PartTier.receive`."""
-        reader = self.open([number])
+        reader = self._open(number)
         if count_affordable_parts() >= MIN_PARTS_FOR_LARGE_REQUESTS:
             reader = replace(reader, request_bytes=LARGE_REQUEST_BYTES)
         before_write()
-        tier.receive(reader, 0, persist=self.summaries[number].persist)
+        tier.receive(reader, persist=self.summaries[number].persist)
 
     def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
-        with closing(_get_pool().map(lambda item: self._read(int(item[0]), item[1]), parts)) as results:
-            yield from results
+        return _get_pool().map(lambda item: self._read(int(item[0]), item[1]), parts)
 
     def close(self) -> None:
         self._close_idle(0)

@@ -6,6 +6,7 @@ import json
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from http.server import BaseHTTPRequestHandler
@@ -67,37 +68,30 @@ def request(
     try:
         connection.request("GET", f"{PATH}/{rank}/{checkpoint}", headers=headers)
         response = connection.getresponse()
-        if response.status == HTTPStatus.FORBIDDEN:
-            raise StoreUnreachableError("the peer rejected the token of this attempt")
-        if response.status not in (HTTPStatus.OK, HTTPStatus.NOT_FOUND):
-            raise StoreUnreachableError(f"the peer has answered with HTTP {response.status}")
-        if response.status == HTTPStatus.NOT_FOUND:
-            raise DamagedCheckpointError(
-                f"the peer does not have checkpoint {checkpoint} of rank {rank} (HTTP {response.status})"
-            )
     except (OSError, HTTPException) as error:
         connection.close()
         raise StoreUnreachableError(f"the peer is not responding: {error}") from error
-    except (DamagedCheckpointError, StoreUnreachableError):
-        connection.close()
-        raise
-    bypass_socket_wrappers(response)
-    return response
+    if response.status == HTTPStatus.OK:
+        bypass_socket_wrappers(response)
+        return response
+    connection.close()
+    if response.status == HTTPStatus.NOT_FOUND:
+        raise DamagedCheckpointError(f"the peer does not have checkpoint {checkpoint} of rank {rank} (HTTP 404)")
+    if response.status == HTTPStatus.FORBIDDEN:
+        raise StoreUnreachableError("the peer rejected the token of this attempt")
+    raise StoreUnreachableError(f"the peer has answered with HTTP {response.status}")
 
 
 def post(connection: HTTPSConnection, token: str, name: str, body: bytes, timeout_seconds: float) -> bytes:
     """Call a function of the peer's `PodGroup`. An error closes the connection, and is raised as StoreUnreachableError."""
-    try:
+    with suppress(OSError, HTTPException):
         connection.sock.settimeout(timeout_seconds)
         connection.request("POST", f"{PATH}/{name}", body, {"Authorization": f"{AUTH_SCHEME} {token}"})
         response = connection.getresponse()
         if response.status == HTTPStatus.OK:
             return response.read()
-        cause = f"HTTP {response.status}"
-    except (OSError, HTTPException) as error:
-        cause = str(error)
     connection.close()
-    raise StoreUnreachableError(f"the peer is not responding: {cause}")
+    raise StoreUnreachableError("the peer is not responding")
 
 
 def _create_unverified_context() -> ssl.SSLContext:

@@ -17,7 +17,7 @@ import msgspec
 
 from ciuic_agent.saves.disk import Disk, copy_file, read_record
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.parts import FileChangedError, FileEntry, FileVersion, LocalPart, Part, Role, read_version
+from ciuic_store.parts import FileEntry, FileVersion, LocalPart, Part, Role, read_version
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartSummary
 
@@ -94,10 +94,7 @@ class Holdings:
         return PartSummary(self._get(checkpoint).shard.record, persist=True)
 
     def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
-        try:
-            return self._get(checkpoint).read_stream(part)
-        except FileChangedError as error:
-            raise SnapshotNotFoundError(f"its file {error} was changed or deleted") from error
+        return self._get(checkpoint).read_stream(part)
 
     def _get(self, checkpoint: CheckpointId) -> LocalPart:
         if (local := self.parts.get(checkpoint)) is None:
