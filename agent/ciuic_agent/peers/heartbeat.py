@@ -24,7 +24,7 @@ from aiohttp import web
 from ciuic_agent.peers.missing_files import check_exists
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.peers.transfer import LIMITS, PATH, ShardServer
-from ciuic_agent.threads import keep_running
+from ciuic_agent.threads import Wakeup, keep_running
 from ciuic_api.runtime import listener as http
 from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
@@ -67,7 +67,7 @@ class _MonitoredPeer:
     peer: Peer
     ping_task: asyncio.Task[None]
     unresponsive_seconds: float = 0.0
-    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
+    wakeup: Wakeup = field(default_factory=Wakeup)
     """Setting this event sends the next heartbeat immediately."""
 
     def is_same_as(self, listed: Peer) -> bool:
@@ -184,10 +184,7 @@ class PeerMonitor:
                         "the peer in slot %s is responding again after %.0f s", slot, monitored.unresponsive_seconds
                     )
                 monitored.unresponsive_seconds = 0.0
-            with suppress(TimeoutError):
-                async with asyncio.timeout(PING_INTERVAL_SECONDS):
-                    await monitored.wakeup.wait()
-            monitored.wakeup.clear()
+            await monitored.wakeup.wait_and_clear(PING_INTERVAL_SECONDS)
             if not responded:
                 # Cap the increment, so that a stall of this agent is not blamed on the peer.
                 monitored.unresponsive_seconds += min(

@@ -24,6 +24,7 @@ from collections.abc import Mapping, Set
 from contextlib import suppress
 from pathlib import Path
 
+from ciuic_agent.automatic_saves.space import count_used_bytes
 from ciuic_api.wire.agent_config import CACHE_ENV, READ_ONLY_ROOT_VARIABLES, TMP_PATH, AgentConfig
 
 logger = logging.getLogger(__name__)
@@ -124,7 +125,7 @@ class LibraryCaches:
                     # A pod must be able to take the directory while it is measured.
                     os.close(_lock_directory(path, fcntl.LOCK_EX))
                     is_recent = time.time() - used_at < MAX_UNUSED_SECONDS
-                    if is_recent and (size_bytes := _measure_bytes(path)) <= remaining_bytes:
+                    if is_recent and (size_bytes := count_used_bytes(path)) <= remaining_bytes:
                         remaining_bytes -= size_bytes
                     else:
                         _delete_unused(path)
@@ -162,10 +163,6 @@ def _lock_directory(path: Path, operation: int) -> int:
         os.close(descriptor)
         raise
     return descriptor
-
-
-def _measure_bytes(directory: Path) -> int:
-    return sum(512 * path.lstat().st_blocks for path in directory.rglob("*"))
 
 
 def _delete_unused(directory: Path) -> None:

@@ -138,10 +138,6 @@ class Attempt:
     # --- Methods for the event loop ---
 
     @property
-    def has_started(self) -> bool:
-        return self._directory is not None
-
-    @property
     def is_loading(self) -> bool:
         has_continued = self.use.resume is not None and self.use.resume.has_continued
         return self._loaded is not None and self.watcher.ending is None and not has_continued
@@ -212,7 +208,7 @@ class Attempt:
         """Wait for the last save, because the next attempt is about to begin. That takes at most SILENCE_SECONDS."""
         self.handle_ranks_exited(Ending.KILLED)
         self._is_abandoned = True
-        if self.has_started:
+        if self._directory is not None:
             self._watching.join(SILENCE_SECONDS + POLL_SECONDS[1])
         self._watching.stop()
         self._coordinating.stop()
