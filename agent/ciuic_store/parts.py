@@ -129,7 +129,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SaveKind(enum.IntEnum):
-    """What is known about a save. Each kind implies the ones before it."""
+    """The level of knowledge about a save. Each kind implies the ones before it."""
 
     MIRRORED = 0
     """Files have changed."""

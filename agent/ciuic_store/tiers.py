@@ -44,7 +44,7 @@ class Shard(NamedTuple):
 
 
 class PartHolder(Protocol):
-    """What a peer can read. Reading a missing part raises SnapshotNotFoundError."""
+    """A place from which a peer can read parts. Reading a missing part raises SnapshotNotFoundError."""
 
     def summarize(self, checkpoint: CheckpointId) -> PartSummary: ...
 

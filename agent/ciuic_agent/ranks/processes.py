@@ -97,7 +97,7 @@ class RankProcess:
     has_parent: bool = False
     """Whether the worker has failed below a parent that stays at its fork point, so that the command does not end."""
     error: FatalError | None = None
-    """How the startup hook has seen the rank end, without secrets. It is None if only the output can tell."""
+    """The end of the rank as the startup hook has seen it, without secrets. It is None if only the output can tell."""
 
     def reset(self) -> None:
         """Prepare for the next worker of the same command, which writes to the same pipe."""

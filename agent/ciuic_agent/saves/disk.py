@@ -53,7 +53,7 @@ _PROCESS_FILES = ("*.lock", "*.pid", ".nfs*", ".fuse_hidden*")
 
 
 class Journal(msgspec.Struct, kw_only=True):
-    """What a pod knows about its disk beyond one attempt. Paths are absolute."""
+    """The facts that a pod keeps about its disk beyond one attempt. Paths are absolute."""
 
     run: str
     started_ns: int

@@ -41,7 +41,7 @@ MAX_LOGGED_NAMES = 10
 
 
 class Leftovers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How the previous attempts have left a pod's disk. Paths are relative to its root."""
+    """The state in which the previous attempts have left a pod's disk. Paths are relative to its root."""
 
     probe: str = ""
     has_survived: bool = False
@@ -56,7 +56,7 @@ class Leftovers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What the first pod of a volume has decided for all pods on it."""
+    """The decision that the first pod of a volume has made for all pods on it."""
 
     outdated: tuple[str, ...] = ()
     is_withdrawn: bool = False

@@ -30,7 +30,7 @@ QUIET_SECONDS = 10.0
 BACKGROUND_QUIET_SECONDS = 2.0
 """Steps say nothing about a thread that saves in the background, so its files must also rest for this long."""
 PATIENCE_SECONDS = 300.0
-"""After this long without a further step, or without a quiet period, the files are taken as they are."""
+"""If the ranks make no further step, files that have not changed for this long are taken as they are."""
 UNKNOWN_VOLUME = -1
 
 
@@ -69,7 +69,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     lowest_step: int | None = None
     has_explicit_steps: bool = False
     repeated_steps: int = 0
-    """How far counted steps are ahead, because the script has loaded an older save than the restored one."""
+    """The number by which counted steps are ahead, because the script has loaded an older save than the restored one."""
     ending: Ending | None = None
     is_saving: bool = False
     """Whether a process is writing a reported save, or was killed in one."""

@@ -34,7 +34,7 @@ Listing = Mapping[str, FileVersion]
 
 
 class Access(enum.IntEnum):
-    """How a process has opened a file."""
+    """The mode in which a process has opened a file."""
 
     APPEND = 1
     WRITE = 2
@@ -68,7 +68,7 @@ class _File:
     closed_at: float | None = -math.inf
     """The time since which this version has been seen closed."""
     access: Access | None = None
-    """How the file was last seen open. It is cleared once the file is finished."""
+    """The mode in which the file was last seen open. It is cleared once the file is finished."""
     opened_at: float = 0.0
     opened_step: int = NO_STEP
     rewrites: int = 0
