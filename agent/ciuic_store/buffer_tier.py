@@ -46,12 +46,16 @@ class BufferTier(MemoryTier):
         size_bytes, chunks = content
         with closing(chunks):
             self.prepare(size_bytes, ranks=1)
-            reservation = self.reserve(persist=True)
-            if reservation is None:
-                raise BuffersBusyError(f"all snapshot buffers of rank {self._rank} are in use")
-            self.write_reserved(
-                reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes, expected_crc32=crc32
+            is_written = self.write(
+                checkpoint,
+                persist=persist,
+                chunks=chunks,
+                size_bytes=size_bytes,
+                expected_crc32=crc32,
+                may_replace_pending=True,
             )
+        if not is_written:
+            raise BuffersBusyError(f"all snapshot buffers of rank {self._rank} are in use")
 
     @contextmanager
     def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Shard]:

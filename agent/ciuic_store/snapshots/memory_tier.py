@@ -300,25 +300,20 @@ class MemoryTier:
             buffer.close()
         return chosen
 
-    def write(self, checkpoint: CheckpointId, *, persist: bool, chunks: Iterable[memoryview], size_bytes: int) -> bool:
-        """Write a snapshot without coordinating with other ranks. Returns False if no buffer is free."""
-        reservation = self.reserve(persist=persist)
-        if reservation is None:
-            return False
-        self.write_reserved(reservation, checkpoint, persist=persist, chunks=chunks, size_bytes=size_bytes)
-        return True
-
-    def write_reserved(
+    def write(
         self,
-        reservation: Reservation,
         checkpoint: CheckpointId,
         *,
         persist: bool,
         chunks: Iterable[memoryview],
         size_bytes: int,
         expected_crc32: int | None = None,
-    ) -> None:
-        """Write `chunks`, which must total `size_bytes`, to a reserved buffer and commit it. Always releases the buffer."""
+        may_replace_pending: bool = False,
+    ) -> bool:
+        """Write chunks that total `size_bytes` without coordinating with other ranks. Returns False if no buffer is free."""
+        reservation = self.reserve(persist=persist or may_replace_pending)
+        if reservation is None:
+            return False
         with reservation:
             reservation.begin(size_bytes)
             offset = crc = 0
@@ -333,6 +328,7 @@ class MemoryTier:
             if offset != size_bytes:
                 raise MemoryTierError(f"the snapshot has {offset} bytes, expected {size_bytes}")
             self.commit(reservation, checkpoint, persist=persist, size_bytes=size_bytes, crc32=crc)
+        return True
 
     def commit(
         self, reservation: Reservation, checkpoint: CheckpointId, *, persist: bool, size_bytes: int, crc32: int
@@ -451,13 +447,10 @@ def _rank_for_reuse(header: SnapshotHeader | None) -> tuple[object, ...]:
 def _peek_header(path: Path) -> SnapshotHeader | None:
     """Read a buffer's header without locking it. Returns None if the buffer is missing or incomplete."""
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        with path.open("rb", buffering=0) as file:
+            return _read_header(file.fileno())
     except FileNotFoundError:
         return None
-    try:
-        return _read_header(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _read_header(descriptor: int) -> SnapshotHeader | None:
