@@ -117,13 +117,13 @@ class Fetcher:
         self._replaced: dict[int, Location] = {}
         self._written: set[tuple[Path, int]] = set()
 
-    def read_parts(self) -> list[Part]:
-        """Return the part of each pod, in slot order."""
+    def read_parts(self) -> dict[int, Part]:
+        """Return the part of each pod by its slot."""
         first = self.read_part(0)
         parts = run_concurrently(self.read_part, range(first.nodes))
         if not parts or any((part.token, part.nodes) != (first.token, first.nodes) for part in parts):
             raise DamagedCheckpointError("its parts belong to different saves")
-        return parts
+        return dict(enumerate(parts))
 
     def read_part(self, slot: int) -> Part:
         if slot not in self._parts:

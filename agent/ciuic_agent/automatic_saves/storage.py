@@ -30,6 +30,7 @@ from ciuic_store.snapshots.memory_tier import MemoryTierFull
 
 logger = logging.getLogger(__name__)
 
+INCOMING_DIR, RESTORED_DIR = "incoming", "restored"
 REPLICA_PREFIX = "replica-"
 _ORDERED_RESTART_FILE = "ordered-restart"
 
@@ -89,7 +90,7 @@ class AutomaticSaveStorage:
     # --- Files ---
 
     def is_incoming(self, directory: Path) -> bool:
-        return directory.parent in (root / "incoming" for root in self._roots.values())
+        return directory.parent in (root / INCOMING_DIR for root in self._roots.values())
 
     def add_part(self, part: Part) -> None:
         """Keep a save that the ranks have written below `incoming`. Raises FileChangedError or OSError."""
@@ -109,22 +110,15 @@ class AutomaticSaveStorage:
         with self._lock:
             for medium in sorted(needed_bytes, key=needed_bytes.__getitem__):
                 if needed_bytes[medium] <= max(0, self._count_free_bytes(medium)):
-                    (self._roots[medium] / "restored").mkdir(parents=True, exist_ok=True)
-                    return (self._roots[medium] / "restored").resolve()
+                    (self._roots[medium] / RESTORED_DIR).mkdir(parents=True, exist_ok=True)
+                    return (self._roots[medium] / RESTORED_DIR).resolve()
         return None
 
-    def delete_restored(self) -> None:
+    def delete(self, *names: str) -> None:
+        """Delete some of the entries that the module's description lists, in both media."""
         for root in self._roots.values():
-            shutil.rmtree(root / "restored", ignore_errors=True)
-
-    def delete_incoming(self) -> None:
-        for root in self._roots.values():
-            shutil.rmtree(root / "incoming", ignore_errors=True)
-        self.delete_pool()
-
-    def delete_pool(self) -> None:
-        for root in self._roots.values():
-            shutil.rmtree(root / POOL_DIR, ignore_errors=True)
+            for name in names:
+                shutil.rmtree(root / name, ignore_errors=True)
 
     # --- Space ---
 
@@ -150,7 +144,7 @@ class AutomaticSaveStorage:
                 reserved_bytes = own_bytes if medium is Medium.MEMORY and not has_own_save else 0
                 if needed_bytes + reserved_bytes < limits[-1].room_bytes:
                     self._medium = medium
-                    return self._roots[medium] / "incoming"
+                    return self._roots[medium] / INCOMING_DIR
         return explain_obstacle(needed_bytes, *limits)
 
     def sweep(self) -> None:

@@ -87,27 +87,22 @@ class Restorer:
         `checkpoint` is None if `prepare` only readies a checkpoint directory for a start at step 0. `complete` follows a
         successful `prepare`, and the start of the ranks does not wait for it.
         """
+
+        async def restore() -> None:
+            is_prepared = await self._try(checkpoint, prepare, is_needed)
+            if is_prepared:
+                self.restored = checkpoint
+            self._on_change()
+            while is_prepared and checkpoint is not None and is_needed() and not self._has_failed:
+                self._started_at = time.monotonic()
+                is_complete = await self._try(checkpoint, partial(complete, checkpoint), is_needed)
+                self._on_change()
+                if is_complete:
+                    return
+
         if self._task is None or self._task.done():
             self._started_at = min(self._started_at, time.monotonic())
-            self._task = spawn(self._restore(checkpoint, prepare, is_needed, complete), name="restore")
-
-    async def _restore(
-        self,
-        checkpoint: CheckpointId | None,
-        prepare: Callable[[], object],
-        is_needed: Callable[[], bool],
-        complete: Callable[[CheckpointId], None],
-    ) -> None:
-        is_prepared = await self._try(checkpoint, prepare, is_needed)
-        if is_prepared:
-            self.restored = checkpoint
-        self._on_change()
-        while is_prepared and checkpoint is not None and is_needed() and not self._has_failed:
-            self._started_at = time.monotonic()
-            is_complete = await self._try(checkpoint, partial(complete, checkpoint), is_needed)
-            self._on_change()
-            if is_complete:
-                return
+            self._task = spawn(restore(), name="restore")
 
     async def _try(
         self, checkpoint: CheckpointId | None, step: Callable[[], object], is_needed: Callable[[], bool]

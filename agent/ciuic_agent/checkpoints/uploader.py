@@ -372,7 +372,10 @@ class Uploader:
                     break
         sizes = [future.result() for future in running.values()]
         if all(sizes) and len(sizes) == self._source.count_uploads():
-            self._record_throughput(sum(sizes), started_at)
+            seconds = self._clock() - started_at
+            with self._lock:
+                self._size_bytes = sum(sizes)
+                self._bytes_per_second = self._size_bytes / seconds if seconds > 0 else 0.0
         return True
 
     def _upload(self, upload: Upload, context: UploadContext) -> int:
@@ -394,12 +397,6 @@ class Uploader:
             logger.warning("skipping the upload of checkpoint %s: %s", checkpoint, error)
             self._abandon(checkpoint)
         return size_bytes
-
-    def _record_throughput(self, size_bytes: int, started_at: float) -> None:
-        seconds = self._clock() - started_at
-        with self._lock:
-            self._size_bytes = size_bytes
-            self._bytes_per_second = size_bytes / seconds if seconds > 0 else 0.0
 
     def _queue_commit(self, checkpoint: CheckpointId, origin: UploadContext) -> None:
         """Note that a shard is in the store. On slot 0, its checkpoint now waits for the other shards."""

@@ -43,6 +43,7 @@ class PodGroup:
 
     def __init__(self) -> None:
         self.token = ""
+        """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
         self.listeners: dict[int, Listener] = {}
         self._attempt = self._slot = 0
         self._functions: dict[str, Callable[[bytes], object]] = {}

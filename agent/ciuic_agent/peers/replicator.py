@@ -62,8 +62,6 @@ class Replicator:
         self._transfer: asyncio.Task[None] | None = None
         self._attempt: Directive | None = None
         """The directive of the attempt whose snapshots are being replicated, or None between attempts."""
-        self._token = ""
-        """The bearer token that peers of the latest attempt must present. If it is empty, no peer is authorized."""
         self._local_tiers: Tiers = {}
         self.replica_tiers: Tiers = {}
         """The memory tiers that hold replicas for the ranks of the previous slot."""
@@ -72,7 +70,6 @@ class Replicator:
         if directive.slot == SPARE:
             return
         # Even without replication, the pod serves its final snapshot to its replacement.
-        self._token = directive.token
         self._group.apply_directive(directive)
         self._local_tiers = self._layout.get_tiers(directive.slot)
         if self._enabled:
@@ -110,11 +107,12 @@ class Replicator:
 
     def is_authorized(self, authorization: str) -> bool:
         scheme, _, token = authorization.partition(" ")
-        return bool(self._token) and scheme == AUTH_SCHEME and hmac.compare_digest(token.encode(), self._token.encode())
+        expected = self._group.token
+        return bool(expected) and scheme == AUTH_SCHEME and hmac.compare_digest(token.encode(), expected.encode())
 
     @property
     def authorization(self) -> dict[str, str]:
-        return {"Authorization": f"{AUTH_SCHEME} {self._token}"} if self._token else {}
+        return {"Authorization": f"{AUTH_SCHEME} {self._group.token}"} if self._group.token else {}
 
     def encode_offer(self) -> bytes:
         """Return a JSON list with the ID of the newest snapshot that a peer can replicate, or an empty list."""

@@ -189,16 +189,12 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_FOUND)
             return
         try:
-            self._send_part(tier, checkpoint)
+            if SLICE_HEADER in self.headers:
+                self._send(tier.read_range(checkpoint, range(*json.loads(self.headers[SLICE_HEADER]))))
+            else:
+                self._send(msgspec.json.encode(tier.summarize(checkpoint)))
         except SnapshotNotFoundError:
             self.send_error(HTTPStatus.NOT_FOUND)
-
-    def _send_part(self, tier: PartHolder, checkpoint: CheckpointId) -> None:
-        if SLICE_HEADER in self.headers:
-            body = tier.read_range(checkpoint, range(*json.loads(self.headers[SLICE_HEADER])))
-        else:
-            body = memoryview(msgspec.json.encode(tier.summarize(checkpoint)))
-        self._send(body)
 
     def _send(self, body: bytes | memoryview) -> None:
         self.send_response(HTTPStatus.OK)

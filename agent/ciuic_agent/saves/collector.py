@@ -25,8 +25,8 @@ from pathlib import Path
 
 from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
-from ciuic.ipc.save_requests import AutomaticSave, SaverState
-from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic.ipc.save_requests import POOL_DIR, AutomaticSave, SaverState
+from ciuic_agent.automatic_saves.storage import INCOMING_DIR, RESTORED_DIR, AutomaticSaveStorage
 from ciuic_agent.ranks.ray_cluster import has_ray_node
 from ciuic_agent.saves.attempt import Attempt
 from ciuic_agent.saves.confinement import PathSigner
@@ -90,7 +90,7 @@ class Collector:
         saves = {state.automatic.step: state.automatic for state in states if state.automatic}  # All ranks report each.
         new_steps, is_fetching = sorted(saves.keys() - self._steps), self._preparation.is_fetching
         if self._has_restored_files and not is_fetching and (new_steps or has_exited or self._has_loaded()):
-            self._storage.delete_restored()
+            self._storage.delete(RESTORED_DIR)
             self._has_restored_files = False
         for step in new_steps:
             self._steps = [*self._steps, step][-MAX_REMEMBERED_STEPS:]
@@ -99,7 +99,7 @@ class Collector:
         self._storage.sweep()
         if has_exited:
             self._requester.automatic_directory = None
-            self._storage.delete_incoming()
+            self._storage.delete(INCOMING_DIR, POOL_DIR)
         elif self._config.save_overhead_fraction and not is_fetching:  # A fetched part must stay where it is.
             self._storage.yield_to_job()
             place = self._choose_place(states)
@@ -116,7 +116,7 @@ class Collector:
         safe_step = stored.step if stored is not None and has_finished else -1
         tiers = self._storage.get_all_tiers(self._watcher.slot)
         if discard_parts(tiers, lambda item: item not in own and item.step > safe_step) and has_finished:
-            self._storage.delete_pool()
+            self._storage.delete(POOL_DIR)
             logger.info("freed the automatic saves, because the training has finished and its last save is safe")
 
     def _choose_place(self, states: Sequence[SaverState]) -> Path | Finding | None:

@@ -22,8 +22,9 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from ciuic.ipc.save_requests import POOL_DIR
 from ciuic.protocol.units import format_bytes
-from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic_agent.automatic_saves.storage import INCOMING_DIR, RESTORED_DIR, AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
@@ -93,8 +94,7 @@ class Preparation:
         self.findings: list[Finding] = []
         self._storage, self._listeners = storage, group.listeners
         self._places: dict[CheckpointId, _Places] = {}
-        storage.delete_incoming()
-        storage.delete_restored()
+        storage.delete(INCOMING_DIR, POOL_DIR, RESTORED_DIR)
         storage.sweep()
         group.begin_attempt(directive.attempt, directive.slot)
         disk.forget_probes()
@@ -218,9 +218,7 @@ class Preparation:
             Path(disk.root).mkdir(parents=True, exist_ok=True)  # The script may have deleted it.
         if fetcher is None:
             return None
-        plan = self.confine(
-            build_plan(self._config, fetcher, dict(enumerate(fetcher.read_parts())), self.directive.slot)
-        )
+        plan = self.confine(build_plan(self._config, fetcher, fetcher.read_parts(), self.directive.slot))
         self._watch(plan)
         is_stored = any(entry.extents for entry in plan.part.files.values())
         if self._repository is not None and is_stored and not disk.journal.attempt and not self.holdings.parts:
@@ -286,7 +284,7 @@ class Preparation:
         """Read the indexes, and choose a directory with room for the files. Only this precedes the start of the ranks."""
         slot = self.directive.slot
         with closing(self._open(checkpoint)) as places:
-            parts = dict(enumerate(places.fetcher.read_parts()))
+            parts = places.fetcher.read_parts()
         if not all(part.is_automatic and part.stages for part in parts.values()):
             raise DamagedCheckpointError("its parts belong to different saves")
         draft, own = (

@@ -381,6 +381,6 @@ class ScriptSource(CheckpointSource):
         if watcher.has_own_disk and not attempt.is_final:
             with suppress(OSError, StoreError, DamagedCheckpointError):  # It may not be committed yet.
                 fetcher = Fetcher(*open_stored(self._repository, max(stored), lambda: True))
-                plan = build_plan(self._config, fetcher, dict(enumerate(fetcher.read_parts())), watcher.slot)
+                plan = build_plan(self._config, fetcher, fetcher.read_parts(), watcher.slot)
                 with self._disk.access():
                     self._room_findings = plan.check_room(self._disk.measure_free_bytes())

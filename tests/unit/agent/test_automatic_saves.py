@@ -9,7 +9,7 @@ from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import space
-from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage, record_ordered_restart
+from ciuic_agent.automatic_saves.storage import RESTORED_DIR, AutomaticSaveStorage, record_ordered_restart
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Finding, RetentionPolicy
 from ciuic_store.manifest import DamagedCheckpointError
@@ -65,7 +65,7 @@ class Pod:
         plan = preparation.plan_automatic_save(CheckpointId(step, 1))
         preparation.fetch_automatic_save()
         content = "".join(set(Path(plan.name, "model.bin").read_text()))
-        self.storage.delete_restored()
+        self.storage.delete(RESTORED_DIR)
         return content
 
     def list_media(self) -> set[str]:
