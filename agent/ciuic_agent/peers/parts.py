@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
-from functools import cache
 from http.client import HTTPException, HTTPSConnection
 
 import msgspec
@@ -29,6 +28,7 @@ from ciuic_store.tiers import PartHolder, PartSummary, PartTier, Tiers, list_mis
 from ciuic_store.volume_watch import watch_volume
 
 CONNECTIONS = count_copy_threads()
+_POOL = TransferPool(CONNECTIONS)
 LARGE_REQUEST_BYTES, MIN_PARTS_FOR_LARGE_REQUESTS = 3 * BLOCK_BYTES, 128
 """Each request holds the GIL for a while. glibc reuses freed buffers only if they are smaller than 32 MiB."""
 INDEX_PREFIX_BYTES = 64 * 1024
@@ -85,7 +85,7 @@ class PartReader:
         tier.receive(reader, persist=self.summaries[number].persist)
 
     def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
-        return _get_pool().map(lambda item: self._read(int(item[0]), item[1]), parts)
+        return _POOL.map(lambda item: self._read(int(item[0]), item[1]), parts)
 
     def close(self) -> None:
         self._close_idle(0)
@@ -166,8 +166,3 @@ def copy_parts(
         run_concurrently(
             lambda number: parts.copy(number, tiers[number], before_write), list_missing(tiers, checkpoint)
         )
-
-
-@cache
-def _get_pool() -> TransferPool:
-    return TransferPool(CONNECTIONS)

@@ -58,11 +58,6 @@ class RestoredFile(msgspec.Struct, frozen=True, kw_only=True):
     is_remote: bool = False
     """Whether the file is downloaded only when a rank asks for it."""
 
-    @property
-    def is_needed(self) -> bool:
-        """Whether the file must be in place before the ranks load the checkpoint."""
-        return not self.is_remote
-
 
 @dataclass(frozen=True, kw_only=True)
 class RestorePlan:
@@ -108,7 +103,7 @@ class RestorePlan:
         """Return a warning if the files that are still missing need more than `free_bytes`."""
         needed_bytes = 0
         for path, file in self.files.items():
-            if file.is_needed and not file.is_own and not os.path.lexists(path):
+            if not file.is_remote and not file.is_own and not os.path.lexists(path):
                 needed_bytes += file.entry.version.size_bytes
         free_bytes = max(0, free_bytes)
         if needed_bytes <= free_bytes:
@@ -255,7 +250,7 @@ def _choose_root(config: AgentConfig, saved_root: str, first: Part) -> str:
 
 def place_files(plan: RestorePlan) -> None:
     """Put the files that this pod needs into a directory of the agent. Large local ones are linked."""
-    needed = {Path(path): file for path, file in plan.files.items() if file.is_needed}
+    needed = {Path(path): file for path, file in plan.files.items() if not file.is_remote}
     # A script may edit a small file, such as the trainer's state, which must not change the save.
     small = {
         path: file for path, file in needed.items() if file.copy and file.entry.version.size_bytes < MIN_LINK_BYTES

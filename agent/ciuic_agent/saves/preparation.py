@@ -291,7 +291,7 @@ class Preparation:
             build_plan(self._config, places.fetcher, parts, slot, root="/"),
             self._find_tiers(checkpoint).get(slot),
         )
-        size_bytes = sum(file.entry.version.size_bytes for file in draft.files.values() if file.is_needed)
+        size_bytes = sum(file.entry.version.size_bytes for file in draft.files.values() if not file.is_remote)
         root = self._storage.create_restored_dir(size_bytes, own.get_files_dir(checkpoint) if own else None)
         if root is None:
             raise RestoreRefusedError(
@@ -312,7 +312,9 @@ class Preparation:
         checkpoint, files = plan.part.checkpoint, dict(plan.files)
         tiers = self._find_tiers(checkpoint)
         for writer, tier in tiers.items():
-            tier.verify(checkpoint, [file.name for file in files.values() if file.slot == writer and file.is_needed])
+            tier.verify(
+                checkpoint, [file.name for file in files.values() if file.slot == writer and not file.is_remote]
+            )
         origin = "this pod" if slot in tiers else "the store"
         with closing(self._open(checkpoint)) as places:
             if slot not in tiers and slot in places.replicas.summaries:
@@ -322,6 +324,6 @@ class Preparation:
                 if file.slot in tiers:
                     files[path] = replace(file, copy=tiers[file.slot].get_files_dir(checkpoint) / file.name)
             place_files(dataclasses.replace(plan, files=files))
-        size = format_bytes(sum(file.entry.version.size_bytes for file in files.values() if file.is_needed))
+        size = format_bytes(sum(file.entry.version.size_bytes for file in files.values() if not file.is_remote))
         logger.info("restored the automatic save %s (%s) from %s to %s", checkpoint, size, origin, plan.root)
         self.is_fetching = False

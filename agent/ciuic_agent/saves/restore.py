@@ -101,7 +101,7 @@ class Preparer:
 
     def __init__(self, disk: Disk, holdings: Holdings, attempt: int, plan: RestorePlan | None) -> None:
         self._disk, self._holdings, self._attempt, self._plan = disk, holdings, attempt, plan
-        self._files = {path: file for path, file in plan.files.items() if file.is_needed} if plan else {}
+        self._files = {path: file for path, file in plan.files.items() if not file.is_remote} if plan else {}
         self.missing: list[str] = []
         """The files besides the save that no place has anymore."""
 
