@@ -200,7 +200,10 @@ class CheckpointCoordinator:
 
     def is_prepared(self) -> bool:
         """Return False if the attempt needs a restore even if it has no checkpoint."""
-        return self._script is None or self._script.is_prepared(self._pod.local.attempt)
+        if self._script is None:
+            return True
+        attempt = self._script.attempt
+        return attempt is not None and attempt.watcher.attempt == self._pod.local.attempt
 
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
         """Return the automatic saves of which this pod holds any part. A script with a directory hands off nothing else."""

@@ -211,10 +211,6 @@ class ScriptSource(CheckpointSource):
         if (current := self.attempt) is not None:
             current.complete_restore()
 
-    def is_prepared(self, attempt: int) -> bool:
-        """Return False if the attempt needs a call of `prepare` even if it has no checkpoint to restore."""
-        return (current := self.attempt) is not None and current.watcher.attempt == attempt
-
     def is_loading(self) -> bool:
         """Return whether the ranks have yet to train from their checkpoint. Other transfers would delay them."""
         return (attempt := self.attempt) is not None and attempt.is_loading
