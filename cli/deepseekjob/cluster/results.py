@@ -258,10 +258,13 @@ def _list_shards(reader: ShardReader, writer: str) -> list[StoredFile]:
         data = msgspec.json.encode(record)
         return StoredFile(name, len(data), lambda: [data])
 
+    def read_shard(rank: int) -> Iterator[memoryview]:
+        return reader.read_original(rank).chunks
+
     files = [encode(f"manifests/{manifest.checkpoint}.{writer}.json", manifest)]
     for shard in manifest.shards:
         name = f"steps/{manifest.checkpoint}.{writer}/rank-{shard.rank:05d}"
-        read = partial(reader.read_range, shard.rank, 0, shard.size_bytes)
+        read = partial(read_shard, shard.rank)
         files += [StoredFile(name, shard.size_bytes, read), encode(f"{name}.json", shard)]
     return files
 
