@@ -23,7 +23,7 @@ PATIENCE = float(os.environ.get("PATIENCE", "1"))
 """The factor for all timeouts. A busy host needs more than 1, and its results are not published."""
 TIMEOUT_SECONDS = round(15 * PATIENCE)
 """The time without progress after which every scheme is configured to give up on a step."""
-AUTOMATIC_INTERVAL_SECONDS = round(8 * PATIENCE)
+AUTOMATIC_INTERVAL_SECONDS = round(16 * PATIENCE)
 """The default interval would be minutes long. This one only leaves time to copy each save to the other pod."""
 NAME = "train"
 FIRST_POD = f"{NAME}-0.{NAME}"
@@ -80,6 +80,8 @@ def build_deepseekjob(workload: Workload, spares: int = 0) -> list[Resource]:
     command = ["torchrun", *workload.build_arguments()]
     pod = workload.build_pod("trainer", command)
     (container,) = pod["containers"]
+    # The peers' timeout of the collectives also covers a hang during a save.
+    timeouts = {"stepSeconds": TIMEOUT_SECONDS, "checkpointSeconds": TIMEOUT_SECONDS, "initSeconds": 600}
     spec = {
         "nodes": 2,
         "accelerator": "cpu",
@@ -87,7 +89,7 @@ def build_deepseekjob(workload: Workload, spares: int = 0) -> list[Resource]:
         "command": container.pop("command"),
         "env": [{"name": MIN_INTERVAL_ENV, "value": str(AUTOMATIC_INTERVAL_SECONDS)}],
         "checkpoint": {"directory": str(OUTPUT)},
-        "watchdog": {"spares": spares, "timeouts": {"stepSeconds": TIMEOUT_SECONDS, "initSeconds": 600}},
+        "watchdog": {"spares": spares, "timeouts": timeouts},
         "podTemplate": {"spec": pod},
     }
     return [build_resource("ciuic.io/v1alpha1", "DeepSeekJob", spec, labels={"ciuic.io/watchdog": "true"})]
