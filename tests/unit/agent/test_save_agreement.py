@@ -275,6 +275,8 @@ def test_interval_follows_the_pause_and_the_failure_rate(
         if (decision := loop.decide(rank.step, is_resumable=True)) is not None:
             loop.execute(decision, rank.step)
         assert not rank.state.automatic_error
+        if is_restarted:
+            assert rank.state.interval_seconds == pytest.approx(wanted_seconds, rel=0.01)
     interval_seconds = (rank.saves[-1][1] - rank.saves[2][1]) * step_seconds / 10
     if is_restarted:
         assert 3 * wanted_seconds <= rank.saves[2][1] * step_seconds <= 3 * (wanted_seconds + 2 * step_seconds)

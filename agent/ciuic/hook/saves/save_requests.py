@@ -393,6 +393,7 @@ class _Loop:
             self._schedule = Schedule(
                 step, now, self._orders.overhead_fraction, cost_seconds, is_measured=self._orders.cost_seconds > 0
             )
+            self._schedule.failure_interval_seconds = self._orders.failure_interval_seconds
             self._publish(interval_seconds=self._schedule.interval_seconds)
 
     def _has_room(self) -> bool:
