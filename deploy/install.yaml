@@ -1967,7 +1967,8 @@ spec:
                           rule: self >= 5 && self <= 10000000
                       checkpointSeconds:
                         type: integer
-                        description: The timeout for saving one in-memory snapshot.
+                        description: The timeout for one in-memory snapshot, or for one save of a script, including an automatic
+                          save.
                         x-kubernetes-validations:
                         - message: watchdog.timeouts.checkpointSeconds must be from 5 to 10000000; 1800 is half an hour; omit
                             it to derive the timeout from observed durations

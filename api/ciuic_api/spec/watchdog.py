@@ -62,7 +62,7 @@ class Timeouts(Schema):
     eval_seconds: Annotated[int | None, _timeout_field("evalSeconds")] = None
     """The timeout for one evaluation."""
     checkpoint_seconds: Annotated[int | None, _timeout_field("checkpointSeconds")] = None
-    """The timeout for saving one in-memory snapshot."""
+    """The timeout for one in-memory snapshot, or for one save of a script, including an automatic save."""
     data_seconds: Annotated[int | None, _timeout_field("dataSeconds")] = None
     """The timeout for reading or waiting for training data."""
 
