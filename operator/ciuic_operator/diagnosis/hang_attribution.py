@@ -23,7 +23,10 @@ from ciuic_api.wire.messages import Collective, Stack
 INNERMOST_FRAMES = 4
 """This many innermost stack frames are searched for a wait on other ranks."""
 CALLER_FRAMES = 6
-COLLECTIVE_PATHS = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo", "hook/step_timing.py")
+COLLECTIVE_PATHS = (
+    *("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo"),
+    *("hook/step_timing.py", "saves/meetings.py"),
+)
 MODULE_CALL_PATH = "nn/modules/module.py:"
 """These frames differ between ranks at the same location when the startup hook samples a forward pass."""
 FRAMEWORK_PATHS = ("torch/", "deepspeed/", "runtime/zero/", "zero/")

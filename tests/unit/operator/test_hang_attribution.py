@@ -327,3 +327,9 @@ def test_suspect_in_the_standard_library_is_described_with_its_caller() -> None:
     waiting = Stack(rank=0, frames=("torch/distributed/distributed_c10d.py:9 barrier",), process_state="S")
     suspect = find_suspect([waiting, Stack(rank=1, frames=frames, process_state="S")], {})
     assert suspect is not None and suspect.explanation == f"{NOT_IN}{frames[0]}, called from {frames[2]}"
+
+
+def test_rank_that_does_not_finish_an_automatic_save_is_the_suspect() -> None:
+    waiting = Stack(rank=0, frames=("hook/saves/meetings.py:90 _wait", "hook/saves/meetings.py:71 meet"))
+    suspect = find_suspect([waiting, Stack(rank=1, frames=("transformers/trainer.py:3000 _save",))], {})
+    assert suspect is not None and suspect.rank == 1
