@@ -71,6 +71,8 @@ class _File:
     """The mode in which the file was last seen open. It is cleared once the file is finished."""
     opened_at: float = 0.0
     opened_step: int = NO_STEP
+    group: int = 0
+    """The number of the group in which the file has last changed."""
     rewrites: int = 0
     is_log: bool = False
     is_in_use: bool = False
@@ -97,7 +99,9 @@ class Tracker:
             self.adopt(path, listing[path])
         self._changed: set[str] = set()
         self._group: set[str] = set()
-        self._is_group_closed = True
+        self._is_group_closed, self._group_count = True, 0
+        self._earlier_groups: dict[str, int] = {}
+        """The groups of the known files that were saved before the last group of their checkpoint. Each is a save of its own."""
         self._saves = [{path for path, entry in known.items() if entry.role is Role.SAVE}]
         """The files of the last two saves."""
         self._repeated: set[str] = set()
@@ -216,6 +220,9 @@ class Tracker:
         changed = self._select_plain(changed)
         if changed and self._is_group_closed:
             self._group, self._step_before = set(), before.lowest_step or 0
+            self._group_count += 1
+        for path in changed:
+            self.files[path].group = self._group_count
         self._changed = self._select_plain(self._changed | changed)
         self._group = self._select_plain(self._group | changed)
         awaited = [self.files[path] for path in self._drop_restless(self._group)]
@@ -380,6 +387,12 @@ class Tracker:
         """Continue from a checkpoint. It has the files of all pods on the volume."""
         saved = {path for path, entry in entries.items() if entry.role is Role.SAVE}
         self._repeated = (self._repeated & entries.keys()) | (saved & self.known.keys())
+        self._earlier_groups = {
+            path: group for path, group in self._earlier_groups.items() if path in entries and path not in saved
+        }
+        for path in saved & (self._changed - self._group):
+            if not self._is_declared(path):
+                self._earlier_groups[path] = self.files[path].group
         self.known = dict(entries)
         self._saves = [*filter(None, self._saves[-1:]), saved]
         self._busy_steps, self._busy_seconds = 0, 0.0
@@ -423,11 +436,14 @@ class Tracker:
     def list_half_overwritten(self, torn: Set[str]) -> set[str]:
         """Return the new files of each save that the current step has begun to overwrite, and has not finished."""
         changed = self._drop_restless(self._changed)
-        replaced = {path for path in changed if path in self.known and self.known[path].role.is_saved}
-        steps = {self.known[path].step for path in replaced if not self._has_settled(self.files[path])}
+        saves: dict[tuple[int, int | None], set[str]] = {}
+        for path, entry in self.known.items() if changed else ():
+            if entry.role.is_saved:
+                saves.setdefault((entry.step, self._earlier_groups.get(path)), set()).add(path)
         overwritten: set[str] = set()
-        for step in steps:
-            save = {path for path, entry in self.known.items() if entry.step == step and entry.role.is_saved}
+        for save in saves.values():
+            if all(self._has_settled(self.files[path]) for path in save & changed):
+                continue
             save = self._drop_restless(self._select_plain(save))
             if repeated := save & self._repeated:
                 lacks_files = not repeated <= changed

@@ -113,6 +113,23 @@ def test_files_that_change_in_every_step_are_mirrored_at_a_limited_rate(tmp_path
     assert 2 <= len(job.list_steps()) <= job.now / 5 + 1
 
 
+@pytest.mark.parametrize("last_step", [28, 32, 36, 44, 48])
+def test_files_of_different_steps_are_not_one_save_although_one_checkpoint_took_them(
+    tmp_path: Path, last_step: int
+) -> None:
+    job = SavingJob(tmp_path)
+    for step in range(1, last_step + 1):
+        job.script.report(steps=(step,))
+        for name, interval in (("policy", 4), ("buffer", 10)):
+            if step % interval == 0:
+                job.script.write(name, f"{step:03}")
+        job.wait(0.5, 2)
+    before = job.pods[0].read_files()
+    job.end()
+    job.start()
+    assert job.pods[0].read_files() == before
+
+
 def test_program_without_steps_needs_one_quiet_period(tmp_path: Path) -> None:
     job = SavingJob(tmp_path)
     for name in ("model", "optimizer"):
