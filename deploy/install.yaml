@@ -108,9 +108,9 @@ spec:
             - message: checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set checkpoint.memory.everySteps
                 instead
               rule: '!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)'
-            - message: checkpoint.automaticResume has no effect with training, because the built-in trainer always resumes;
+            - message: checkpoint.automaticResume cannot be Disabled with training, because the built-in trainer always resumes;
                 remove it
-              rule: '!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume'
+              rule: '!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume != ''Disabled'''
             - message: training.rankWeights.values must have a number for each rank; list nodes x ranksPerNode values
               rule: '!has(self.training) || !has(self.training.rankWeights) || !has(self.training.rankWeights.values) || size(self.training.rankWeights.values)
                 == self.nodes * self.ranksPerNode'
@@ -1767,11 +1767,16 @@ spec:
                       type: string
                       maxLength: 4096
                   automaticResume:
-                    type: boolean
-                    description: Whether a supported framework is made to load the restored checkpoint. If false, checkpoints
-                      are still uploaded and restored, but only the script or `resumeArgs` load them. There are then no automatic
-                      saves, which the script could not find. A change applies from the next restart.
-                    default: true
+                    type: string
+                    description: Whether a supported framework is made to load the restored checkpoint. With ExactOnly, a
+                      save that is known to lose the data position or other state is not taken as a checkpoint. With Disabled,
+                      checkpoints are still uploaded and restored, but only the script or `resumeArgs` load them, and there
+                      are no automatic saves. A change applies from the next restart.
+                    default: Enabled
+                    enum:
+                    - Enabled
+                    - ExactOnly
+                    - Disabled
                   automaticSaves:
                     type: object
                     description: Automatic saves between those of a `command`, which limit the work that a crash loses. They
@@ -2441,7 +2446,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 51
+                      maxItems: 52
                       items:
                         type: string
                         enum:
@@ -2469,6 +2474,7 @@ spec:
                         - AutomaticSavesStopped
                         - CheckpointAtRisk
                         - ResumeUnverified
+                        - ResumeInexact
                         - ResumeMismatch
                         - ResumeFailed
                         - ResumeAbandoned
@@ -2942,7 +2948,8 @@ spec:
                           type: string
                           description: Pending until training continues. Then Verified if the training state equals the saved
                             one, Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot
-                            be compared. Failed if the script started at another step, and Unverified otherwise.
+                            be compared or its data differs. Failed if the script started at another step, and Unverified
+                            otherwise.
                           enum: &id003
                           - Pending
                           - Verified
@@ -3006,8 +3013,8 @@ spec:
                   outcome:
                     type: string
                     description: Pending until training continues. Then Verified if the training state equals the saved one,
-                      Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared.
-                      Failed if the script started at another step, and Unverified otherwise.
+                      Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared
+                      or its data differs. Failed if the script started at another step, and Unverified otherwise.
                     enum: *id003
                   cause:
                     type: string
@@ -3116,7 +3123,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 45
+                maxItems: 46
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.

@@ -30,7 +30,8 @@ HEAD = """\
 Names that are not on this page are internal, and can change in any release."""
 PUBLIC_METHODS = {
     "heartbeats": "begin_training report_total_steps complete_batch report_losses within end_training",
-    "checkpoints": "begin_stage stage_directory loading report_load saving begin_save finish_save report_written writing"
+    "checkpoints": "begin_stage stage_directory loading report_load saving begin_save finish_save consume_batch"
+    " report_written writing"
     " end_stage warn",
     "save_requests": "offer reach_boundary withdraw",
 }

@@ -8,6 +8,7 @@ fingerprint.json                              the settings with which the built-
 attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
 steps/<step>.a<attempt>.<uid>/rank-%05d       a shard, or the index of a pod's files
 steps/<step>.a<attempt>.<uid>/rank-%05d.json  the shard's size and checksums; written after the shard
+steps/<step>.a<attempt>.<uid>/batch-%05d      the digests of the batches that a pod consumed next; optional, and written later
 manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written after all shard records
 chunks/<slot>/<step>.a<attempt>.<uid>.<id>    contents of files; written before the first index that refers to them
 mirror/<attempt>.<uid>/<slot>.json            a pod's index of its directory since the last checkpoint; it is overwritten
@@ -49,6 +50,7 @@ from typing import TypeVar
 
 import msgspec
 
+from ciuic.ipc.checkpoint_directory import BatchDigest
 from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.agent_config import get_code_key
 from ciuic_api.wire.fingerprint import Fingerprint
@@ -454,6 +456,15 @@ class CheckpointRepository:
         pod but the first. An attempt that has failed or was stopped may have outputs too, and they may be incomplete.
         """
         return f"outputs/{self._name(f'a{attempt}')}/{name}"
+
+    def put_next_batches(self, checkpoint: CheckpointId, slot: int, batches: Sequence[BatchDigest]) -> None:
+        self._store.put(self._key("steps", self._name(checkpoint), f"batch-{slot:05d}"), msgspec.json.encode(batches))
+
+    def read_next_batches(self, checkpoint: CheckpointId, slot: int) -> tuple[BatchDigest, ...]:
+        with suppress(ObjectNotFoundError, msgspec.DecodeError):
+            data, _ = self._store.get(self._key("steps", self._locate(checkpoint), f"batch-{slot:05d}"))
+            return msgspec.json.decode(data, type=tuple[BatchDigest, ...])
+        return ()
 
     def put_update(self, attempt: int, slot: int, part: Part) -> None:
         """Store a pod's index of what its directory holds since its last checkpoint."""

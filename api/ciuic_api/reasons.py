@@ -914,6 +914,19 @@ class Reason(enum.StrEnum):
         command=_ALL_LOGS,
         alert=Alerting.ONCE,
     )
+    RESUME_INEXACT = Entry(
+        "ResumeInexact",
+        Severity.WARNING,
+        Text("A resume has not continued exactly as the saved run would have.", "续训与原训练的后续过程不完全一致。"),
+        effect=Text(
+            "Training continues, but its result may differ from that of an uninterrupted run.",
+            "训练继续，但结果可能与不中断的训练不同。",
+        ),
+        remedy=Text(
+            "Check whether the difference that the warning names matters.", "请确认告警中指出的差异是否有影响。"
+        ),
+        alert=Alerting.ON_REQUEST,
+    )
     RESUME_MISMATCH = Entry(
         "ResumeMismatch",
         Severity.CRITICAL,

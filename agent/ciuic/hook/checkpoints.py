@@ -6,7 +6,8 @@ Lifecycle of a stage
    that safe. The framework loads it within `loading`, so that the job can fall back from a checkpoint that raises an error.
 2. `report_load` for what was loaded. `heartbeats.begin_training` then reports the step at which training really began,
    and `begin_update` compares the training state with the digest of its save.
-3. `begin_save` and `finish_save` around each save, or `saving` if both happen in one call.
+3. `begin_save` and `finish_save` around each save, or `saving` if both happen in one call. `consume_batch` then records
+   the batch that follows, with which the agent compares the first one after a resume.
 4. `end_stage`, when the loop has finished without an error.
 
 A library that does not own the loop reports only loads and saves. Calls may be nested, as when a trainer saves through an
@@ -38,9 +39,9 @@ from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir, read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Digest, LoadError, Observations, Save, Scope, TrainingStage
-from ciuic.protocol.records import Finding
+from ciuic.protocol.records import AutomaticResume, Finding
 
-from . import errors, exits, training_stages
+from . import batch_digest, errors, exits, training_stages
 from .patching import after_fork, find_distributed, get_argument, guarded, log, wrap
 from .pending_files import pending_files
 from .state_digest import StateTracker
@@ -91,6 +92,8 @@ class CheckpointEvents:
         self.resume_obstacle: CauseAndRemedy | None = None
         """The cause and the remedy if no checkpoint of the running stage will be loaded for it."""
         self._step_at_last_save = 0
+        self._awaits_batch = False
+        self._inexact_setting: CauseAndRemedy | None = None
         self._is_own_resume = False
         """Whether the script has itself asked for a checkpoint."""
         self._injected: str | None = None
@@ -163,6 +166,7 @@ class CheckpointEvents:
         has_generated_directory: bool = False,
         is_trial: bool = False,
         has_whole_state: Callable[[Path], bool] = lambda checkpoint: True,
+        obstacle: CauseAndRemedy | None = None,
     ) -> str | None:
         """Begin a training loop, and return the checkpoint that it must load.
 
@@ -180,6 +184,7 @@ class CheckpointEvents:
                 its earlier one, and the adapter must direct the saves to `checkpoints.stage_directory`.
             is_trial: Pass True for a trial of a hyperparameter search. Trials always start from the beginning.
             has_whole_state: Returns whether a checkpoint contains the optimizer's state. If not, it is not resumed.
+            obstacle: A tuple of two sentences, a cause and a remedy, if the framework cannot load any checkpoint.
 
         Returns:
             The path that replaces the script's own choice of a checkpoint. It is None at the first start. It is also None
@@ -213,7 +218,7 @@ class CheckpointEvents:
         self._has_stepped, self._injected = False, None
         self._is_own_resume = bool(requested) and not self._briefing.automatic_directory
         self._forget_state()
-        self.resume_obstacle = new.find_resume_obstacle(stages)
+        self.resume_obstacle, self._inexact_setting = new.find_resume_obstacle(stages) or obstacle, None
 
         previous = new.previous
         if previous is None or (previous.checkpoint is None and previous.step <= previous.offset):
@@ -369,8 +374,9 @@ class CheckpointEvents:
     def report_first_step(self, job_step: int) -> None:
         """Record the real step at which the framework begins to train. The heartbeats call this."""
         self._job_step = job_step
-        if self._stage is not None and self._refusal is not None and job_step <= self._stage.offset:
-            self.warn(*self._refusal, affects_resume=True)
+        self._awaits_batch = has_resumed = job_step > self.to_job_step(0)
+        if self._stage is not None and self._refusal is not None and not has_resumed:
+            self._add_finding(Finding(*self._refusal, affects_resume=True))
         first_steps = self._observations.first_steps
         if self.stage_identity not in first_steps and len(first_steps) < MAX_ENTRIES:
             self._update(first_steps={**first_steps, self.stage_identity: job_step})
@@ -414,6 +420,7 @@ class CheckpointEvents:
     @guarded
     def read_state(self, content: object = None) -> None:
         """Take the digest for a save that begins. `content` is what the save writes, if that is known."""
+        self._awaits_batch = True
         rank, world_size = _read_rank()
         ranks_per_digest = math.ceil(world_size / records.MAX_DIGESTS)
         if rank % ranks_per_digest == 0:
@@ -430,6 +437,18 @@ class CheckpointEvents:
         """Return the digest that `read_state` has taken, or None if there is none."""
         text = self.state.describe_save()
         return Digest(*_read_rank(), self.stage_identity, text) if text else None
+
+    @guarded
+    def consume_batch(self, batch: object) -> None:
+        """Report each batch before the model gets it. Only the first one after a save or a resume is read.
+
+        Args:
+            batch: Tensors or text, in any nesting of mappings, lists, tuples and dataclasses.
+        """
+        is_awaited, self._awaits_batch = self._awaits_batch, False
+        if is_awaited and (checksum := batch_digest.compute_checksum(batch)) is not None:
+            first, *later = *self._observations.batches, records.BatchDigest(self._job_step, *_read_rank(), checksum)
+            self._update(batches=(first, *later[-records.MAX_BATCHES :]))
 
     # --- Saves ---
 
@@ -582,7 +601,13 @@ class CheckpointEvents:
 
     @guarded
     def finish_save(
-        self, path: PathLike, scope: Scope, *, step: int | None = None, companions: Sequence[PathLike] = ()
+        self,
+        path: PathLike,
+        scope: Scope,
+        *,
+        step: int | None = None,
+        companions: Sequence[PathLike] = (),
+        defect: CauseAndRemedy | None = None,
     ) -> None:
         """Report that a save has finished, including its callbacks and asynchronous writes.
 
@@ -593,8 +618,16 @@ class CheckpointEvents:
             scope: How much of the checkpoint is complete.
             step: The number of completed steps at the save, if the framework knows it.
             companions: Older checkpoints that a resume also needs, such as the best one.
+            defect: A tuple of two sentences, a cause and a remedy, if a resume from this step is known to be inexact. It must
+                be equal on all ranks. The job warns at once, and never reports such a resume as Verified.
         """
         path = _resolve(path)
+        needs_exact = self._briefing.automatic_resume is AutomaticResume.EXACT_ONLY and self._is_reporting_stage
+        if needs_exact and (defect := defect or self._inexact_setting):
+            self.warn(f"{defect[0]} {training_stages.IS_NOT_EXACT}", defect[1])
+            scope = Scope.FILES  # The last exact save stays the job's checkpoint.
+        elif defect:
+            self.warn(*defect)
         if self.is_follower:  # Other roles may have yet to save.
             scope, step = Scope.FILES, None
         with self._lock:
@@ -610,7 +643,7 @@ class CheckpointEvents:
             save = replace(begun, scope=scope, step=job_step, companions=tuple(map(_resolve, companions)))
             if scope is Scope.FILES and self.last_save is not None and self._is_in_saved_step():
                 save = _combine_saves(self.last_save, save)
-            save = replace(save, finished_at=time.monotonic())
+            save = replace(save, finished_at=time.monotonic(), defect=Finding(*defect) if defect else None)
             # If another save is open, the state has been read again for that one.
             digest = None if open_saves else self.describe_state()
             self._update(open_saves=open_saves, is_saving_state=bool(self._begun), save=save, digest=digest)
@@ -757,7 +790,12 @@ class CheckpointEvents:
             remedy: A complete sentence of up to 500 characters that says what to change.
             affects_resume: Pass True if the setting makes a resume inexact. Otherwise the warning is about saves.
         """
-        finding, findings = Finding(cause, remedy, affects_resume), self._observations.findings
+        if affects_resume:
+            self._inexact_setting = cause, remedy
+        self._add_finding(Finding(cause, remedy, affects_resume))
+
+    def _add_finding(self, finding: Finding) -> None:
+        findings = self._observations.findings
         if self._is_enabled and finding not in findings and len(findings) < MAX_ENTRIES:
             self._update(findings=(*findings, finding))
 

@@ -27,6 +27,7 @@ from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
 from ciuic.ipc.files import read_json, write_json
+from ciuic.protocol.records import AutomaticResume
 
 CauseAndRemedy = tuple[str, str]
 """A cause and its remedy, both as complete sentences."""
@@ -41,9 +42,10 @@ _SEARCH_PACKAGES = (
 )
 
 IS_OFF = (
-    "The job does not resume for the script, because of checkpoint.automaticResume or the warning ResumeAbandoned.",
+    "The job does not resume for the script, because checkpoint.automaticResume is Disabled.",
     "Make the script load the checkpoint, unless it is meant to start again.",
 )
+IS_NOT_EXACT = "The job does not resume from such a save, because checkpoint.automaticResume is ExactOnly."
 IN_SEARCH = (
     "A hyperparameter search starts its trials and later trainings from the beginning, since they may get other values.",
     "Keep the study in a storage that survives a restart, or run each trial as a job.",
@@ -124,7 +126,7 @@ class NewStage:
 
     def find_resume_obstacle(self, begun: Sequence[TrainingStage]) -> CauseAndRemedy | None:
         """Return why no checkpoint of this stage is ever loaded for the script. `begun` are the stages of this process."""
-        if not self._briefing.injects_resume:
+        if self._briefing.automatic_resume is AutomaticResume.DISABLED:
             return IS_OFF
         if any(stage.framework.endswith(TRIAL_SUFFIX) for stage in (*self._finished, *begun)):
             return IN_SEARCH
@@ -140,6 +142,8 @@ class NewStage:
             return IS_REPLACED
         if not has_whole_state(Path(previous.checkpoint)):
             return LACKS_STATE
+        if previous.defect is not None and self._briefing.automatic_resume is AutomaticResume.EXACT_ONLY:
+            return f"{previous.defect.cause} {IS_NOT_EXACT}", previous.defect.remedy
         return None
 
 

@@ -13,14 +13,14 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from ciuic.protocol.records import Finding, StateVerdict
+from ciuic.protocol.records import AutomaticResume, Finding, StateVerdict
 from ciuic.protocol.variables import DIRECTORY_ENV as DIRECTORY_ENV
 from ciuic.protocol.variables import RESUME_ENV as RESUME_ENV
 from ciuic.protocol.variables import RESUME_STEP_ENV as RESUME_STEP_ENV
 from ciuic.protocol.variables import build_resume_variables as build_resume_variables
 
 STATE_PREFIX = ".ciuic"
-MAX_STAGES = 64
+MAX_STAGES, MAX_BATCHES = 64, 32
 MAX_DIGESTS, MAX_DIGEST_CHARACTERS = 32, 400_000
 """Each pod reads all digests of a checkpoint, so a large job records them for evenly spaced ranks only."""
 
@@ -53,10 +53,12 @@ class TrainingStage:
     offset: int = 0
     """The job's step at which the stage began."""
     checkpoint: str | None = None
-    """The path of the stage's newest checkpoint. Only the agent sets this and `step`."""
+    """The path of the stage's newest checkpoint. Only the agent sets this, `step` and `defect`."""
     step: int = 0
     origin: str = ""
     """Identifies the job, its spec and its size. With the same origin, other settings are the script's own choice."""
+    defect: Finding | None = None
+    """The `Save.defect` of the checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -78,6 +80,8 @@ class Save:
     """Whether another thread trains meanwhile, so that the next step does not end the save."""
     finished_at: float = 0.0
     """The monotonic time, which tells two saves of one path and step apart."""
+    defect: Finding | None = None
+    """The part of the training that a resume from this save is known to lose."""
 
     @property
     def known_step(self) -> int:
@@ -96,6 +100,16 @@ class Digest:
     text: str
     step: int = 0
     """The step of the checkpoint. Only the agent sets this."""
+
+
+@dataclass(frozen=True)
+class BatchDigest:
+    """The batch that one rank has consumed after a save or a resume."""
+
+    step: int
+    rank: int
+    world_size: int
+    checksum: int
 
 
 @dataclass(frozen=True)
@@ -146,6 +160,8 @@ class Observations:
     """The state at that save."""
     comparison: Comparison | None = None
     """How the state after the restart compares with the digest of the restored checkpoint."""
+    batches: tuple[BatchDigest, ...] = ()
+    """The first batch after the resume, and those after the latest saves."""
     loaded: tuple[str, ...] = ()
     """The absolute paths that the process has loaded."""
     load_error: LoadError | None = None
@@ -165,7 +181,7 @@ class Briefing:
     """The files that were not downloaded. Parts of them are fetched on request."""
     automatic_directory: str | None = None
     """The directory with the restored checkpoint if that is an automatic save. It is outside the script's directories."""
-    injects_resume: bool = True
+    automatic_resume: AutomaticResume = AutomaticResume.ENABLED
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
     marks: tuple[str, ...] = ()

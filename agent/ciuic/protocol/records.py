@@ -44,6 +44,12 @@ class CheckpointId:
             return None
 
 
+class AutomaticResume(str, enum.Enum):
+    ENABLED = "Enabled"
+    EXACT_ONLY = "ExactOnly"
+    DISABLED = "Disabled"
+
+
 class StateVerdict(enum.IntEnum):
     """The result of comparing the training state after a restart with that at the save. The highest one of all ranks counts."""
 

@@ -164,6 +164,8 @@ class Attempt:
             self._watching.start()
             if self._coordinator is not None:
                 self._coordinating.start()
+            if self._loaded is not None and self._loaded.is_reported:
+                Worker("next batches", self._read_next_batches).start()
             if self.ranges is not None:
                 Worker("restored files", lambda: self._serve_ranges(directory)).start()
             if self._is_deferring:
@@ -178,7 +180,7 @@ class Attempt:
         config, own, loaded, resume = self._config, self._own, self._loaded, self._resume
         return Briefing(
             config.job_uid,
-            injects_resume=self.preparation.directive.injects_resume,
+            automatic_resume=self.preparation.directive.automatic_resume,
             program_checksum=config.program_checksum,
             marks=self.preparation.marks,
             step=loaded.part.checkpoint.step if loaded else 0,
@@ -219,7 +221,7 @@ class Attempt:
         watcher, errors = self.watcher, OnceLogger(logger)
         while not self.is_final and (processes := watcher.processes) is not None:
             started_at, orders, is_last = time.monotonic(), watcher.orders, self._is_over()
-            before = watcher.view
+            before, batches = watcher.view, self._disk.journal.batches
             try:
                 self._poll(processes, is_last=is_last)
                 self._problem = ""
@@ -232,7 +234,7 @@ class Attempt:
             is_alone = self._problem or self._measure_silence() > SILENCE_SECONDS
             processes.acknowledge(watcher.activity, except_savers=watcher.holds_next_save and not is_alone)
             self.is_final = is_last
-            if is_last or self.update is not None or watcher.view.pending:
+            if is_last or self.update is not None or watcher.view.pending or batches != self._disk.journal.batches:
                 self._on_work()
             if self._config.nodes == 1 or (watcher.view.report, watcher.view.ending) != (before.report, before.ending):
                 self._coordinating.wake()
@@ -295,6 +297,11 @@ class Attempt:
             is_awaited = watcher.view.report is not None or 0 <= time.monotonic() - self._exited_at < PEER_WAIT_SECONDS
             self._coordinating.sleep(self._round_seconds + (REQUEST_POLL_SECONDS if is_awaited else POLL_SECONDS[0]))
         self._answered_at = math.inf
+
+    def _read_next_batches(self) -> None:
+        """This has its own thread, because a restart must not wait for the store."""
+        assert self._resume is not None and self._loaded is not None
+        self._resume.next_batches = self.preparation.read_next_batches(self._loaded.part)
 
     def _serve_ranges(self, directory: Path) -> None:
         assert self.ranges is not None

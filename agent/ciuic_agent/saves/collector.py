@@ -198,7 +198,7 @@ def _read_reported(attempt_dir: Path) -> list[AutomaticSave]:
 
 def _list_stages(known: Sequence[TrainingStage], save: AutomaticSave, path: str) -> tuple[TrainingStage, ...]:
     """Return the stages up to that of a save. Only that one has a checkpoint, because the base has those of the others."""
-    stages = {stage.identity: replace(stage, checkpoint=None, step=stage.offset) for stage in known}
+    stages = {stage.identity: replace(stage, checkpoint=None, step=stage.offset, defect=None) for stage in known}
     if save.stage not in stages:
         raise ValueError("it belongs to no training stage")
     current = replace(stages.pop(save.stage), checkpoint=path, step=save.step)

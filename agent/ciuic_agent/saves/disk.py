@@ -30,13 +30,13 @@ from typing import TypeVar
 import msgspec
 import psutil
 
-from ciuic.ipc.checkpoint_directory import MAX_STAGES, STATE_PREFIX
+from ciuic.ipc.checkpoint_directory import MAX_STAGES, STATE_PREFIX, BatchDigest
 from ciuic_agent.saves.patterns import find_container, find_match, is_within
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.parts import FileVersion, SaveKind, SaveRecord, read_version
+from ciuic_store.parts import FileVersion, Part, SaveKind, SaveRecord, read_version
 from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
@@ -82,6 +82,11 @@ class Journal(msgspec.Struct, kw_only=True):
     marks: tuple[str, ...] = ()
     moved: dict[int, int] = {}
     """The highest step among the saves that were moved aside before each attempt."""
+    batches: dict[int, tuple[BatchDigest, ...]] = {}
+    """The batches that followed the last saves of each attempt."""
+
+    def list_next_batches(self, part: Part) -> tuple[BatchDigest, ...]:
+        return tuple(batch for batch in self.batches.get(part.checkpoint.attempt, ()) if batch.step == part.saved_step)
 
 
 class Disk:

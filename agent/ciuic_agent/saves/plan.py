@@ -138,7 +138,8 @@ class RestorePlan:
         """Return an automatic save with the checkpoints of the earlier stages, which are part of the script's own checkpoint."""
         known = {stage.identity: stage for stage in base.stages} if base else {}
         *earlier, current = (known.get(stage.identity, stage) for stage in self.stages)
-        return replace(self, stages=(*earlier, replace(current, checkpoint=self.name, step=self.part.checkpoint.step)))
+        current = replace(current, checkpoint=self.name, step=self.part.checkpoint.step, defect=None)
+        return replace(self, stages=(*earlier, current))
 
     def list_other_roots(self) -> list[str]:
         """Return the directories of files that are neither below the root nor in the directory of a stage."""

@@ -16,12 +16,13 @@ import logging
 import os
 import shutil
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from ciuic.ipc.checkpoint_directory import BatchDigest
 from ciuic.ipc.save_requests import POOL_DIR
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.automatic_saves.storage import INCOMING_DIR, RESTORED_DIR, AutomaticSaveStorage
@@ -37,10 +38,11 @@ from ciuic_agent.saves.restore import Outcome, Preparer, describe_leftovers
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Finding
-from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
+from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreUnreachableError
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher, Location
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import Part
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.tiers import list_missing
 from ciuic_store.volume_watch import watch_volume
@@ -277,6 +279,14 @@ class Preparation:
         )
         if part is not None and is_as_saved and plan.checkpoint not in (None, *self.holdings.parts):
             self.holdings.add(part, is_stored=True)
+
+    def read_next_batches(self, part: Part) -> tuple[BatchDigest, ...]:
+        """Return the batches that followed a save in this slot. There are none if neither the disk nor the store has them."""
+        batches = self.disk.journal.list_next_batches(part)
+        if not batches and self._repository is not None:
+            with suppress(StoreError, DamagedCheckpointError):
+                return self._repository.read_next_batches(part.checkpoint, self.directive.slot)
+        return batches
 
     # --- The directory of an automatic save ---
 

@@ -1,7 +1,8 @@
 """Collects the evidence from which the operator decides whether a script has resumed. See `ResumeEvidence`.
 
 The startup hook reports the first step, the loads that it sees, their errors, and how the training state compares with that at the
-save. Whether a program without PyTorch has loaded its files is unknown.
+save. It also reports the first batch, which is compared here with the one that followed the save.
+Whether a program without PyTorch has loaded its files is unknown.
 """
 
 from collections.abc import Iterable, Sequence
@@ -9,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from ciuic.ipc.checkpoint_directory import (
     MAX_DIGEST_CHARACTERS,
     MAX_DIGESTS,
+    BatchDigest,
     Comparison,
     Digest,
     Observations,
@@ -19,17 +21,33 @@ from ciuic_agent.ranks.hidden_failures import MAX_ERROR_CHARACTERS
 from ciuic_agent.ranks.tracebacks import join_message, shorten
 from ciuic_agent.saves.plan import RestorePlan
 from ciuic_agent.saves.processes import ProcessObserver
-from ciuic_api.wire.messages import LoadFailure, ResumeEvidence, StateVerdict
+from ciuic_api.wire.messages import Finding, LoadFailure, ResumeEvidence, StateVerdict
 from ciuic_store.parts import NO_STEP, read_version
 from ciuic_store.redaction import redact
 
 MAX_SAVED_STEPS = 4096
+MAX_POD_BATCHES = 1024
 ERROR_CHARACTERS = 300
 
 
 def limit_digests(digests: Iterable[Digest]) -> tuple[Digest, ...]:
     by_rank = {(digest.step, digest.rank): digest for digest in digests if len(digest.text) <= MAX_DIGEST_CHARACTERS}
     return tuple(by_rank[key] for key in sorted(by_rank, reverse=True))[: 2 * MAX_DIGESTS]
+
+
+def list_batches(observations: Iterable[Observations]) -> tuple[BatchDigest, ...]:
+    return tuple(batch for record in observations for batch in record.batches)[-MAX_POD_BATCHES:]
+
+
+def compare_batches(saved: Iterable[BatchDigest], current: Iterable[BatchDigest]) -> bool | None:
+    """Return whether each rank has got the same batch again, or None if none has a digest of the same step and world size."""
+    checksums = {(batch.step, batch.rank, batch.world_size): batch.checksum for batch in saved}
+    results = []
+    for batch in current:
+        expected = checksums.pop((batch.step, batch.rank, batch.world_size), None)
+        if expected is not None:
+            results.append(batch.checksum == expected)
+    return all(results) if results else None
 
 
 def find_worst_comparison(observations: Sequence[Observations]) -> Comparison | None:
@@ -76,6 +94,8 @@ class ResumeObserver:
         self._identity = next((stage.identity for stage in plan.stages if stage.checkpoint == plan.name), "")
         """The stage that has saved the checkpoint. It is empty if no adapter has reported the save."""
         self._explicit_steps: dict[int, int] = {}
+        self.next_batches: tuple[BatchDigest, ...] = ()
+        """The batches that followed the save in this slot, once they are known."""
 
     def count_repeated_steps(self, processes: ProcessObserver) -> int:
         """Return by how many steps the save that the script has loaded precedes the restored checkpoint."""
@@ -115,7 +135,17 @@ class ResumeObserver:
             load_failure=load_failure,
             state=worst.verdict if worst else None,
             state_cause=worst.cause if worst else "",
+            defect=self._find_defect(processes.observations),
+            is_batch_equal=compare_batches(self.next_batches, list_batches(processes.observations)),
         )
+
+    def _find_defect(self, observations: Sequence[Observations]) -> Finding | None:
+        """Return the defect of a checkpoint from which a stage has continued, whoever has asked for that."""
+        for stage in self._plan.stages:
+            has_resumed = any(record.first_steps.get(stage.identity) == stage.step for record in observations)
+            if has_resumed and stage.defect is not None:
+                return stage.defect
+        return None
 
     def _read_first_steps(self, observations: Sequence[Observations]) -> dict[int, int]:
         """Return the step at which each rank's framework began to train. Of a rank's processes, the earliest counts."""

@@ -22,6 +22,7 @@ from typing import NamedTuple
 import msgspec
 
 from ciuic.ipc.checkpoint_directory import Save, Scope, TrainingStage
+from ciuic.protocol.records import Finding
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.parts import FileEntry, SaveKind
@@ -110,6 +111,7 @@ class CompleteSave(msgspec.Struct, frozen=True, kw_only=True):
     is_confirmed: bool = True
     name: str = ""
     paths: tuple[str, ...] = ()
+    defect: Finding | None = None
     kept: tuple[str, ...] = ()
     step: int | None = None
     saved_step: int | None = None
@@ -247,6 +249,7 @@ def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save |
         name=names[0] if names else "",
         paths=tuple(dict.fromkeys((*names, *(report.paths if report else ())))),
         kept=report.companions if report else (),
+        defect=report.defect if report else None,
         step=step,
         saved_step=saved_step,
     )

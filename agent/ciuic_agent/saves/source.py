@@ -20,6 +20,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from ciuic.ipc.checkpoint_directory import BatchDigest
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -102,6 +103,8 @@ class ScriptSource(CheckpointSource):
         self._changed: list[list[str]] = []
         """The files that have changed during each of the last uploads."""
         self._unstored: Part | None = None
+        self._uploaded: Part | None = None
+        self._uploaded_batches: tuple[BatchDigest, ...] = ()
         self._room_findings: tuple[Finding, ...] | None = None
 
     def _find_tiers(self) -> Tiers:
@@ -312,7 +315,9 @@ class ScriptSource(CheckpointSource):
         try:
             # A part with an unreadable record must not stay pending.
             with finishing_upload(tier, upload), suppress(SnapshotNotFoundError):
-                put_shard(writer.upload(tier.open(checkpoint), is_needed).build_shard(number))
+                stored = writer.upload(tier.open(checkpoint), is_needed)
+                put_shard(stored.build_shard(number))
+                self._uploaded, self._uploaded_batches = stored, ()
         finally:
             self._storage.uploading = None
 
@@ -337,6 +342,8 @@ class ScriptSource(CheckpointSource):
         self._changed, self._unstored = [*self._changed, writer.changed][-REPEATED_CHANGES:], None
         with self._disk.access():
             self.holdings.mark_uploaded(stored)
+        self._uploaded, self._uploaded_batches = stored, ()
+        self._upload_next_batches()  # With a backlog of saves, no update would follow.
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         with self._disk.access():
@@ -350,6 +357,7 @@ class ScriptSource(CheckpointSource):
         if attempt is None or writer is None or repository is None:
             return False
         self._check_room(attempt)
+        self._upload_next_batches()
         update, newest, started_at = attempt.update, attempt.watcher.newest, time.monotonic()
         if update is None or self.holdings.list_pending() or not is_needed():
             return False
@@ -365,6 +373,16 @@ class ScriptSource(CheckpointSource):
             pause_seconds = max(UPDATE_SECONDS, UPDATE_PAUSE_FACTOR * (time.monotonic() - started_at))
             attempt.update_at, attempt.update = time.monotonic() + pause_seconds, None
         return True
+
+    def _upload_next_batches(self) -> None:
+        """Store the digests of the batches that followed the last uploaded save, which may be known only after its commit."""
+        part = self._uploaded
+        if part is None or self._repository is None:
+            return
+        batches = self._disk.journal.list_next_batches(part)
+        if batches and batches != self._uploaded_batches:
+            self._repository.put_next_batches(part.checkpoint, self._disk.slot, batches)
+            self._uploaded_batches = batches
 
     def _check_room(self, attempt: Attempt) -> None:
         """Plan a restore of the first committed checkpoint, and warn if the files of the other pods would not fit.

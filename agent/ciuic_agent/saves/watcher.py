@@ -26,6 +26,7 @@ from ciuic_agent.saves.patterns import Declarations, find_container, is_within_a
 from ciuic_agent.saves.plan import NO_CHECKPOINT, RestorePlan
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore import remove_empty_directories
+from ciuic_agent.saves.resume import list_batches
 from ciuic_agent.saves.rules import Offer, View
 from ciuic_agent.saves.tracker import Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
@@ -39,6 +40,7 @@ FRAMEWORK_SCAN_SECONDS = 5.0
 """While a framework reports the saves, the directory is only listed for its logs."""
 MAX_DELETED = 64
 MAX_OLDER_DIGESTS = 2
+MAX_ATTEMPTS_WITH_BATCHES = 8
 
 
 @dataclasses.dataclass
@@ -125,6 +127,7 @@ class Watcher:
                 self.candidate = None
             self._scan(processes, is_forced=orders.is_final)
             self._mirror_deletions(orders)
+            self._record_batches(processes)
             self._holdings.make_room()
             self._disk.store_journal()
 
@@ -261,6 +264,13 @@ class Watcher:
         }
         journal.copies = {path: item for path, item in journal.copies.items() if path not in tracker.files}
 
+    def _record_batches(self, processes: ProcessObserver) -> None:
+        """Keep the digests of the batches after this attempt's saves. They are known only once the save is complete."""
+        batches = self._disk.journal.batches
+        if reported := list_batches(processes.observations):
+            older = list(batches.items())[1 - MAX_ATTEMPTS_WITH_BATCHES :]
+            self._disk.journal.batches = {**dict(older), self.attempt: reported}
+
     def _mirror_deletions(self, orders: Orders) -> None:
         """Delete this pod's files of the saves that are gone in slot 0. Frameworks apply their limit only in rank 0."""
         for name, checkpoint in orders.deleted.items():
@@ -373,10 +383,14 @@ class Watcher:
         stages = dict(self.stages)
         for stage in begun:
             known = stages.get(stage.identity, dataclasses.replace(stage, checkpoint=None, step=stage.offset))
-            stages[stage.identity] = dataclasses.replace(stage, checkpoint=known.checkpoint, step=known.step)
+            stages[stage.identity] = dataclasses.replace(
+                stage, checkpoint=known.checkpoint, step=known.step, defect=known.defect
+            )
         for identity, stage in stages.items():
             if proposal.save.name and begun and proposal.is_of_stage and identity == begun[-1].identity:
-                stages[identity] = dataclasses.replace(stage, checkpoint=name, step=proposal.checkpoint.step)
+                stages[identity] = dataclasses.replace(
+                    stage, checkpoint=name, step=proposal.checkpoint.step, defect=proposal.save.defect
+                )
             elif stage.checkpoint == name:  # A checkpoint belongs to the stage that wrote it last.
                 stages[identity] = dataclasses.replace(stage, checkpoint=None)
         return dict(sorted(stages.items(), key=lambda item: item[1].offset)[-MAX_STAGES:])

@@ -5,6 +5,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from ciuic.protocol.records import AutomaticResume
 from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, with_rules
 from ciuic_api.wire.agent_config import TRANSFER_CONCURRENCY
 
@@ -169,10 +170,10 @@ class Checkpoint(Schema):
     `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. Both need a supported framework, `pattern`
     or `completionMarker`. A script given
     to `sh -c` receives them as `"$@"`."""
-    automatic_resume: bool = True
-    """Whether a supported framework is made to load the restored checkpoint. If false, checkpoints are still uploaded and
-    restored, but only the script or `resumeArgs` load them. There are then no automatic saves, which the script could not find.
-    A change applies from the next restart."""
+    automatic_resume: AutomaticResume = AutomaticResume.ENABLED
+    """Whether a supported framework is made to load the restored checkpoint. With ExactOnly, a save that is known to lose
+    the data position or other state is not taken as a checkpoint. With Disabled, checkpoints are still uploaded and restored,
+    but only the script or `resumeArgs` load them, and there are no automatic saves. A change applies from the next restart."""
     automatic_saves: AutomaticSaves | None = None
     secret_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally

@@ -168,8 +168,8 @@ class JobSpec(Schema):
             " checkpoint.memory.everySteps instead",
         ),
         cel(
-            "!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume",
-            "checkpoint.automaticResume has no effect with training, because the built-in trainer always resumes;"
+            "!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume != 'Disabled'",
+            "checkpoint.automaticResume cannot be Disabled with training, because the built-in trainer always resumes;"
             " remove it",
         ),
         cel(

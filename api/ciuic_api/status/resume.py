@@ -49,8 +49,8 @@ class ResumeResult(Schema):
     """The attempt that resumed."""
     outcome: ResumeOutcome = ResumeOutcome.PENDING
     """Pending until training continues. Then Verified if the training state equals the saved one, Mismatch if it is
-    provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared. Failed if the script started at
-    another step, and Unverified otherwise."""
+    provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared or its data differs. Failed if
+    the script started at another step, and Unverified otherwise."""
     cause: Annotated[str | None, Truncated(CAUSE_MAX)] = None
     """The observation that the outcome is based on. The failure history omits it for Verified and Loaded."""
     step: int | None = None

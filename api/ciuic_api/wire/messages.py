@@ -12,7 +12,7 @@ import msgspec
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase
-from ciuic.protocol.records import MAX_ADAPTERS, AdapterUse, Divergence
+from ciuic.protocol.records import MAX_ADAPTERS, AdapterUse, AutomaticResume, Divergence
 from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
 from ciuic.protocol.records import Finding as Finding
 from ciuic.protocol.records import RestoreFailure as RestoreFailure
@@ -436,6 +436,10 @@ class ResumeEvidence(Message, frozen=True, kw_only=True):
     state: StateVerdict | None = None
     """How the training state compares with the saved one, or None if no rank of this pod has compared it."""
     state_cause: Sentence = ""
+    defect: Finding | None = None
+    """The part of the training that the script has lost by continuing from this checkpoint, as its adapter knew at the save."""
+    is_batch_equal: bool | None = None
+    """Whether each rank's first batch equals the one that followed the save, or None if none was compared."""
 
 
 class ScriptCheckpoint(Message, frozen=True, kw_only=True):
@@ -893,7 +897,7 @@ class Directive(Message, frozen=True, kw_only=True):
     """Whether the command in slot 0 of a Ray job has succeeded, so that the other pods must end their nodes."""
     restore: Restore | None = None
     """The checkpoint to restore. If it is None and `run` is true, the ranks start at step 0."""
-    injects_resume: bool = True
+    automatic_resume: AutomaticResume = AutomaticResume.ENABLED
     """Whether the hook may make a framework load the restored checkpoint."""
     rolls_back: bool = True
     """Whether the built-in trainer requests a rollback when skipping steps does not help."""

@@ -90,6 +90,18 @@ def test_state_is_verified(get_comparison: Compare, program: Program) -> None:
     assert '"outcome": "Verified"' in log, log
 
 
+@for_programs("lightning_best", "lightning_exact_only", "trainer_patience")
+def test_first_batch_is_compared(get_comparison: Compare, program: Program) -> None:
+    log = get_comparison(program).killed.ours.log
+    assert "The first batch is the same" in log, log
+
+
+@for_programs("lightning_within_epoch", "trainer_stream")
+def test_defect_of_a_save_is_reported_before_any_failure(get_comparison: Compare, program: Program) -> None:
+    log = get_comparison(program).healthy.ours.log
+    assert '"reason": "CheckpointAtRisk"' in log, log
+
+
 @for_programs("numbered_files")
 def test_each_save_is_stored_only_once(get_comparison: Compare, program: Program) -> None:
     stored = get_comparison(program).healthy.ours.stored

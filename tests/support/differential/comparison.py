@@ -6,8 +6,10 @@ from dataclasses import dataclass, field
 
 from tests.support.differential.corpus import Fault, Program, Storage
 
-MISMATCH = re.compile(r"(The state differs from that of checkpoint|has stopped a resume that would train)[^\"\n]*")
-"""Finds a verdict against the restored state in a job's status or log. No program of the corpus resumes wrongly."""
+MISMATCH = re.compile(
+    r"(The state differs from that of checkpoint|ResumeInexact|has stopped a resume that would train)[^\"\n]*"
+)
+"""Finds a verdict against the restored state in a job's status or log."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +32,12 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
     """Return each way in which `ours` is worse than `plain`. `undisturbed` is the plain run without a fault."""
     harms = [f"foreign file changed: {path}" for path in ours.changed_foreign_files]
     harms += [f"foreign file uploaded: {path}" for path in ours.uploaded_foreign_files]
-    if mismatch := MISMATCH.search(ours.log):
+    may_differ = bool(program.warning and plain.restarts)
+    if may_differ:
+        status, _, warnings = ours.log.rpartition('"warnings": ')
+        if program.warning not in warnings or '"outcome": "Verified"' in status:
+            harms.append(f"silent difference: the job is Verified or lacks the warning {program.warning!r}")
+    elif mismatch := MISMATCH.search(ours.log):
         harms.append(f"false mismatch: {mismatch[0]}")
     if not ours.has_succeeded:
         if plain.has_succeeded:
@@ -45,6 +52,9 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
             harms.append(f"new failure: {ours.restarts} restarts instead of {plain.restarts}")
         if ours.work > plain.work:
             harms.append(f"lost work: {ours.work} units instead of {plain.work}")
+
+    if may_differ:
+        return harms
 
     references = [plain] if plain.has_succeeded else []
     if program.can_gain or not plain.has_succeeded:

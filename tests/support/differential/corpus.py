@@ -58,6 +58,8 @@ class Program:
     """Glob patterns of files whose names or contents differ between two plain runs. Only their number is compared."""
     can_gain: bool = False
     """Whether DeepSeekJob resumes the program where a plain Job does not. Its results may then be those without a fault."""
+    warning: str = ""
+    """A part of the warning that the finished job must have, if its resume cannot be exact. Its results may then differ."""
     extra_restarts: int = 0
     """The additional restarts that a kill may cost. docs/guides/own-script.md lists each such difference."""
     may_lack: tuple[str, ...] = ()
@@ -98,6 +100,12 @@ def describe_framework_program(name: str, kill_at: str, **fields: Any) -> Progra
     """Return a program whose framework names the directory. Its checkpoints contain times, so they are only counted."""
     defaults = {"directory": None, "varying": ("out/*",), "can_gain": True, "suite": "frameworks"}
     return Program(name, kill_at, **(defaults | fields))
+
+
+def describe_ranking_program(name: str, kill_at: str, option: str = "", **fields: Any) -> Program:
+    return describe_framework_program(
+        name, kill_at, script=f"lightning_best.py {option}", packages="lightning", **fields
+    )
 
 
 SAVE_STYLES: dict[str, dict[str, Any]] = {
@@ -203,6 +211,29 @@ PROGRAMS = (
     # Frameworks.
     describe_framework_program("accelerate_state", "29", varying=("llama3-state/*",), can_gain=False),
     describe_framework_program("lightning_export", "85", packages="lightning"),
+    describe_ranking_program("lightning_best", "20"),
+    describe_ranking_program("lightning_stopped", "test"),
+    describe_ranking_program(
+        "lightning_within_epoch", "14", "--within-epoch", warning="was not exact. Lightning cannot"
+    ),
+    describe_ranking_program(
+        "lightning_exact_only", "14", "--within-epoch", checkpoint={"automaticResume": "ExactOnly"}
+    ),
+    describe_ranking_program("lightning_frozen", "20", "--unfreeze", warning="body.weight"),
+    describe_framework_program("trainer_patience", "28", script="trainer_early_stop.py"),
+    describe_framework_program("trainer_stopped", "test", script="trainer_early_stop.py"),
+    describe_framework_program(
+        "trainer_stream", "15", script="trainer_data.py stream", warning="not exact. An epoch ended"
+    ),
+    describe_framework_program(
+        "trainer_split",
+        "19",
+        script="trainer_data.py split",
+        warning="The first batch",
+        varying=("*out/*",),
+        stored_step=10,
+        **LOST_DISK,
+    ),
     describe_framework_program("trainer_encoder", "37", extra_restarts=3),
     describe_framework_program("trainer_experts", "25"),
     describe_framework_program("trainer_folds", "report"),

@@ -15,6 +15,7 @@ from ciuic.hook.checkpoints import CheckpointEvents
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Scope, TrainingStage
+from ciuic.protocol.records import AutomaticResume
 from ciuic_agent.saves.resume import find_load_failure
 from ciuic_api.wire.messages import LoadFailure
 from tests.support.error_messages import MESSAGES
@@ -25,7 +26,7 @@ class Script:
 
     def __init__(self, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.base, self._monkeypatch = base, monkeypatch
-        self._attempt, self.injects_resume = 0, True
+        self._attempt, self.automatic_resume = 0, AutomaticResume.ENABLED
         self._saved: dict[str, TrainingStage] = {}
         self._directory, self._marks = base, tuple[str, ...]()
         self.restart()
@@ -42,7 +43,7 @@ class Script:
                 "uid",
                 tuple(self._saved.values()),
                 marks=self._marks,
-                injects_resume=self.injects_resume,
+                automatic_resume=self.automatic_resume,
                 program_checksum=is_edited * self._attempt,
             ),
         )
@@ -210,7 +211,8 @@ def test_checkpoint_of_a_trial_is_not_given_to_another_stage(script: Script) -> 
 @pytest.mark.parametrize("is_off", [True, False])
 def test_setting_or_missing_optimizer_prevents_the_resume(script: Script, is_off: bool) -> None:
     script.train("out", finishes=False)
-    script.injects_resume = not is_off
+    if is_off:
+        script.automatic_resume = AutomaticResume.DISABLED
     script.restart()
     assert script.train("out", has_whole_state=lambda _: is_off)[0] is None
     assert list_causes(script) == [(training_stages.IS_OFF if is_off else training_stages.LACKS_STATE)[0]]
@@ -278,7 +280,8 @@ def test_error_must_come_from_the_injected_load(script: Script, place: str) -> N
         raise KeyError("weights")
 
     script.train("out", finishes=False)
-    script.injects_resume = place != "own load"
+    if place == "own load":
+        script.automatic_resume = AutomaticResume.DISABLED
     script.restart()
     script.events.begin_stage("Trainer", script.base / "out", [0])
     script.events.report_first_step(10)

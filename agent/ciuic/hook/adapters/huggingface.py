@@ -33,6 +33,7 @@ from ..patching import after_call, before_call, get_argument, guarded, replace_a
 from ..pending_files import pending_files
 from ..saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..saves.save_requests import Saver, save_requests
+from ..training_stages import CauseAndRemedy
 from . import deepspeed, remote_files, saving
 from .adapter import BuiltInAdapter
 
@@ -48,6 +49,22 @@ _LOADERS = (
 _SAVE_METHODS = (
     *("_save_checkpoint", "save_model", "_save", "_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state"),
     *("_get_output_dir", "_rotate_checkpoints", "store_flos"),
+)
+_ENDED_EARLY = (
+    "An epoch ended earlier than the Trainer expected, so a resume cannot find its position in the data.",
+    "Use a dataset with a length, or a stream that lasts for max_steps.",
+)
+_SKIPS_NO_DATA = (
+    "A resumed Trainer repeats the data of the current epoch because ignore_data_skip is set.",
+    "Remove that option, unless the dataset restores its own position.",
+)
+_UNUSED_GENERATIONS = (
+    "The Trainer has saved between steps that share generated samples, so a resume loses those samples.",
+    "Make save_steps times gradient_accumulation_steps a multiple of steps_per_generation times num_iterations.",
+)
+_UNSAVED_PATIENCE = (
+    "This version of EarlyStoppingCallback saves no state, so its patience starts again after a resume.",
+    "Use transformers 4.46 or later.",
 )
 
 
@@ -91,6 +108,7 @@ class _Session:
         holder = _find_callback_with_model(trainer)
         # With several ranks, only some may have that callback, and all must resume alike.
         lacks_state = holder is not None and arguments.world_size == 1
+        obstacle = _find_load_obstacle()
         checkpoint = checkpoints.begin_stage(
             NAME,
             arguments.output_dir,
@@ -99,7 +117,12 @@ class _Session:
             reports_saves=self.reports_saves and arguments.save_strategy != "no",
             is_trial=trial is not None,
             has_whole_state=lambda path: _has_whole_state(path) and not lacks_state,
+            obstacle=None
+            if getattr(trainer, "is_deepspeed_enabled", False)
+            else obstacle,  # DeepSpeed reads most files.
         )
+        if obstacle is not None:
+            checkpoints.warn(*obstacle)
         if holder is not None:
             checkpoints.warn(
                 f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not contain.",
@@ -111,9 +134,19 @@ class _Session:
 
     def get_batch_samples(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Withhold data from a finished stage. The Trainer checks `max_steps` only after a step, so it would take one more."""
-        if self.is_resumed and trainer.state.global_step >= trainer.state.max_steps > 0:
+        if self._loop is not None and self._loop.was_finished:
+            trainer.control.should_training_stop = True
             return [], None
         return original(trainer, *args, **kwargs)
+
+    def skip_first_batches(self, original: Callable[..., Any], loader: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Keep the epoch of a resumed loader. Older versions of Accelerate would shuffle as in the first epoch."""
+        if self._loop is not None and self._loop.was_finished:
+            return []
+        skipping = original(loader, *args, **kwargs)
+        if self.is_resumed and hasattr(loader, "iteration"):
+            skipping.iteration = loader.iteration
+        return skipping
 
     # --- Saves ---
 
@@ -128,6 +161,7 @@ class _Session:
             wrap(trainer_class, "training_step", self._run_batch)
 
     def _run_batch(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        checkpoints.consume_batch(get_argument(args, kwargs, 2, "inputs"))
         loss = original(*args, **kwargs)
         self._batch_loss = loss.detach() if hasattr(loss, "detach") else None
         return loss
@@ -174,7 +208,8 @@ class _Session:
         best = getattr(state, "best_model_checkpoint", None)
         step = int(path.name.rpartition("-")[2])
         companions = [best] if best and Path(best) != path else []
-        checkpoints.finish_save(path, Scope.RANK, step=step, companions=companions)
+        defect = self._loop.find_defect() if self._loop is not None else None
+        checkpoints.finish_save(path, Scope.RANK, step=step, companions=companions, defect=defect)
 
     # --- Events ---
 
@@ -212,7 +247,7 @@ class _Session:
 
 
 class _Loop:
-    """Saves on request during one call of `train`."""
+    """Completes the resume and saves on request during one call of `train`."""
 
     def __init__(self, trainer: Any, trial: object, session: _Session) -> None:
         self.trainer = trainer
@@ -221,14 +256,21 @@ class _Loop:
         self._is_offered = False
         self._has_new_step = False
         self._has_epoch_ended = False
-        self._is_shuffle_restored = True
+        self.was_finished = False
+        """Whether the resumed checkpoint is from the end of the training."""
+        self._early_end_step = math.inf
+        """The first step at which an epoch ended before the Trainer expected it."""
         self._conclude: Callable[[], Any] | None = None
         """Repeats the running call of `_maybe_log_save_evaluate`."""
 
     @guarded
     def observe(self, event: str) -> None:
         """Follow an event of this loop's Trainer, before its callbacks get it."""
+        state = self.trainer.state
         if event == "on_train_begin":
+            if self._session.is_resumed:
+                self.was_finished = 0 < state.max_steps <= state.global_step
+                self._restore_callbacks()
             self._offer()
             hooks = (*_list_hooks(self.trainer), *list_methods(self.trainer.callback_handler.callbacks, "on_save"))
             checkpoints.state.saves_exactly = not find_user_code(hooks)
@@ -237,28 +279,64 @@ class _Loop:
             self._has_new_step, self._has_epoch_ended = True, False
         elif event == "on_epoch_end":
             self._has_epoch_ended = True
-            if self._is_offered and not self._is_last_step_of_epoch and not self.trainer.control.should_training_stop:
-                self._is_offered = False
-                save_requests.decline(
-                    "An epoch ended earlier than the Trainer expected, so it cannot find its position in the data again.",
-                    "Use a dataset with a length, or a stream that lasts for max_steps.",
-                )
+            if not self._is_last_step_of_epoch and not self.trainer.control.should_training_stop:
+                self._is_offered, self._early_end_step = False, min(self._early_end_step, state.global_step)
+                save_requests.decline(*_ENDED_EARLY)
         elif event == "on_train_end":
             self._is_offered = False
             save_requests.withdraw()
+
+    @guarded
+    def _restore_callbacks(self) -> None:
+        """Give the callbacks their saved attributes. The Trainer's option for this would replace the script's objects."""
+        callbacks = self.trainer.callback_handler.callbacks
+        for name, saved in (getattr(self.trainer.state, "stateful_callbacks", None) or {}).items():
+            named = [callback for callback in callbacks if type(callback).__name__ == name]
+            # For several callbacks of one class, each save appends to a list.
+            for callback, state in zip(named, saved[-len(named) :] if isinstance(saved, list) else [saved]):
+                vars(callback).update(state.get("attributes", {}))
+        for callback in self._list_impatient_callbacks():
+            is_stock = not find_user_code(list_methods([callback], "on_evaluate"))
+            if is_stock and callback.early_stopping_patience_counter >= callback.early_stopping_patience:
+                self.was_finished = True
+
+    def _list_impatient_callbacks(self) -> list[Any]:
+        """Return the early stopping callbacks whose last evaluation was no improvement."""
+        callbacks = self.trainer.callback_handler.callbacks
+        return [callback for callback in callbacks if getattr(callback, "early_stopping_patience_counter", 0)]
+
+    @guarded
+    def find_defect(self) -> CauseAndRemedy | None:
+        """Return why a resume from the current step would be inexact, or None if no such cause is known."""
+        trainer, state = self.trainer, self.trainer.state
+        if state.global_step >= state.max_steps:
+            return None
+        if not all(hasattr(callback, "state") for callback in self._list_impatient_callbacks()):
+            return _UNSAVED_PATIENCE
+        if state.global_step > self._early_end_step:
+            return _ENDED_EARLY
+        if self._has_unused_generations():
+            return _UNUSED_GENERATIONS
+        if self._is_last_step_of_epoch:  # The next order is drawn from the restored random state.
+            has_generator = getattr(_find_sampler(trainer), "generator", None) is not None
+            return self._find_sampler_defect() if has_generator else None
+        if trainer.args.ignore_data_skip:
+            return _SKIPS_NO_DATA
+        return self._find_sampler_defect() if state.epoch > 1 else None
+
+    def _find_sampler_defect(self) -> CauseAndRemedy | None:
+        sampler = _find_sampler(self.trainer)
+        if hasattr(sampler, "set_epoch") or not hasattr(sampler, "generator"):
+            return None
+        return (
+            f"A resumed Trainer restores the order of {type(sampler).__name__} only in the first epoch.",
+            "Use the default sampler, or one with a set_epoch method.",
+        )
 
     def _offer(self) -> None:
         if obstacle := self._find_obstacle():
             save_requests.decline(*obstacle)
             return
-        sampler = _find_sampler(self.trainer.callback_handler.train_dataloader)
-        self._is_shuffle_restored = hasattr(sampler, "set_epoch") or not hasattr(sampler, "generator")
-        limitation = None
-        if not self._is_shuffle_restored:
-            limitation = (
-                f"A resumed Trainer restores the order of {type(sampler).__name__} only in the first epoch.",
-                "Use the default sampler, or one with a set_epoch method.",
-            )
         automatic_obstacle = None
         if _has_callback_with_files(self.trainer):
             automatic_obstacle = (
@@ -273,7 +351,7 @@ class _Loop:
             list_hooks=lambda: _list_hooks(self.trainer),
             allows_rank_local=True,
         )
-        save_requests.offer(saver, limitation=limitation, automatic_obstacle=automatic_obstacle)
+        save_requests.offer(saver, limitation=self._find_sampler_defect(), automatic_obstacle=automatic_obstacle)
         self._is_offered = True
 
     def _find_obstacle(self) -> tuple[str, str] | None:
@@ -285,7 +363,7 @@ class _Loop:
         if getattr(arguments, "save_only_model", False):
             return "The Trainer saves no optimizer or random state because of save_only_model.", "Remove that option."
         if getattr(arguments, "ignore_data_skip", False):
-            return "The Trainer restores no data position because of ignore_data_skip.", "Remove that option."
+            return _SKIPS_NO_DATA
         if self._trial is not None:
             return "The Trainer runs a hyperparameter search.", "Run each trial as a job."
         if deepspeed.is_decoupled(self.trainer.model_wrapped):
@@ -305,9 +383,7 @@ class _Loop:
             result = conclude()
             if self._is_offered and self._is_at_boundary():
                 self._has_new_step = False
-                state = self.trainer.state
-                is_resumable = self._is_shuffle_restored or state.epoch < 1
-                save_requests.reach_boundary(state.global_step, is_resumable=is_resumable)
+                save_requests.reach_boundary(self.trainer.state.global_step, is_resumable=self.find_defect() is None)
             return result
         finally:
             self._conclude = None
@@ -371,9 +447,9 @@ def _is_export_redundant(trainer: Any) -> bool:
     return bool(is_standard and is_sharded and not hasattr(trainer.model, "peft_config"))
 
 
-def _find_sampler(loader: Any) -> Any:
+def _find_sampler(trainer: Any) -> Any:
     """Return the sampler below the batch samplers of Accelerate and PyTorch."""
-    holder = loader
+    holder = trainer.callback_handler.train_dataloader
     while getattr(holder, "batch_sampler", None) is not None:
         holder = holder.batch_sampler
     return getattr(holder, "sampler", None)
@@ -488,12 +564,18 @@ def _warn_about_settings(arguments: Any) -> None:
             "Remove that option.",
             affects_resume=True,
         )
-    if getattr(arguments, "ignore_data_skip", False):
-        checkpoints.warn(
-            "A resumed Trainer repeats the data of the current epoch because ignore_data_skip is set.",
-            "Remove that option, unless the dataset restores its own position.",
-            affects_resume=True,
+
+
+def _find_load_obstacle() -> CauseAndRemedy | None:
+    """Run the check with which the Trainer refuses to read its own optimizer files on an older PyTorch."""
+    try:
+        getattr(sys.modules["transformers.trainer"], "check_torch_load_is_safe", saving.do_nothing)()
+    except ValueError:
+        return (
+            f"This version of transformers refuses to load its checkpoints with torch {sys.modules['torch'].__version__}.",
+            "Use torch 2.6 or later, or transformers 4.51 or earlier.",
         )
+    return None
 
 
 def _attach(module: Any) -> None:
@@ -504,6 +586,7 @@ def _attach(module: Any) -> None:
     session.reports_saves = checkpoints.require(NAME, trainer, "_save_checkpoint") and has_events
     wrap(trainer, "train", session.train)
     wrap(trainer, "get_batch_samples", session.get_batch_samples)
+    wrap(module, "skip_first_batches", session.skip_first_batches)
     wrap(handler, "call_event", session.call_event)
     if session.reports_saves:
         session.watch_saves(trainer)

@@ -12,6 +12,7 @@ checkpoints are written and loaded unchanged.
 
 from __future__ import annotations
 
+import inspect
 import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping
@@ -27,6 +28,7 @@ from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, replace_argument, wrap
 from ..saves.save_hooks import list_methods, list_state_hooks
 from ..saves.save_requests import Saver, save_requests
+from ..training_stages import CauseAndRemedy
 from . import deepspeed, pytorch, saving
 from .adapter import BuiltInAdapter
 
@@ -50,6 +52,7 @@ class _Session:
     def __init__(self) -> None:
         self.reports_saves = False
         self._has_stage = False
+        self._resumed: str | None = None
         self._event_depth = 0
         self._written: list[_File] = []
         self._with_generated_directory: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -75,14 +78,33 @@ class _Session:
     def restore(self, original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Begin the stage when Lightning is about to restore, and give it the restored checkpoint."""
         requested = get_argument(args, kwargs, 0, "checkpoint_path")
-        checkpoint = self._begin_stage(connector.trainer, requested)
+        checkpoint = self._resumed = self._begin_stage(connector.trainer, requested)
         if checkpoint is not None:
             args, kwargs = replace_argument(args, kwargs, 0, "checkpoint_path", checkpoint)
+            has_choice = "weights_only" in inspect.signature(original).parameters
+            if has_choice and get_argument(args, kwargs, 1, "weights_only") is None:
+                # The job has saved this file, and its hyperparameters may be any objects.
+                args, kwargs = replace_argument(args, kwargs, 1, "weights_only", False)
         result = original(connector, *args, **kwargs)
         if checkpoint is not None and self._loop is not None:
             self._loop.take_position(getattr(connector, "_loaded_checkpoint", {}))
         if checkpoint or requested:
             checkpoints.report_load(checkpoint or requested)
+        return result
+
+    def restore_callbacks(self, original: Callable[..., Any], connector: Any, /) -> Any:
+        """Restore the ranking of the checkpoints, and an early stop. Lightning saves both, but may ignore them."""
+        trainer = connector.trainer
+        if self._resumed is None:
+            return original(connector)
+        for callback in trainer.checkpoint_callbacks:
+            saved = connector._loaded_checkpoint.get("callbacks", {}).get(callback.state_key, {}).get("dirpath")
+            if saved and Path(saved).resolve() == Path(callback.dirpath).resolve():
+                callback.dirpath = saved  # Lightning compares the two as text.
+        was_stopped = _has_stopped_early(trainer)  # An earlier stage may have used the same callback.
+        result = original(connector)
+        if _has_stopped_early(trainer) and not was_stopped:
+            trainer.should_stop = True
         return result
 
     @guarded
@@ -153,7 +175,7 @@ class _Session:
         resumable = [file for file in files if file.is_resumable and _is_in_stage_directory(file.path)][-1:]
         last_paths = (getattr(callback, "last_model_path", "") for callback in trainer.checkpoint_callbacks)
         checkpoints.report_written(*filter(None, last_paths))  # With save_last="link", nothing saves to this path.
-        plugin = trainer.strategy.checkpoint_io
+        plugin, defect = trainer.strategy.checkpoint_io, _find_defect(trainer)
 
         def report() -> None:
             if getattr(plugin, "_error", None) is not None:
@@ -163,7 +185,7 @@ class _Session:
                     checkpoints.finish_save(file.path, Scope.FILES)
             for file in resumable:
                 others = [path for path in companions if path != file.path]
-                checkpoints.finish_save(file.path, Scope.RANK, step=step, companions=others)
+                checkpoints.finish_save(file.path, Scope.RANK, step=step, companions=others, defect=defect)
 
         # AsyncCheckpointIO has one thread, so a task that is submitted now runs after the writes.
         executor = getattr(plugin, "_executor", None)
@@ -201,6 +223,8 @@ class _Session:
             if self._loop is not None and self._loop.trainer is trainer:
                 self._loop.offer()
                 checkpoints.state.check_load(trainer.optimizers[0])
+        elif event == "on_train_batch_start" and heartbeats.is_owner(trainer):
+            checkpoints.consume_batch(args[0])
         elif event == "on_train_batch_end" and heartbeats.is_owner(trainer):
             loss = args[0] if args else None
             if isinstance(loss, Mapping):
@@ -293,7 +317,7 @@ class _Loop:
             return
         self._step, self._is_within_epoch = step, is_within_epoch
         if not self._resumes_within_epoch:
-            save_requests.reach_boundary(step, is_resumable=not is_within_epoch)
+            save_requests.reach_boundary(step, is_resumable=_find_defect(trainer) is None)
             return
         # A request waits for the next step in two cases. The script's own save lacks the random state, and loaders
         # disagree on whether the state of a finished epoch means its end or the start of the next one.
@@ -418,10 +442,25 @@ def _shuffle(original: Callable[..., Any], wrapper: Any, /) -> Any:
         return original(wrapper)
 
 
-def _find_loader_limitation(fit_loop: Any) -> tuple[str, str] | None:
+def _has_stopped_early(trainer: Any) -> bool:
+    states = [callback.state_dict() for callback in trainer.early_stopping_callbacks]
+    return any(state.get("stopped_epoch") or state.get("stopping_reason") for state in states)
+
+
+@guarded
+def _find_defect(trainer: Any) -> CauseAndRemedy | None:
+    """Return why a resume from the current step would be inexact, or None if no such cause is known."""
+    loop = trainer.fit_loop.epoch_loop
+    is_within_epoch = loop.batch_progress.current.ready > 0 and not loop._num_ready_batches_reached()
+    if not is_within_epoch or 0 <= trainer.max_steps <= trainer.global_step:
+        return None
+    return _find_loader_limitation(trainer.fit_loop)
+
+
+def _find_loader_limitation(fit_loop: Any) -> CauseAndRemedy | None:
     """Return the cause and the remedy if the position within an epoch cannot be restored."""
     loaders = fit_loop._combined_loader.flattened
-    effect = "so it can save on request only at the end of an epoch."
+    effect = "so only a save at the end of an epoch resumes without repeating or skipping data."
     if not all(hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict") for loader in loaders):
         return (
             f"Lightning cannot restore the position of a plain DataLoader, {effect}",
@@ -517,6 +556,7 @@ def _attach(module: Any) -> None:
     checkpoints.require(NAME, connector, "_restore_modules_and_callbacks")
     wrap(trainer, "_run", session.run)
     wrap(connector, "_restore_modules_and_callbacks", session.restore)
+    wrap(connector, "restore_callbacks", session.restore_callbacks)
     wrap(call, "_call_callback_hooks", session.call_hooks)
     before_call(getattr(module, "_LoggerConnector", None), "log_metrics", _report_logged)
     fit_loop = getattr(module, "_FitLoop", None)

@@ -13,6 +13,7 @@ Invariants
 ----------
 - For a script, only a match of the training state is Verified. A step number or a read shows no more than Loaded. The
   built-in trainer loads its own checksummed shards, so its first step after them is enough.
+- A resume from a save with a known defect, or with another first batch, is never Verified. Its warning outlasts later resumes.
 - Mismatch and Failed need positive evidence too. Anything else is Unverified, which never stops a job.
 - A conclusion from something that was not seen, such as a read, needs fresh reports from all pods.
 - A resume has a remedy only if the user should act. The warning and its alert follow from that.
@@ -29,6 +30,7 @@ from ciuic_api.status.resume import CAUSE_MAX, CONTINUED, HISTORY_CAUSE_MAX, Res
 from ciuic_api.wire.messages import Finding, ResumeEvidence, StateVerdict
 from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan
 from ciuic_operator.model.status import (
+    find_warning,
     follows_failure,
     join_sentences,
     seconds_since,
@@ -42,6 +44,8 @@ from .selection import CheckpointSelection
 
 SETTLE_SECONDS = 10.0
 """Once the script has continued in one pod, the others get this long to report their evidence."""
+KNOWN_DEFECT, OTHER_BATCH = "KnownDefect", "OtherBatch"
+"""The findings of the warning ResumeInexact."""
 
 
 class Judgment(NamedTuple):
@@ -74,6 +78,22 @@ def find_earlier_start(evidence: Sequence[ResumeEvidence], remedy: str) -> Judgm
         return None
     cause = f"The script started at step {step}, although the checkpoint of step {saved_step} was restored."
     return Judgment(ResumeOutcome.FAILED, cause, remedy, step)
+
+
+def find_difference(evidence: Sequence[ResumeEvidence]) -> Notice | None:
+    """Return how the resumed training differs from the one that saved, other than in its weights and optimizer."""
+    for pod in evidence:
+        if pod.defect is not None:
+            cause = f"The resume from checkpoint {pod.checkpoint.step} was not exact. {pod.defect.cause}"
+            return Notice(cause, remedy=pod.defect.remedy, findings=(KNOWN_DEFECT,))
+    if any(pod.is_batch_equal is False for pod in evidence):
+        cause = (
+            f"The first batch after the resume differs from the one that followed checkpoint {evidence[0].checkpoint.step}."
+            " The cause is random augmentation or a new shuffle, which is harmless, or changed data, such as a new test split."
+        )
+        remedy = "Check that each start gives the same data and splits, for example by setting their seeds."
+        return Notice(cause, remedy=remedy, findings=(OTHER_BATCH,))
+    return None
 
 
 def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Finding], remedy: str) -> Judgment:
@@ -127,8 +147,12 @@ def _judge_state(evidence: Sequence[ResumeEvidence], step: int | None, saved_ste
             " checkpoint.completionMarker, it can be verified."
         )
         return Judgment(ResumeOutcome.UNVERIFIED, cause, step=step)
+    if difference := find_difference(evidence):
+        return Judgment(ResumeOutcome.LOADED, join_sentences(summary, difference.cause), step=step)
     if verdict is StateVerdict.MATCH:
         cause = f"{summary} The trainable weights, the optimizer's state and the learning rate equal the saved ones."
+        is_compared = any(pod.is_batch_equal for pod in evidence)
+        cause += " The first batch is the same too." if is_compared else " The data was not compared."
         return Judgment(ResumeOutcome.VERIFIED, cause, step=step)
     obstacle = worst.state_cause or "The training state could not be compared."
     return Judgment(ResumeOutcome.LOADED, join_sentences(summary, obstacle), step=step)
@@ -267,6 +291,16 @@ def check_resume(outcome: ResumeOutcome, world: World, status: JobStatus) -> Det
     if resume.outcome is not outcome or resume.cause is None or resume.remedy is None:
         return None
     return Notice(resume.cause, remedy=resume.remedy)
+
+
+def check_inexact_resume(world: World, status: JobStatus) -> Detection:
+    """Warn about an inexact resume until the training starts from the beginning, because all later steps build on it."""
+    if status.ranks_started and status.restored is None:
+        return None
+    difference, current = find_difference(list_evidence(world)), find_warning(status, Reason.RESUME_INEXACT)
+    if difference is None or (current is not None and KNOWN_DEFECT in current.findings):
+        return KEEP
+    return difference
 
 
 def describe_finished_run(world: World) -> str | None:

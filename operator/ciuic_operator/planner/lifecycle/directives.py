@@ -9,6 +9,7 @@ import hmac
 
 from msgspec.structs import replace
 
+from ciuic.protocol.records import AutomaticResume
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
@@ -306,7 +307,7 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
         parent=status.parent,
         run_start=status.run_start or 0,
         lineage=merge_attempts(status, run)[-32:],
-        injects_resume=settings is None or settings.automatic_resume,
+        automatic_resume=settings.automatic_resume if settings else AutomaticResume.ENABLED,
         save=snapshot,
         save_seconds=requested_save_seconds(world),
         save_cost_seconds=(get_save_cost_milliseconds(status) or 0) / 1000,

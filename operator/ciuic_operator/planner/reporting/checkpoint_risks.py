@@ -71,7 +71,7 @@ def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
 def check_findings(world: World, status: JobStatus) -> Detection:
     """Report the settings that weaken the script's checkpoints. A script that is still starting has not shown them yet."""
     uses = world.checkpoint_uses
-    findings = list(dict.fromkeys(finding for use in uses for finding in use.findings))[:MAX_FINDINGS]
+    findings = list({finding.cause: finding for use in uses for finding in use.findings}.values())[:MAX_FINDINGS]
     if not findings:
         have_all_trained = len(uses) == world.job.nodes and world.has_script_stepped
         return None if have_all_trained else KEEP

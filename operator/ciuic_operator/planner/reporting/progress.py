@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
 
 from ciuic.protocol.named_values import is_valid_name
-from ciuic.protocol.records import merge_adapter_uses
+from ciuic.protocol.records import AutomaticResume, merge_adapter_uses
 from ciuic.protocol.variables import DIRECTORY_ENV, build_resume_variables
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.resume_args import build_resume_args
@@ -367,7 +367,7 @@ def _preview_restart(job: Job, status: JobStatus, leader: Report | None) -> Rest
         if newest.has_resume_args:
             words = (*words, *build_resume_args(job.spec))
         is_doubted = any(finding.affects_resume for finding in leader.checkpoint_use.findings)
-        if settings.automatic_resume and not is_doubted:
+        if settings.automatic_resume is not AutomaticResume.DISABLED and not is_doubted:
             adapter = newest.framework or None
     if CheckpointId(status.last_checkpoint.step, status.last_checkpoint.attempt) in leader.automatic_checkpoints:
         path = None

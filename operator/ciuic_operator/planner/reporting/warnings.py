@@ -38,7 +38,7 @@ from ciuic_operator.diagnosis.stragglers import describe_straggler
 from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan, set_warning
 from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import World
-from ciuic_operator.planner.checkpoints.resume import check_resume
+from ciuic_operator.planner.checkpoints.resume import check_inexact_resume, check_resume
 from ciuic_operator.planner.lifecycle.suspension import check_edit_of_failed_job, describe_deferred_update
 from ciuic_operator.planner.lifecycle.validation import check_spec
 from ciuic_operator.planner.placement import quota, spares
@@ -384,6 +384,7 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.RESOURCE_PRESSURE: _check_resource_pressure,
     Reason.VOLUME_BLOCKED: _check_volumes,
     Reason.RESUME_UNVERIFIED: partial(check_resume, ResumeOutcome.UNVERIFIED),
+    Reason.RESUME_INEXACT: check_inexact_resume,
     Reason.RESUME_MISMATCH: partial(check_resume, ResumeOutcome.MISMATCH),
     Reason.RESUME_FAILED: partial(check_resume, ResumeOutcome.FAILED),
     Reason.RESUME_ABANDONED: check_abandoned_resumes,

@@ -44,7 +44,7 @@ def test_script_starts_by_itself_if_the_previous_checkpoint_fails_too(spec: dict
 
 def test_later_checkpoints_are_resumed_with_a_new_count() -> None:
     job = crash_after_three_saves().fail_to_load().fail_to_load().fail_to_load().train(9, 8).crash(step=9)
-    assert (job.restored_steps[-1], job.directives[-1].injects_resume) == (8, True)
+    assert (job.restored_steps[-1], job.directives[-1].automatic_resume) == (8, "Enabled")
     assert job.status.failures_without_progress == 1
 
 
@@ -111,8 +111,8 @@ def test_retry_returns_to_the_newest_checkpoint() -> None:
 
 
 def test_setting_turns_off_only_the_injection() -> None:
-    job = crash_after_three_saves(SCRIPT | {"checkpoint": SCRIPT["checkpoint"] | {"automaticResume": False}})
-    assert (job.restored_steps, job.directives[0].injects_resume) == ([30], False)
+    job = crash_after_three_saves(SCRIPT | {"checkpoint": SCRIPT["checkpoint"] | {"automaticResume": "Disabled"}})
+    assert (job.restored_steps, job.directives[0].automatic_resume) == ([30], "Disabled")
 
 
 @pytest.mark.parametrize("state", [None, *StateVerdict])
