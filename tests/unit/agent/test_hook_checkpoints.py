@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 
-from ciuic.hook import training_stages
+from ciuic.hook import batch_digest, training_stages
 from ciuic.hook.checkpoints import CheckpointEvents
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Scope, TrainingStage
-from ciuic.protocol.records import AutomaticResume
+from ciuic.protocol.records import AutomaticResume, Finding
 from ciuic_agent.saves.resume import find_load_failure
 from ciuic_api.wire.messages import LoadFailure
 from tests.support.error_messages import MESSAGES
@@ -216,6 +216,49 @@ def test_setting_or_missing_optimizer_prevents_the_resume(script: Script, is_off
     script.restart()
     assert script.train("out", has_whole_state=lambda _: is_off)[0] is None
     assert list_causes(script) == [(training_stages.IS_OFF if is_off else training_stages.LACKS_STATE)[0]]
+
+
+@pytest.mark.parametrize(
+    ("mode", "expected"), [(AutomaticResume.ENABLED, (20, True)), (AutomaticResume.EXACT_ONLY, (10, False))]
+)
+def test_save_with_a_defect_warns_at_once(script: Script, mode: AutomaticResume, expected: tuple[int, bool]) -> None:
+    script.automatic_resume = mode
+    script.restart()
+    script.train("out", finishes=False)
+    for step, defect in ((10, None), (20, ("It lacks the position.", "Save it."))):
+        assert not script.read()["findings"]
+        script.events.begin_save(script.base / f"out/{step}")
+        script.events.finish_save(script.base / f"out/{step}", Scope.RANK, step=step, defect=defect)
+    record = script.read()
+    assert (record["save"]["step"], record["save"]["defect"] is not None) == expected
+    assert [finding["remedy"] for finding in record["findings"]] == ["Save it."] and not record["open_saves"]
+
+
+@pytest.mark.parametrize(("mode", "resumed"), [(AutomaticResume.ENABLED, "out"), (AutomaticResume.EXACT_ONLY, None)])
+def test_stored_defect_prevents_only_an_exact_resume(
+    script: Script, mode: AutomaticResume, resumed: str | None
+) -> None:
+    script.train("out", finishes=False)
+    script._saved = {key: replace(stage, defect=Finding("It is lost.")) for key, stage in script._saved.items()}
+    script.automatic_resume = mode
+    script.restart()
+    assert script.train("out")[0] == resumed and bool(list_causes(script)) == (resumed is None)
+
+
+def test_only_the_batches_after_a_resume_and_after_a_save_are_read(
+    script: Script, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batch_digest, "compute_checksum", int)
+    for expected in ([(12, 13)], [(10, 11), (12, 13)]):
+        script.train("out", finishes=False)
+        for step in range(11, 16):
+            script.events.consume_batch(step)
+            script.events.note_step(step)
+            if step == 12:
+                with script.events.saving(script.base / "out/12", Scope.RANK, step=step):
+                    pass
+        assert [(batch["step"], batch["checksum"]) for batch in script.read()["batches"]] == expected
+        script.restart()
 
 
 def chain(error: Exception, cause: Exception) -> Exception:

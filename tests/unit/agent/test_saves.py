@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ciuic.ipc.checkpoint_directory import Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import BatchDigest, Observations, Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import attempt, disk
 from ciuic_agent.saves.rules import Offer, View, divide_files
@@ -357,6 +357,25 @@ def test_directory_without_a_save_is_reset_only_for_a_framework(tmp_path: Path, 
         job.end()
         job.start()
     assert [path.name for path in job.script.root.iterdir()] == ([] if has_stage else ["runs"])
+
+
+@pytest.mark.parametrize("keeps_disk", [True, False])
+def test_new_pod_finds_the_batch_that_followed_a_committed_save(tmp_path: Path, keeps_disk: bool) -> None:
+    job, batch = SavingJob(tmp_path), BatchDigest(10, 0, 1, 7)
+    job.step(10)
+    with job.script.saving("checkpoint-10", Scope.JOB):
+        job.script.write("checkpoint-10/model")
+    job.wait()
+    assert job.list_steps() == [10]
+    job.script.observations = [Observations(batches=(BatchDigest(5, 0, 1, 6), batch))]
+    job.step(11)
+    if not keeps_disk:
+        job.update_mirror()
+    job.replace_pod(keeps_disk=keeps_disk)
+    job.start()
+    restarted = job.pods[0].saves.attempt
+    assert restarted is not None and restarted.watcher.newest is not None
+    assert restarted.preparation.read_next_batches(restarted.watcher.newest) == (batch,)
 
 
 def test_repeated_crashes_fill_no_disk_and_never_delete_a_file_from_before_the_job(tmp_path: Path) -> None:

@@ -213,6 +213,35 @@ def test_setting_that_defeats_the_resume_makes_it_unverified() -> None:
     assert script.outcome is ResumeOutcome.UNVERIFIED
 
 
+@pytest.mark.parametrize(("is_equal", "text"), [(True, "first batch is the same"), (None, "data was not compared")])
+def test_verified_resume_says_whether_the_data_was_compared(is_equal: bool | None, text: str) -> None:
+    script = Script().restart()
+    script.report(1, MATCH, MATCH | {"is_batch_equal": is_equal})
+    assert script.outcome is ResumeOutcome.VERIFIED and not script.status.warnings
+    assert script.status.resume is not None and text in str(script.status.resume.cause)
+
+
+@pytest.mark.parametrize(
+    ("difference", "text"),
+    [
+        ({"is_batch_equal": False}, "random augmentation"),
+        ({"defect": Finding("It is lost.", "Save it.")}, "It is lost."),
+    ],
+)
+def test_warning_about_an_inexact_resume_stays_on_the_finished_job(difference: Fields, text: str) -> None:
+    script = Script().restart()
+    script.report(1, MATCH, MATCH | difference)
+    assert (script.outcome, script.status.state) == (ResumeOutcome.LOADED, State.RUNNING)
+    script.report(30, exit_code=1)
+    script.seconds += 600
+    script.reconcile(*(quiesced_report(slot, 3, local_checkpoints=(SAVED,)) for slot in (0, 1)))
+    script.report(1, MATCH, MATCH | {"is_batch_equal": "defect" not in difference})
+    script.report(40, MATCH, MATCH, exit_code=0)
+    script.reconcile()
+    assert (script.status.attempt, script.status.state) == (3, State.COMPLETE)
+    assert text in get_warning_text(script.status, "ResumeInexact")
+
+
 def test_start_from_the_beginning_is_reported_with_its_known_cause() -> None:
     script, finding = (
         Script().restart(),
