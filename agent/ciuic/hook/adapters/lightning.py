@@ -52,6 +52,7 @@ class _Session:
     def __init__(self) -> None:
         self.reports_saves = False
         self._has_stage = False
+        self._requested: object = None
         self._resumed: str | None = None
         self._event_depth = 0
         self._written: list[_File] = []
@@ -77,7 +78,7 @@ class _Session:
 
     def restore(self, original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Begin the stage when Lightning is about to restore, and give it the restored checkpoint."""
-        requested = get_argument(args, kwargs, 0, "checkpoint_path")
+        requested = self._requested = get_argument(args, kwargs, 0, "checkpoint_path")
         checkpoint = self._resumed = self._begin_stage(connector.trainer, requested)
         if checkpoint is not None:
             args, kwargs = replace_argument(args, kwargs, 0, "checkpoint_path", checkpoint)
@@ -106,6 +107,12 @@ class _Session:
         if _has_stopped_early(trainer) and not was_stopped:
             trainer.should_stop = True
         return result
+
+    def should_remove(self, original: Callable[..., Any], callback: Any, trainer: Any, /, *args: Any) -> Any:
+        """Keep to `save_top_k`. Lightning spares the file that it has resumed from, but the script has not asked for this one."""
+        connector = trainer._checkpoint_connector
+        with saving.replacing(connector, _ckpt_path=self._requested and connector._ckpt_path):
+            return original(callback, trainer, *args)
 
     @guarded
     def _begin_stage(self, trainer: Any, requested: object) -> str | None:
@@ -557,6 +564,8 @@ def _attach(module: Any) -> None:
     wrap(trainer, "_run", session.run)
     wrap(connector, "_restore_modules_and_callbacks", session.restore)
     wrap(connector, "restore_callbacks", session.restore_callbacks)
+    callbacks = sys.modules.get(module.__name__.replace("trainer.trainer", "callbacks"))
+    wrap(getattr(callbacks, "ModelCheckpoint", None), "_should_remove_checkpoint", session.should_remove)
     wrap(call, "_call_callback_hooks", session.call_hooks)
     before_call(getattr(module, "_LoggerConnector", None), "log_metrics", _report_logged)
     fit_loop = getattr(module, "_FitLoop", None)
