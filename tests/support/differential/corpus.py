@@ -217,7 +217,11 @@ PROGRAMS = (
         "lightning_within_epoch", "14", "--within-epoch", warning="was not exact. Lightning cannot"
     ),
     describe_ranking_program(
-        "lightning_exact_only", "14", "--within-epoch", checkpoint={"automaticResume": "ExactOnly"}
+        "lightning_exact_only",
+        "14",
+        "--within-epoch",
+        checkpoint={"automaticResume": "ExactOnly"},
+        varying=("out/*step=11.ckpt", "out/*"),  # The save that is passed over stays, as in the plain Job.
     ),
     describe_ranking_program("lightning_frozen", "20", "--unfreeze", warning="body.weight"),
     describe_framework_program("trainer_patience", "28", script="trainer_early_stop.py"),
