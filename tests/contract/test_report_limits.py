@@ -20,7 +20,7 @@ FIXED_TYPES = (
     *(inspect.IntType, inspect.FloatType, inspect.BoolType, inspect.NoneType),
 )
 SELF_TRUNCATING = re.compile(
-    r"adapters\.name|divergence\.cause|(adapters|restore_failed|rollback)\.message|.*(findings\W*|limitation|obstacle|problem)\.(cause|remedy)"
+    r"adapters\.name|divergence\.cause|(adapters|restore_failed|rollback)\.message|.*(findings\W*|defect|limitation|obstacle|problem)\.(cause|remedy)"
 )
 """These records cannot import msgspec, so they truncate their own messages."""
 REPORT = training_report(0)
