@@ -8,17 +8,17 @@ No step waits for the device. A result is copied to the host in the background, 
 
 from __future__ import annotations
 
-import dis
+import atexit
 import math
 import os
 import sys
 import time
 import traceback
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from types import CodeType
+from itertools import compress
 from typing import Any
 
 from ciuic.ipc import processes
@@ -34,7 +34,9 @@ PAUSE_FACTOR = 500
 DEVICE_BYTES_PER_SECOND = 1e12
 FINAL_WAIT_SECONDS = 2.0
 PUBLISH_INTERVAL_SECONDS = 1.0
-MAX_TENSORS = 100_000
+MAX_TENSORS, MAX_OPTIMIZERS, MAX_KEPT_BYTES = 100_000, 8, 16 * 2**20
+FATAL_AFTER_SECONDS = 600.0
+"""A script has this long to restore finite weights or to go on to another model."""
 MIN_LOSS_SCALE = 1e-6
 MIN_VALUES = 3
 SUSTAINED = {
@@ -45,19 +47,17 @@ SUSTAINED = {
 """The steps for which each value must be bad, and the finding. A healthy fp16 run can begin with 40 overflows in a row."""
 _RATE_FINDERS = ("lr_find", "_lr_find", "range_test")
 """These functions raise the learning rate until the model diverges, and then restore it."""
-_NAME_LOADS = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_FAST", "LOAD_DEREF", "LOAD_ATTR", "LOAD_METHOD")
 _DTYPES = ("torch.float16", "torch.bfloat16", "torch.float32", "torch.float64")
 
 
-@dataclass
+@dataclass(eq=False)
 class _Watch:
     """The observations of one optimizer. It stores tensor IDs, because a reference would keep their memory in use."""
 
-    origin: list[tuple[CodeType, int]] = field(default_factory=list)
-    """The code and the instruction offset of each frame that has led to its creation."""
-    follows_training: bool = False
     finite_steps: dict[int, int] = field(default_factory=dict)
     """The last step after which each tensor was seen without a NaN."""
+    nan_since_seconds: dict[int, float] = field(default_factory=dict)
+    """The time since which each tensor that was once finite has had a NaN in every check."""
     rounds: dict[int, int] = field(default_factory=dict)
     """The last round in which each set of tensors was checked. ZeRO passes one set after another to the same optimizer."""
     readings: list[tuple[Any, Any, Callable[[Any], None]]] = field(default_factory=list)
@@ -101,12 +101,10 @@ class DivergenceMonitor:
         self._round = 0
         self._save: object = None
         self._due_at_seconds = self._published_at_seconds = -math.inf
-        self._has_ended = False
-
-    @guarded
-    def add_optimizer(self, optimizer: Any) -> None:
-        origin = [(frame.f_code, frame.f_lasti) for frame, _ in traceback.walk_stack(None)]
-        self._watches[optimizer] = _Watch(origin, follows_training=self._round > 0)
+        self._trained: set[_Watch] = set()
+        self._has_other_work = False
+        self._nan_weight: Any = None
+        """One small NaN tensor is kept. It shows whether the script has restored its model after the last update."""
 
     # --- Weights ---
 
@@ -119,72 +117,97 @@ class DivergenceMonitor:
             self._round, self._save, self._due_at_seconds = self._round + 1, checkpoints.last_save, time.monotonic()
         key = next((id(group["params"][0]) for group in optimizer.param_groups if group["params"]), 0)
         is_due = watch.rounds.get(key) != self._round
-        if self._subject == "weights" or not (is_due or watch.readings) or is_capturing():
+        if self._record.is_fatal or not (is_due or watch.readings) or is_capturing():
             return
         if is_due:
             if len(watch.rounds) + len(watch.finite_steps) > MAX_TENSORS:
-                watch.rounds, watch.finite_steps = {}, {}
+                watch.rounds, watch.finite_steps, watch.nan_since_seconds = {}, {}, {}
             watch.rounds[key] = self._round
             if not any(frame.f_code.co_name in _RATE_FINDERS for frame, _ in traceback.walk_stack(None)):
-                self._request_weights(optimizer, watch, step)
+                self._request_weights(optimizer, watch, step, time.monotonic())
             if loss_scale is not None and _is_readable(loss_scale):
                 watch.request(loss_scale.sum(), lambda scale: self._note("loss_scale", scale < MIN_LOSS_SCALE, step))
-        watch.collect()
+        self._collect(optimizer, watch)
         if is_due and self._round > 1:  # The first check also loads kernels.
             self._due_at_seconds += PAUSE_FACTOR * (time.thread_time() - started_seconds)
 
-    def _request_weights(self, optimizer: Any, watch: _Watch, step: int) -> None:
+    def _request_weights(self, optimizer: Any, watch: _Watch, step: int, now_seconds: float | None) -> None:
         torch: Any = sys.modules["torch"]
         by_device: dict[Any, list[tuple[Any, Any]]] = {}
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                tensor = getattr(parameter, "_local_tensor", parameter)  # A whole DTensor would need a collective.
-                if _is_readable(tensor):
-                    by_device.setdefault((tensor.device, tensor.dtype), []).append((parameter, tensor))
+        for parameter, tensor in _list_weights(optimizer):
+            by_device.setdefault((tensor.device, tensor.dtype), []).append((parameter, tensor))
         for entries in by_device.values():
             tensors = [tensor for _, tensor in entries]
             with torch.no_grad():  # A norm may overflow, but it is NaN only if an element is.
                 has_nan = torch.stack(torch._foreach_norm(tensors)).isnan()
             is_trained = {id(item): item.is_leaf and item.grad is not None for item, _ in entries}
             if len(is_trained) == len(entries):  # PyTorch only warns about a parameter that is listed twice.
-                watch.request(has_nan, partial(self._judge_weights, watch, step, is_trained))
+                watch.request(has_nan, partial(self._judge_weights, watch, step, is_trained, now_seconds))
             if has_nan.is_cuda:
                 size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
                 self._due_at_seconds += PAUSE_FACTOR * size_bytes / DEVICE_BYTES_PER_SECOND
 
-    def _judge_weights(self, watch: _Watch, step: int, is_trained: dict[int, bool], has_nan: list[bool]) -> None:
-        bad = [key for key, flag in zip(is_trained, has_nan) if flag]
-        earlier = [watch.finite_steps[key] for key in bad if key in watch.finite_steps]
-        if self._subject == "weights":
-            return
-        if earlier:
-            cause = f"{len(earlier)} of {len(has_nan)} weight tensors have become NaN"
-            is_fatal = not self._has_ended and not _has_other_work(watch)
-            self._report("weights", Divergence(cause, step, min(earlier), has_nan_weights=True, is_fatal=is_fatal))
-        elif any(is_trained[key] for key in bad):  # An unused parameter may never have been initialized.
-            self._report("weights", Divergence("The weights were already NaN when they were first checked", step))
-        else:
-            watch.finite_steps.update((key, step) for key, flag in zip(is_trained, has_nan) if not flag)
-            self._report(self._subject, replace(self._record, finite_step=step))
+    def _collect(self, optimizer: Any, watch: _Watch) -> None:
+        watch.collect()
+        if watch.nan_since_seconds and self._nan_weight is None:
+            for parameter, tensor in _list_weights(optimizer):
+                if id(parameter) in watch.nan_since_seconds and tensor.untyped_storage().nbytes() <= MAX_KEPT_BYTES:
+                    self._nan_weight = tensor
+
+    def _judge_weights(
+        self, watch: _Watch, step: int, is_trained: dict[int, bool], now_seconds: float | None, has_nan: list[bool]
+    ) -> None:
+        """Judge one check. `now_seconds` is the time of its update, or None after the end of the training."""
+        if watch not in self._trained and not self._has_other_work:
+            self._has_other_work = self._subject == "weights" or len(self._trained) >= MAX_OPTIMIZERS
+            self._trained.add(watch)
+        since, was_finite = watch.nan_since_seconds, not watch.nan_since_seconds
+        for key, is_nan in zip(is_trained, has_nan):
+            if not is_nan:
+                watch.finite_steps[key] = step
+                since.pop(key, None)
+            elif key in watch.finite_steps:
+                since.setdefault(key, time.monotonic())
+        if since and was_finite:
+            self._has_other_work |= _has_other_work()
+            self._nan_weight = None
+            cause = f"{len(since)} of {len(has_nan)} weight tensors have become NaN"
+            finite_step = min(watch.finite_steps[key] for key in since)
+            if not any(other.nan_since_seconds for other in self._watches.values() if other is not watch):
+                self._report("weights", Divergence(cause, step, finite_step, has_nan_weights=True))
+        elif since and any(has_nan):
+            if now_seconds is not None and now_seconds - min(since.values()) >= FATAL_AFTER_SECONDS and not _is_trial():
+                self._report("weights", replace(self._record, is_fatal=True))
+        elif self._subject != "weights":
+            if any(compress(is_trained.values(), has_nan)):  # An unused parameter may never have been initialized.
+                self._report("weights", Divergence("The weights were already NaN when they were first checked", step))
+            else:
+                self._report(self._subject, replace(self._record, finite_step=step))
 
     @guarded
     def end_training(self, step: int) -> None:
-        """Check the final weights. The script may have stopped because of them, so they only cause a warning."""
-        if self._subject == "weights" or hasattr(sys, "last_value"):
+        """Check the final weights of a training loop."""
+        if self._record.is_fatal or hasattr(sys, "last_value"):
             return
         deadline = time.monotonic() + FINAL_WAIT_SECONDS
-        self._has_ended = True
-        try:
-            for optimizer, watch in list(self._watches.items()):
-                if watch.finite_steps:
-                    self._request_weights(optimizer, watch, step)
-                    watch.collect()
-                while watch.readings and time.monotonic() < deadline:
-                    time.sleep(0.005)
-                    watch.collect()
-                watch.finite_steps = {}  # The script may now move, free or replace them.
-        finally:
-            self._has_ended = False
+        for optimizer, watch in list(self._watches.items()):
+            if watch.finite_steps:
+                self._request_weights(optimizer, watch, step, None)
+                self._collect(optimizer, watch)
+            while watch.readings and time.monotonic() < deadline:
+                time.sleep(0.005)
+                self._collect(optimizer, watch)
+            watch.finite_steps = {}  # The script may now move, free or replace them.
+
+    @guarded
+    def end_process(self) -> None:
+        """Report a fatal divergence if the only model of the command ends with NaN weights."""
+        is_undecided = self._record.has_nan_weights and not self._record.is_fatal
+        if not is_undecided or self._has_other_work or hasattr(sys, "last_value"):
+            return
+        is_restored = _is_readable(self._nan_weight) and not self._nan_weight.isnan().any()
+        if not is_restored and all(watch.nan_since_seconds for watch in self._trained):
+            self._report("weights", replace(self._record, is_fatal=True))
 
     # --- Losses and norms ---
 
@@ -223,6 +246,15 @@ class DivergenceMonitor:
         processes.publish(directory, divergence=record)
 
 
+def _list_weights(optimizer: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield each readable parameter with this rank's part of it. Reading a whole DTensor would need a collective."""
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            tensor = getattr(parameter, "_local_tensor", parameter)
+            if _is_readable(tensor):
+                yield parameter, tensor
+
+
 def _is_readable(tensor: Any) -> bool:
     torch = sys.modules["torch"]
     if not isinstance(tensor, torch.Tensor) or type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
@@ -231,52 +263,25 @@ def _is_readable(tensor: Any) -> bool:
     return bool(is_plain and tensor.numel() and tensor.untyped_storage().nbytes())  # Offloading empties the storage.
 
 
-def _has_other_work(watch: _Watch) -> bool:
+def _is_trial() -> bool:
+    """Return whether a search runs this training, or a shell or program that handles its failure."""
+    return training_stages.is_called_by_search() or processes.read_record(get_attempt_dir(), os.getpid()).is_tolerated
+
+
+def _has_other_work() -> bool:
     """Return whether the command trains other models too, or handles a failure of this process."""
     directory = get_attempt_dir()
     record = processes.read_record(directory, os.getpid())
     has_siblings = record.trains_for or record.worker.world_size > 1 or checkpoints.is_follower
     return bool(
-        training_stages.is_called_by_search()
-        or _is_created_in_running_loop(watch)
-        or _is_called_again()
-        or watch.follows_training
+        _is_trial()
         or checkpoints.to_job_step(0)
         or (has_siblings and find_distributed() is None)
-        or record.is_tolerated
         or shell_scripts.has_several_programs()
         or exits.is_launcher_called_by_program(directory)
     )
 
 
-def _is_created_in_running_loop(watch: _Watch) -> bool:
-    """Return whether a `for` loop both creates the optimizer and trains with it, as one over learning rates or folds does."""
-    running = {frame.f_code: frame.f_lasti for frame, _ in traceback.walk_stack(None)}
-    for code, created_at in watch.origin:
-        if code not in running:
-            continue
-        for instruction in dis.get_instructions(code):
-            if instruction.opname == "FOR_ITER":
-                body = range(instruction.offset, instruction.argval)
-                if created_at in body and running[code] in body:
-                    return True
-    return False
-
-
-def _is_called_again() -> bool:
-    """Return whether the script names a running function again further down, as in `train(first); train(second)`."""
-    for callee, _ in traceback.walk_stack(None):
-        caller = callee.f_back
-        if caller is None or caller.f_globals.get("__name__") != "__main__":
-            continue
-        if "step" in callee.f_code.co_name:  # `scheduler.step()` after `optimizer.step()` is no other stage.
-            continue
-        for instruction in dis.get_instructions(caller.f_code):
-            is_later_name = instruction.offset > caller.f_lasti and instruction.opname in _NAME_LOADS
-            if is_later_name and instruction.argval == callee.f_code.co_name:
-                return True
-    return False
-
-
 divergence = DivergenceMonitor()
 after_fork(divergence.reset)
+atexit.register(divergence.end_process)  # It runs after the handler of `heartbeats`, which is registered later.

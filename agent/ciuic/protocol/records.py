@@ -112,7 +112,7 @@ class Divergence:
     has_nan_weights: bool = False
     """Whether weights that were finite have become NaN."""
     is_fatal: bool = False
-    """Whether that has happened, and the command is not known to have any other training to do."""
+    """Whether the same model still trains with them after ten minutes, or the command's only model has ended with them."""
 
     def __post_init__(self) -> None:
         _require_int64(self.step or 0, self.finite_step or 0)

@@ -140,8 +140,9 @@ class Watchdog(Schema):
     on_divergence: DivergenceAction | None = None
     """The action when a script's weights become NaN, or when skipping steps does not help the built-in trainer. `Warn` lets
     training continue. `Fail` fails the job. `RollBack` restarts from the last finite checkpoint, and fails the job if that
-    does not help. The built-in trainer defaults to `RollBack`. A script defaults to `Fail`, but to `Warn` in a search, in a
-    command with several stages, or with `notifyOnly: [All]`."""
+    does not help. The built-in trainer defaults to `RollBack`. By default, a script fails if a model still trains with NaN
+    weights after ten minutes, or if its only model ends with them. Other cases, such as a sweep, only cause a warning, as do
+    all cases with `notifyOnly: [All]`."""
     replace_stragglers: ReplaceStragglers | None = None
     restarts: Restarts = Restarts()
     spares: Annotated[int, bounded("watchdog.spares", 0, 64, "1 or 2 are common")] = 0

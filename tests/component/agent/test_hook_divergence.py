@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
+from ciuic.ipc.processes import read_records
 from tests.support.plugins.selection import HAS_TORCH
 from tests.support.processes.hooked import HookedAttempt
 
 SCRIPT = """
-import dataclasses, json, math, os, pathlib
+import dataclasses, json, math, os, pathlib, time, types
 import torch
 from ciuic import progress
 from ciuic.hook import divergence as module
@@ -20,7 +21,13 @@ from ciuic.ipc import processes, progress as progress_file
 module.PAUSE_FACTOR = 0
 here, seen = pathlib.Path.cwd(), {}
 
-def observe(name):
+clock = types.SimpleNamespace(seconds=0, monotonic=lambda: clock.seconds, thread_time=time.thread_time)
+module.time = clock
+
+def observe(name, has_ended=True):
+    if has_ended:
+        heartbeats.end_training()
+        module.divergence.end_process()
     seen[name] = dataclasses.asdict(processes.read_record(here, os.getpid()).divergence or module.Divergence())
     processes.publish(here, divergence=None, is_tolerated=False)
     progress_file.create(here / "progress-0")
@@ -28,7 +35,7 @@ def observe(name):
     heartbeats.reset()
     module.divergence.reset()
 
-def train(bad_steps=(), steps=8, scaler=None, unused=(), weight=1.0):
+def train(bad_steps=(), steps=8, scaler=None, unused=(), weight=1.0, step_seconds=1, restored_after=()):
     model = torch.nn.Linear(2, 1)
     torch.nn.init.constant_(model.weight, weight)
     optimizer = torch.optim.SGD([*model.parameters(), *unused], lr=0.01)
@@ -42,12 +49,24 @@ def train(bad_steps=(), steps=8, scaler=None, unused=(), weight=1.0):
         else:
             loss.backward()
             optimizer.step()
+        clock.seconds += step_seconds
+        if step in restored_after:
+            model.reset_parameters()
     return optimizer
 
-def only_stage():
-    train([5])
-only_stage()
+train([5])
 observe("nan")
+train([5], step_seconds=299)
+observe("under ten minutes", has_ended=False)
+train([5], step_seconds=300)
+observe("ten minutes", has_ended=False)
+train([5])
+train([5], step_seconds=300)
+observe("ten minutes in the second stage", has_ended=False)
+train([2, 5], step_seconds=300, restored_after=[3, 6])
+observe("restored")
+train([5], restored_after=[8])
+observe("restored at the end")
 def two_stages():
     train([5])
     train()
@@ -58,7 +77,6 @@ observe("odd parameters")
 train(weight=math.nan)
 observe("already nan")
 optimizer = train([8])
-heartbeats.end_training()
 observe("last step")
 
 train([*range(1, 21), 30], steps=40, scaler=torch.amp.GradScaler("cpu"))
@@ -72,13 +90,13 @@ def sweep():
 sweep()
 observe("sweep")
 train()
-(lambda: train([5]))()
+train([5])
 observe("second stage")
 search = {"__name__": "optuna.study", "train": train}
-exec("train([5])", search)
+exec("train([5], step_seconds=600)", search)
 observe("search")
 processes.publish(here, is_tolerated=True)
-(lambda: train([5]))()
+train([5], step_seconds=600)
 observe("tolerated")
 def lr_find():
     train([5])
@@ -98,6 +116,7 @@ observe("recovered")
 report(gradient_norm=[math.inf] * 50)
 observe("norm")
 pathlib.Path("seen.json").write_text(json.dumps(seen))
+optimizer = train([8])
 """
 
 
@@ -107,10 +126,16 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> Any:
         pytest.skip("the script needs PyTorch")
     attempt = HookedAttempt(tmp_path_factory.mktemp("attempt"))
     assert "the startup hook ignored" not in attempt.run(SCRIPT, OMP_NUM_THREADS="1")
-    return json.loads((attempt.directory / "seen.json").read_text())
+    (final,) = (record.divergence for record in read_records(attempt.directory) if record.divergence)
+    return json.loads((attempt.directory / "seen.json").read_text()) | {"exit": vars(final)}
 
 
-def test_weights_that_become_nan_are_fatal(seen: Any) -> None:
+@pytest.mark.parametrize("case", ["last step", "exit", "ten minutes", "ten minutes in the second stage"])
+def test_lasting_nan_weights_are_fatal(seen: Any, case: str) -> None:
+    assert seen[case]["is_fatal"]
+
+
+def test_only_model_that_ends_with_nan_weights_is_fatal(seen: Any) -> None:
     cause = "2 of 2 weight tensors have become NaN"
     assert seen["nan"] == {"cause": cause, "step": 5, "finite_step": 4, "has_nan_weights": True, "is_fatal": True}
 
@@ -120,8 +145,20 @@ def test_healthy_training_is_not_reported(seen: Any, case: str) -> None:
     assert not seen[case]["cause"]
 
 
-@pytest.mark.parametrize("case", ["last step", "sweep", "first stage", "second stage", "search", "tolerated"])
-def test_nan_weights_are_not_fatal_if_the_script_has_other_work_or_has_ended(seen: Any, case: str) -> None:
+@pytest.mark.parametrize(
+    "case",
+    [
+        "under ten minutes",
+        "restored",
+        "restored at the end",
+        "sweep",
+        "first stage",
+        "second stage",
+        "search",
+        "tolerated",
+    ],
+)
+def test_nan_weights_are_not_fatal_if_the_script_has_other_work_or_may_recover(seen: Any, case: str) -> None:
     assert seen[case]["has_nan_weights"] and not seen[case]["is_fatal"]
 
 

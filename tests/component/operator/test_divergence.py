@@ -60,8 +60,8 @@ def list_warnings(status: dict[str, Any]) -> dict[str, str]:
     return {warning["reason"]: warning["cause"] for warning in status.get("warnings", ())}
 
 
-async def test_trainer_is_stopped_with_its_last_finite_checkpoint(run: Run) -> None:
-    await run.apply("trainer", 10_000)
+async def test_trainer_that_ends_with_nan_weights_fails_with_its_last_finite_checkpoint(run: Run) -> None:
+    await run.apply("trainer", 70)
     status = await run.job.wait_for_status("the job fails", state="Failed")
     assert status["reason"] == "Diverged" and NAMED in status["message"]
     assert NAMED in list_warnings(status)["Diverging"]

@@ -103,12 +103,6 @@ class _StepCounter:
             heartbeats.count_optimizer_step(optimizer)
 
 
-def _create_optimizer(original: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if not is_compiling():
-        divergence.add_optimizer(optimizer)
-    return original(optimizer, *args, **kwargs)
-
-
 def _take_scaled_step(original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Check the weights here too, because a GradScaler does not call the optimizer after an overflow."""
     if not is_compiling() and (scale := getattr(scaler, "_scale", None)) is not None:
@@ -121,7 +115,6 @@ def _attach_optimizers(torch: Any) -> None:
     counter.watch_first_backward(torch.autograd)
     sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(counter.begin_step)
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(counter.on_step)
-    wrap(torch.optim.Optimizer, "__init__", _create_optimizer)
     wrap(getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler, "step", _take_scaled_step)
     scheduler = getattr(torch.optim.lr_scheduler, "LRScheduler", None)
     before_call(scheduler, "_initial_step", lambda self: state_digest.schedulers.add(self))

@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 
 from ciuic.hook import divergence
 
-divergence.PAUSE_FACTOR = 0
+divergence.PAUSE_FACTOR = divergence.FATAL_AFTER_SECONDS = 0
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 torch.distributed.init_process_group("nccl")
 model: Any = torch.nn.Linear(4, 4, device="cuda")
@@ -24,7 +24,7 @@ if not is_sharded_by_fsdp:
     zero = {"stage": 3, "sub_group_size": 1, "reduce_bucket_size": 100}
     config = {"train_batch_size": 2, "zero_optimization": zero}
     model, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
-for step in range(1, 8):
+for step in range(1, 10):
     loss = model(torch.ones(1, 4, device="cuda")).sum()
     optimizer.param_groups[0]["lr"] = math.nan if step == 4 else 0.01
     if is_sharded_by_fsdp:
