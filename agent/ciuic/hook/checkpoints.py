@@ -386,7 +386,7 @@ class CheckpointEvents:
     def begin_update(self, optimizer: object, model: object = None) -> None:
         """Verify the restored state. The adapters of PyTorch and DeepSpeed call this before each update of the weights.
 
-        Only an optimizer's first two updates cost anything. See `StateTracker.begin_update` for the arguments.
+        Only an optimizer's first update reads its tensors. See `StateTracker.begin_update` for the arguments.
 
         Raises:
             RuntimeError: The checkpoint that `begin_stage` has returned was loaded with the wrong weights.
@@ -425,12 +425,6 @@ class CheckpointEvents:
         ranks_per_digest = math.ceil(world_size / records.MAX_DIGESTS)
         if rank % ranks_per_digest == 0:
             self.state.begin_save(content)
-
-    @guarded
-    def inspect_file(self, content: object) -> None:
-        """Tell the digest of an open save what one of its files holds."""
-        if self._observations.open_saves:
-            self.state.inspect_file(content)
 
     @guarded
     def describe_state(self) -> Digest | None:

@@ -1,8 +1,8 @@
 """Records a digest of the training state at each save, and compares it before the first update after a restart.
 
-A digest has one entry for each optimizer: a checksum and a few values of each trainable tensor, the same values from before the
-run's first update, a summary of the optimizer's state, and the learning rates. The checksums prove a match. The values tell a
-tensor that was never loaded, or that is from another run, from one that was rounded, quantized or averaged.
+A digest has one entry for each optimizer. It covers every element of the weights and of the optimizer's state, which parameters are
+frozen, and the learning rates. Only equal digests are a match. A few signs of each tensor then tell one that was never loaded from
+one that was rounded, quantized or clipped, because those operations reverse no sign.
 
 Lifecycle
 ---------
@@ -13,34 +13,31 @@ Lifecycle
 
 Invariants
 ----------
-- Only this rank's own part of a tensor is read, so there is no collective. Nothing is read in an ordinary step.
+- Only this rank's own part of a tensor is read, so there is no collective. An ordinary step reads only `requires_grad`.
 - A mismatch needs positive evidence. Any difference that a correct program could have leaves the state unknown.
 """
 
 from __future__ import annotations
 
-import base64
 import gc
+import hashlib
 import json
 import math
 import sys
 import threading
-import zlib
-from array import array
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from ciuic.ipc.checkpoint_directory import Comparison
 from ciuic.protocol.records import StateVerdict
+from ciuic.tensor_digest import Segment, compute_digest
 
 from .patching import is_capturing
 
-MAX_OPTIMIZERS, MAX_TENSORS, MAX_NAMES = 8, 2048, 3
-MIN_SAMPLES, SAMPLES_PER_OPTIMIZER = 8, 2048
-ROUNDING = 2**-8
-"""Saving a value in bfloat16 or float16 changes it by at most this fraction."""
+MAX_OPTIMIZERS, MAX_TENSORS, MAX_NAMES = 8, 1024, 3
+MIN_SIGNS, MAX_SIGNS = 32, 64
 RATE_TOLERANCE = 0.05
 """Many loops save before they set the learning rate of the next step."""
 MIN_SAVED_FRACTION = 0.1
@@ -51,19 +48,25 @@ _REMAINING = Comparison(
     StateVerdict.UNKNOWN, "Not every optimizer that was saved has been found with the same tensors."
 )
 
-Sample = Sequence[float]
+
+class TensorDigest(NamedTuple):
+    weight: int
+    state: int
+    signs: str
+    """One of `+`, `-`, `0` and `n` (NaN) for each of a few evenly spaced elements."""
 
 
 @dataclass(frozen=True)
 class OptimizerDigest:
-    """The state of one optimizer and its weights on this rank."""
+    """The state of one optimizer and its weights on this rank. Tensors are identified by their index."""
 
-    layout: int
+    layout: str
     """Identifies the kind of the optimizer and the shapes of its tensors on this rank."""
-    samples: list[str]
-    """A few evenly spaced values of each tensor, in Base64."""
-    checksum: int
-    state_checksum: int
+    total: str
+    """Covers all weights and their state in order. It is empty if a part of the state cannot be read."""
+    tensors: dict[int, TensorDigest]
+    """At most `MAX_TENSORS` entries, which explain a difference."""
+    frozen: list[int]
     is_fresh: bool
     """Whether the optimizer's state is known to be empty or zero."""
     step: float
@@ -73,12 +76,18 @@ class OptimizerDigest:
     """The number of steps that its scheduler has taken, or -1 without one."""
     horizon: str
     """The scheduler's settings that are named in `_HORIZONS`."""
-    initial_samples: list[str] = field(default_factory=list)
-    """The samples from before the run's first update."""
-    initial_rates: list[list[float]] = field(default_factory=list)
+    initial_tensors: dict[int, TensorDigest]
+    """The tensors before the run's first update."""
+    initial_frozen: list[int] | None
+    """The frozen tensors of the run's first update, or None if the script switches tensors back and forth."""
+    initial_rates: list[list[float]]
     """The learning rates of the run's first two updates."""
-    is_exact: bool = False
-    """Whether the save is known to hold the trained weights themselves, and no average or older copy of them."""
+
+
+def _parse_digest(entry: dict[str, Any]) -> OptimizerDigest:
+    for name in ("tensors", "initial_tensors"):
+        entry[name] = {int(index): TensorDigest(*values) for index, values in entry[name].items()}
+    return OptimizerDigest(**entry)
 
 
 # --- Comparing ---
@@ -86,54 +95,39 @@ class OptimizerDigest:
 
 def find_wrong_tensors(saved: OptimizerDigest, current: OptimizerDigest) -> tuple[list[int], str]:
     """Return the indexes of the tensors that provably have diverged or have not been restored, and what is wrong with them."""
-    diverged = []
-    for index, (text, initial_text) in enumerate(zip(current.samples, saved.initial_samples)):
-        if _has_nan(text) and not _has_nan(initial_text):
+    diverged, stale, replaced, similar, certain = [], [], [], [], []
+    known = set(saved.tensors.values())  # A script that collects its parameters in a set changes their order.
+    for index, now in current.tensors.items():
+        then, initial = saved.tensors[index], saved.initial_tensors[index]
+        if "n" in now.signs and "n" not in initial.signs:
             diverged.append(index)
+        if now.weight == then.weight or now in known:
+            continue
+        reversed_signs = sum(one + other in ("+-", "-+") for one, other in zip(now.signs, then.signs))
+        trained_signs = sum(one != other for one, other in zip(initial.signs, then.signs))
+        if now.weight == initial.weight:
+            stale.append(index)
+            if reversed_signs:  # Otherwise rounding may have undone the training.
+                certain.append(index)
+        elif reversed_signs > max(len(now.signs), MIN_SIGNS) / 4:
+            replaced.append(index)
+            if reversed_signs > 3 * trained_signs:  # An average stays near the path of the training.
+                certain.append(index)
+        else:
+            similar.append(len(now.signs))
     if diverged:
         return diverged, "NaN values"
-    known = set(saved.samples)  # A script that collects its parameters in a set gets another order after each start.
-    stale, unrelated, changed = [], [], []  # A stale tensor has its initial values.
-    distance = training_distance = 0.0
-    has_restored_tensor = False
-    for index, texts in enumerate(zip(current.samples, saved.samples, saved.initial_samples)):
-        now, then, initial = map(_unpack, texts)
-        if current.samples[index] in known:
-            has_restored_tensor |= then != initial
-            continue
-        lost = [(value, first) for value, last, first in zip(now, then, initial) if _differs(value, last)]
-        if not lost:
-            continue
-        error, moved, size = math.dist(now, then), math.dist(initial, then), math.hypot(*then)
-        distance, training_distance = distance + error, training_distance + moved
-        # Quantization changes a tensor by less than its size, and an average stays near the path of the training.
-        limit = size / 2 if saved.is_exact else max(size, 2 * moved)
-        if all(value == first for value, first in lost):
-            stale.append(index)
-        elif error > limit and len(now) >= MIN_SAMPLES:
-            unrelated.append(index)
-        else:
-            changed.append(index)
-
-    is_other_model = (changed or unrelated) and not has_restored_tensor and distance > training_distance / 10
-    if saved.is_exact and is_other_model:
-        return sorted(stale + unrelated + changed), "other values than the saved ones"
-    if unrelated:
-        return unrelated, "values that are unrelated to the saved ones"
-    if changed and not saved.is_exact:
-        return [], ""  # Among tensors that a lossy format or an average has changed, some may look stale by chance.
-    return stale, "the initial values instead of the saved ones"
+    # A changed but similar tensor shows a lossy save. Beside a replaced one, a small tensor may be similar by chance.
+    is_lossy = max(similar, default=0) >= (MIN_SIGNS if replaced else 1)
+    problem = "other values than the saved ones" if replaced else "the initial values instead of the saved ones"
+    return certain if is_lossy else sorted(stale + replaced), problem
 
 
-def _has_nan(text: str) -> bool:
-    return any(map(math.isnan, _unpack(text)))
+def _list_values(tensors: Mapping[int, TensorDigest]) -> set[int]:
+    return {tensor.weight for tensor in tensors.values()}
 
 
-def _differs(value: float, saved: float) -> bool:
-    return abs(value - saved) > ROUNDING * abs(saved) + 1e-7
-
-
-def _are_close(rates: Sample, others: Sample) -> bool:
+def _are_close(rates: Sequence[float], others: Sequence[float]) -> bool:
     return len(rates) == len(others) and all(math.isclose(*pair, rel_tol=RATE_TOLERANCE) for pair in zip(rates, others))
 
 
@@ -145,24 +139,33 @@ def compare(saved: OptimizerDigest, current: OptimizerDigest, *, has_stage: bool
     if current.is_fresh and not has_stage:  # The script may have gone on to its next phase or fold.
         if not any(_are_close(current.rates, rates) for rates in (saved.rates, *saved.initial_rates)):
             return Comparison(StateVerdict.UNKNOWN, "A new optimizer trains with another learning rate."), []
-        trained_samples = set(saved.samples) - set(saved.initial_samples)
-        if wrong and trained_samples.isdisjoint(current.samples):
-            return Comparison(StateVerdict.SUSPECT, f"A new optimizer trains weights with {problem}"), wrong
+        trained = _list_values(saved.tensors) - _list_values(saved.initial_tensors)
+        if wrong and trained.isdisjoint(_list_values(current.tensors)):
+            return Comparison(
+                StateVerdict.SUSPECT, f"A new optimizer trains weights with {problem}", has_wrong_weights=True
+            ), wrong
     if wrong:
-        return Comparison(StateVerdict.MISMATCH, f"The weights have {problem}"), wrong
-    return _compare_optimizers(saved, current), []
+        if _list_values(saved.tensors) == _list_values(current.tensors) and saved.tensors != current.tensors:
+            problem = "been exchanged, or the optimizer lists them in another order"
+        return Comparison(StateVerdict.MISMATCH, f"The weights have {problem}", has_wrong_weights=True), wrong
+    comparison = _compare_optimizers(saved, current)
+    if comparison.verdict is StateVerdict.UNKNOWN and saved.initial_frozen is not None:
+        # The script may make a new change right after the save, so only a return to the initial setting counts.
+        frozen = set(saved.frozen)
+        if reverted := (frozen ^ set(current.frozen)) & (frozen ^ set(saved.initial_frozen)):
+            change = "trainable at the save are frozen" if reverted - frozen else "frozen at the save are trainable"
+            cause = f"Parameters that were {change} again, because a checkpoint does not store requires_grad"
+            return Comparison(StateVerdict.SUSPECT, cause), sorted(reverted - frozen or reverted)
+    return comparison, []
 
 
 def _compare_optimizers(saved: OptimizerDigest, current: OptimizerDigest) -> Comparison:
     """Judge the rest of the state, once no tensor is known to be wrong."""
     if current.is_fresh and not saved.is_fresh:
         return Comparison(StateVerdict.MISMATCH, "The optimizer has lost its state, such as its momentum.")
-    has_same_schedule = saved.horizon and saved.horizon == current.horizon
-    if has_same_schedule and current.position == 0 and saved.position > 1:
-        return describe_reset_schedule(saved)
     for subject, is_equal in (
-        ("weights", current.checksum == saved.checksum),
-        ("optimizer's state", current.state_checksum == saved.state_checksum),
+        ("weights or the optimizer's state", saved.total and current.total == saved.total),
+        ("set of trainable parameters", current.frozen == saved.frozen),
         ("learning rate", _are_close(current.rates, saved.rates) and current.position >= saved.position - 1),
     ):
         if not is_equal:
@@ -171,27 +174,18 @@ def _compare_optimizers(saved: OptimizerDigest, current: OptimizerDigest) -> Com
     return Comparison(StateVerdict.MATCH)
 
 
-def has_reset_schedule(saved: OptimizerDigest, rates: Sequence[Sample], position: int) -> bool:
+def has_reset_schedule(saved: OptimizerDigest, rates: list[list[float]], position: int, horizon: str) -> bool:
     """Judge the rates of the first two updates. The first one comes from the optimizer's state, if that was loaded."""
-    if len(saved.initial_rates) < 2 or rates[1] != saved.initial_rates[1] or _are_close(rates[1], saved.rates):
+    if horizon and horizon == saved.horizon and position <= 1 < saved.position and _are_close(rates[0], saved.rates):
+        return True
+    if rates[1] != saved.initial_rates[1] or _are_close(rates[1], saved.rates):
         return False
     if position >= 0:
         return position <= 2 < saved.position
     return rates[0] == saved.initial_rates[0] and saved.rates not in saved.initial_rates
 
 
-def describe_reset_schedule(saved: OptimizerDigest) -> Comparison:
-    rate = max(saved.rates, default=0)
-    return Comparison(
-        StateVerdict.MISMATCH, f"The learning rate schedule has started again. It had reached {rate:.3g}."
-    )
-
-
 # --- Reading tensors ---
-
-
-def _unpack(text: str) -> Sample:
-    return array("f", base64.b64decode(text))
 
 
 def _get_local_part(tensor: Any) -> Any:
@@ -209,16 +203,21 @@ def _get_local_part(tensor: Any) -> Any:
     return None if is_freed or local.is_complex() else local
 
 
-def _read_sample(local: Any, count: int) -> str:
-    stride = max(1, local.numel() // count) | 1  # An even stride would often stay in one column.
-    return base64.b64encode(array("f", local.reshape(-1)[::stride][:count].float().tolist())).decode()
+def _read_signs(local: Any) -> str:
+    stride = (max(1, local.numel() // MAX_SIGNS) - 1) | 1  # An even stride would often stay in one column.
+    values = local.reshape(-1)[::stride][:MAX_SIGNS].float().tolist()
+    return "".join("n" if math.isnan(value) else "0+-"[(value > 0) - (value < 0)] for value in values)
 
 
-def _add_bits(local: Any) -> int:
-    """Return a sum over all elements that is the same on every device. With an equal type, no copy is needed."""
-    torch: Any = sys.modules["torch"]
-    kind = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[local.element_size()]
-    return int(local.view(kind).sum(dtype=kind))
+def _read_digest(value: object, name: str = "") -> int:
+    """Return the digest of this rank's part of the tensors in `value`. It is 0 if all elements are."""
+    if isinstance(value, Mapping):
+        return sum(_read_digest(item, f"{name}.{key}") for key, item in value.items() if key != "step")
+    total = 0
+    for index, local in enumerate(map(_get_local_part, _list_tensors(value))):
+        if local is not None:
+            total += compute_digest(local.reshape(-1), [Segment(f"{name}.{index}", 0, 0, local.numel())])
+    return total
 
 
 def _list_tensors(value: object, depth: int = 0) -> Iterator[Any]:
@@ -234,13 +233,8 @@ def _list_tensors(value: object, depth: int = 0) -> Iterator[Any]:
             yield from _list_tensors(item, depth + 1)
 
 
-def _read_samples(value: object, shape: object) -> set[str]:
-    parts = map(_get_local_part, _list_tensors(value))
-    return {_read_sample(local, 32 * MIN_SAMPLES) for local in parts if local is not None and local.shape == shape}
-
-
-def _combine(values: Sequence[object]) -> int:
-    return zlib.crc32(repr(sorted(map(repr, values))).encode())
+def _combine(*values: object) -> str:
+    return hashlib.sha256(repr(values).encode()).hexdigest()
 
 
 def _read_rates(optimizer: Any) -> list[float]:
@@ -254,22 +248,12 @@ def _unwrap(optimizer: Any) -> Any:
     return optimizer
 
 
-def _has_two_sets_of_weights(optimizer: Any) -> bool:
-    """Return whether an optimizer is schedule-free, and so exchanges the weights between training and saving."""
-    has_flag = any("train_mode" in group for group in optimizer.param_groups)
-    return has_flag or hasattr(optimizer, "eval") or any("z" in state for state in optimizer.state.values())
-
-
 def _name_tensors(tensors: Sequence[Any]) -> str:
     """Return the names of tensors by searching all objects for their model. This is slow, but only follows a mismatch."""
     module_class, names = sys.modules["torch"].nn.Module, dict[int, str]()
-    inner: set[int] = set()
     modules = [item for item in gc.get_objects() if issubclass(type(item), module_class) and "_modules" in vars(item)]
-    for module in modules:
-        inner.update(map(id, module.children()))
-    for module in modules:
-        if id(module) not in inner:
-            names.update((id(tensor), name) for name, tensor in module.named_parameters())
+    for module in sorted(modules, key=lambda item: len(list(item.modules()))):  # The outermost one has the full name.
+        names.update((id(tensor), name) for name, tensor in module.named_parameters())
     shown = [names.get(id(tensor)) or f"a tensor of shape {list(tensor.shape)}" for tensor in tensors[:MAX_NAMES]]
     if len(tensors) > MAX_NAMES:
         return f"{', '.join(shown)} and {len(tensors) - MAX_NAMES} more"
@@ -281,13 +265,14 @@ def _name_tensors(tensors: Sequence[Any]) -> str:
 
 @dataclass
 class _Run:
-    """The initial weights, first learning rates and restored digest of one optimizer."""
+    """What this process has seen of one optimizer."""
 
-    initial_samples: list[str]
-    initial_rates: list[list[float]]
-    rates: list[list[float]] = field(default_factory=list)
-    """The learning rates of the first two updates in this process."""
-    saved: OptimizerDigest | None = None
+    first: OptimizerDigest
+    """The restored digest, or else that of the first update. Its initial values are passed on to each save."""
+    frozen: set[int]
+    """The frozen tensors of the last update."""
+    first_rates: list[float] | None
+    """The learning rates of the first update in this process, until the second one."""
 
 
 class StateTracker:
@@ -298,19 +283,17 @@ class StateTracker:
         self._saved_text, self._has_stage = saved, has_stage
         self._saved: list[OptimizerDigest] = []
         """The restored digests that no optimizer has been compared with yet."""
-        self._runs: WeakKeyDictionary[Any, _Run] = WeakKeyDictionary()
+        self._runs: WeakKeyDictionary[Any, _Run | None] = WeakKeyDictionary()
         self._models: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
         """The models of engines, which give their optimizer flat copies of the weights."""
         self._comparisons: list[Comparison] = []
         self._optimizer_count = self._thread = 0
         self._was_load_intact = False
-        self._taken: WeakKeyDictionary[Any, OptimizerDigest] = WeakKeyDictionary()
+        self._taken: list[OptimizerDigest] = []
         """The digests of the save that has begun last."""
-        self._holds_weights = self._holds_copy = self._has_updated = False
+        self._has_updated = False
         self.may_mismatch = False
         """Whether the checkpoint was loaded with the world size of its save. Otherwise only a match means anything."""
-        self.saves_exactly = False
-        """Whether a framework is known to save the trained weights themselves."""
 
     @property
     def is_waiting(self) -> bool:
@@ -324,8 +307,13 @@ class StateTracker:
         holder = [group["params"] for group in optimizer.param_groups]
         if optimizer in self._models:
             holder = [tensor for tensor in _list_tensors(self._models[optimizer]()) if tensor.requires_grad]
-        weights = list(_list_tensors(holder))
-        return weights[:: len(weights) // MAX_TENSORS + 1]
+        return list(_list_tensors(holder))
+
+    def _find_frozen(self, optimizer: Any) -> set[int]:
+        if optimizer in self._models:
+            return set()  # The layout covers them, because only an engine's trainable weights are listed.
+        weights = (tensor for group in optimizer.param_groups for tensor in group["params"])
+        return {index for index, tensor in enumerate(weights) if not tensor.requires_grad}
 
     def _read_schedule(self, optimizer: Any) -> tuple[int, str]:
         """Return the `position` and the `horizon` of an optimizer's schedulers."""
@@ -335,32 +323,40 @@ class StateTracker:
 
     def _read(self, optimizer: Any) -> OptimizerDigest | None:
         """Return the digest of an optimizer's current state, or None if this rank cannot read its weights."""
-        weights = list(map(_get_local_part, self._list_weights(optimizer)))
-        if any(local is None for local in weights) or not any(local.numel() for local in weights):
+        weights = self._list_weights(optimizer)
+        parts = list(map(_get_local_part, weights))
+        if any(local is None for local in parts) or not any(local.numel() for local in parts):
             return None
-        count = max(MIN_SAMPLES, SAMPLES_PER_OPTIMIZER // len(weights))
-        state = [_get_local_part(tensor) for tensor in _list_tensors(optimizer.state) if tensor.dim()]
-        state_samples = [_read_sample(local, count) for local in state if local is not None and local.numel()]
-        is_zero = len(state_samples) == len(state) and not any(any(_unpack(text)) for text in state_samples)
+        states = {id(key): _read_digest(state) for key, state in optimizer.state.items()}
+        state_parts = [_get_local_part(tensor) for tensor in _list_tensors(optimizer.state) if tensor.dim()]
+        is_readable = all(local is not None for local in state_parts)
+        pairs = [(_read_digest(weight), states.pop(id(weight), 0)) for weight in weights]
+        flat_states = sorted(filter(None, states.values()))  # These belong to an engine's flat copies of the weights.
+        indexes = range(0, len(weights), math.ceil(len(weights) / MAX_TENSORS))
+        tensors = {index: TensorDigest(*pairs[index], _read_signs(parts[index])) for index in indexes}
         steps = (item.get("step", 0) for item in optimizer.state.values() if isinstance(item, Mapping))
         position, horizon = self._read_schedule(optimizer)
+        frozen, rates = sorted(self._find_frozen(optimizer)), _read_rates(optimizer)
         return OptimizerDigest(
-            layout=zlib.crc32(repr((type(optimizer).__name__, [tuple(local.shape) for local in weights])).encode()),
-            samples=[_read_sample(local, count) for local in weights],
-            checksum=_combine(list(map(_add_bits, weights))),
-            state_checksum=_combine([] if is_zero else state_samples),
-            is_fresh=is_zero and not any(local.any() for local in state),
+            layout=_combine(type(optimizer).__name__, [tuple(local.shape) for local in parts]),
+            total=_combine(pairs, flat_states) if is_readable else "",
+            tensors=tensors,
+            frozen=frozen,
+            is_fresh=is_readable and all(local.numel() and not local.any() for local in state_parts),
             step=max(map(float, steps), default=0),
-            rates=_read_rates(optimizer),
+            rates=rates,
             position=position,
             horizon=horizon,
+            initial_tensors=tensors,
+            initial_frozen=frozen,
+            initial_rates=[rates],
         )
 
     def _list_candidates(self, current: OptimizerDigest | None) -> list[OptimizerDigest]:
         """Return the restored digests of optimizers with the same kind and shapes."""
         text, self._saved_text = self._saved_text, ""
         if text:
-            self._saved = [OptimizerDigest(**entry) for entry in json.loads(text)]
+            self._saved = [_parse_digest(entry) for entry in json.loads(text) if "total" in entry]
         return [saved for saved in self._saved if current is not None and saved.layout == current.layout]
 
     # --- After a restart ---
@@ -382,27 +378,34 @@ class StateTracker:
             optimizer = _unwrap(optimizer)
         elif optimizer in self._models:
             return None
-        run = self._runs.get(optimizer)
-        if (run is not None and len(run.rates) == 2) or self._optimizer_count > MAX_OPTIMIZERS:
+        if self._optimizer_count > MAX_OPTIMIZERS:
             return None
-        if is_capturing():
-            return None
+        if optimizer not in self._runs:
+            return None if is_capturing() else self._begin_run(optimizer)
+        run = self._runs[optimizer]
         if run is None:
-            return self._begin_run(optimizer)
-        run.rates.append(_read_rates(optimizer))  # This is the second update.
-        if run.saved is None or not has_reset_schedule(run.saved, run.rates, self._read_schedule(optimizer)[0]):
             return None
-        return self._conclude(describe_reset_schedule(run.saved))
+        earlier, run.frozen = run.frozen, self._find_frozen(optimizer)
+        if earlier != run.frozen and (earlier ^ run.frozen) & (earlier ^ set(run.first.initial_frozen or ())):
+            run.first = replace(run.first, initial_frozen=None)  # A tensor has returned to its initial setting.
+        if run.first_rates is None or is_capturing():
+            return None
+        rates, run.first_rates = [run.first_rates, _read_rates(optimizer)], None
+        if len(run.first.initial_rates) < 2:
+            run.first = replace(run.first, initial_rates=rates)
+        elif self.may_mismatch and has_reset_schedule(run.first, rates, *self._read_schedule(optimizer)):
+            cause = f"The learning rate schedule has started again. It had reached {max(run.first.rates):.3g}."
+            return self._conclude(Comparison(StateVerdict.MISMATCH, cause))
+        return None
 
     def _begin_run(self, optimizer: Any) -> Comparison | None:
         """Read an optimizer's state before its first update, and compare it with the restored digest that fits best."""
         self._optimizer_count, self._thread = self._optimizer_count + 1, threading.get_ident()
-        run = self._runs[optimizer] = _Run([], [], [[], []])  # After an error, this optimizer is left alone.
+        self._runs[optimizer] = None  # After an error, this optimizer is left alone.
         current = self._read(optimizer)
         candidates = self._list_candidates(current)
         if current is not None:
-            run.initial_samples = current.samples
-            run.initial_rates = run.rates = [current.rates]  # Both get the rates of the second update.
+            run = self._runs[optimizer] = _Run(current, set(current.frozen), current.rates)
         if current is None or not candidates:
             return self._conclude() if self._saved else None
         results = [(*compare(saved, current, has_stage=self._has_stage), saved) for saved in candidates]
@@ -410,17 +413,15 @@ class StateTracker:
         if comparison.verdict is not StateVerdict.MATCH and not self.may_mismatch:
             return self._conclude()
         self._saved.remove(saved)
-        self._saved = [replace(other, is_exact=False) for other in self._saved]  # They may share weights with this one.
-        if not wrong:
-            run.initial_samples, run.initial_rates = saved.initial_samples, saved.initial_rates
-            if self.may_mismatch:
-                run.saved = saved
-            return self._conclude(comparison)
-        weights = self._list_weights(optimizer)
-        cause = f"{comparison.cause}: {_name_tensors([weights[index] for index in wrong])}."
-        if self._was_load_intact:
-            return self._conclude(Comparison(StateVerdict.SUSPECT, f"The script has changed what was loaded. {cause}"))
-        return self._conclude(Comparison(comparison.verdict, cause, has_wrong_weights=True))
+        if wrong:
+            weights = self._list_weights(optimizer)
+            names = _name_tensors([weights[index] for index in wrong])
+            comparison = replace(comparison, cause=f"{comparison.cause}: {names}.")
+        if not comparison.has_wrong_weights:
+            run.first = saved
+        elif self._was_load_intact:
+            comparison = Comparison(StateVerdict.SUSPECT, f"The script has changed what was loaded. {comparison.cause}")
+        return self._conclude(comparison)
 
     def _conclude(self, *comparisons: Comparison) -> Comparison:
         """Add comparisons, and return the worst one so far. While a digest is left, the state is not known to match."""
@@ -440,40 +441,29 @@ class StateTracker:
         """Read the state, unless `content` is known and too small to be a checkpoint."""
         if self._has_updated:
             self._taken.clear()
-            self._holds_weights = self._holds_copy = self._has_updated = False
+            self._has_updated = False
         if threading.get_ident() != self._thread or self._optimizer_count > MAX_OPTIMIZERS:
             return  # Another thread saves an older copy, while the training continues.
         if content is not None and not self.is_training_state(content):
             return
-        self._saved = []
-        earlier, taken = dict(self._taken), {}
-        self._taken.clear()
+        self._saved, self._taken, taken = [], [], []
         for optimizer, run in self._runs.items():
             digest = self._read(optimizer)
-            if digest is None or len(digest.samples) != len(run.initial_samples):
+            if run is None or digest is None or digest.tensors.keys() != run.first.tensors.keys():
                 return
-            self._holds_copy |= _has_two_sets_of_weights(optimizer)
-            self._holds_copy |= optimizer in earlier and earlier[optimizer].checksum != digest.checksum
-            taken[optimizer] = replace(digest, initial_samples=run.initial_samples, initial_rates=run.initial_rates)
-        self._taken.update(taken)
-
-    def inspect_file(self, content: object) -> None:
-        """Find out whether a file of the save has the trained weights, or another version of them, by the largest one."""
-        is_item = next(_list_tensors(content), content) is content  # A sharded save writes thousands of single values.
-        if is_item or self._has_updated or threading.get_ident() != self._thread:
-            return
-        for optimizer in self._taken:
-            largest = max(map(_get_local_part, self._list_weights(optimizer)), key=lambda local: local.numel())
-            found = _read_samples(content, largest.shape)
-            live = _read_samples([[self._list_weights(item), item.state] for item in self._taken], largest.shape)
-            self._holds_weights |= not found.isdisjoint(_read_samples(largest, largest.shape))
-            self._holds_copy |= not found <= live
+            first, frozen, initial_frozen = run.first, set(digest.frozen), run.first.initial_frozen
+            if len(self._runs) > 1 or len(frozen) == len(self._list_weights(optimizer)):
+                # A GAN freezes one model while it trains the other, so the setting at the last update counts too.
+                frozen &= run.frozen
+                if frozen != run.frozen:
+                    initial_frozen = None
+            digest = replace(digest, initial_tensors=first.initial_tensors, initial_rates=first.initial_rates)
+            taken.append(replace(digest, frozen=sorted(frozen), initial_frozen=initial_frozen))
+        self._taken = taken
 
     def describe_save(self) -> str:
         """Return the digest of the save that has begun last, or "" if it has none."""
-        is_exact = (self.saves_exactly or self._holds_weights) and not self._holds_copy
-        entries = [vars(replace(digest, is_exact=is_exact)) for digest in self._taken.values()]
-        return json.dumps(entries) if entries else ""
+        return json.dumps(list(map(vars, self._taken))) if self._taken else ""
 
 
 schedulers: WeakSet[Any] = WeakSet()

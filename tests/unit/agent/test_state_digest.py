@@ -60,7 +60,6 @@ class Loop:
         state = {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict(), "step": self.step}
         state |= {"scheduler": self.scheduler and self.scheduler.state_dict(), **changes}
         self.tracker.begin_save(state)
-        self.tracker.inspect_file(state)
         return copy.deepcopy(state), self.tracker.describe_save()
 
     def load(self, state: State, **changes: Any) -> "Loop":
@@ -93,11 +92,10 @@ def test_whole_state_matches_after_each_restart(schedule: str) -> None:
         assert loop.judge().verdict is StateVerdict.MATCH
 
 
-@pytest.mark.parametrize("has_average", [False, True])
 @pytest.mark.parametrize(("seed", "rate"), [(0, 0.01), (0, 1e-5), (1, 1e-3)])
-def test_missing_tensor_is_named(seed: int, rate: float, has_average: bool) -> None:
+def test_missing_tensor_is_named(seed: int, rate: float) -> None:
     first = Loop(rate=rate).train(20)
-    state, digest = first.save(average=first.average if has_average else None)
+    state, digest = first.save()
     del state["model"]["2.weight"]
     comparison = Loop(digest, seed=seed, rate=rate).load(state).judge()
     assert comparison.has_wrong_weights and comparison.cause.endswith(": 2.weight.")
@@ -110,11 +108,87 @@ def test_initial_values_are_remembered_across_restarts() -> None:
     assert "initial values" in Loop(digest, rate=1e-4).load(state).judge().cause
 
 
-@pytest.mark.parametrize("other", [{"seed": 1}, {"rate": 0.005}])
-def test_weights_of_another_run_are_a_mismatch(other: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    ("other", "verdict"), [({"seed": 1}, StateVerdict.MISMATCH), ({"rate": 0.005}, StateVerdict.UNKNOWN)]
+)
+def test_weights_of_another_run_are_no_match(other: dict[str, Any], verdict: StateVerdict) -> None:
     state, digest = Loop().train(20).save()
-    comparison = Loop(digest).load(state, model=Loop(**other).train(20).model.state_dict()).judge()
-    assert comparison.verdict is StateVerdict.MISMATCH and "0.weight" in comparison.cause
+    assert Loop(digest).load(state, model=Loop(**other).train(20).model.state_dict()).judge().verdict is verdict
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_missing_tensor_of_a_rounded_save_is_named(seed: int) -> None:
+    state, digest = Loop(rate=0.003).train(20).save()
+    weights = {name: tensor.bfloat16() for name, tensor in state["model"].items() if name != "2.weight"}
+    assert Loop(digest, seed=seed, rate=0.003).load(state, model=weights).judge().cause.endswith(": 2.weight.")
+
+
+def test_exchanged_tensors_are_a_mismatch() -> None:
+    state, digest = Loop().train(20).save()
+    weights = state["model"]
+    weights["0.bias"], weights["1.weight"] = weights["1.weight"], weights["0.bias"]
+    comparison = Loop(digest).load(state).judge()
+    assert comparison.verdict is StateVerdict.MISMATCH and "exchanged" in comparison.cause
+
+
+def test_moments_of_other_parameters_are_a_mismatch() -> None:
+    state, digest = Loop().train(20).save()
+    loop = Loop(digest)
+    weights = loop.optimizer.param_groups[0]["params"]
+    weights[1], weights[2] = weights[2], weights[1]
+    comparison = loop.load(state).judge()
+    assert comparison.verdict is StateVerdict.MISMATCH and "another order" in comparison.cause
+
+
+@pytest.mark.parametrize("kind", ["weight", "moment"])
+def test_position_of_each_element_counts(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_digest, "MAX_TENSORS", 1)
+    state, digest = Loop().train(20).save()
+    tensor = state["model"]["2.weight"] if kind == "weight" else state["optimizer"]["state"][4]["exp_avg"]
+    tensor[3, 4:6] = tensor[3, 4:6].flip(0)
+    assert Loop(digest).load(state).judge().verdict is StateVerdict.UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("epochs", "at_save", "resumed", "verdict"),
+    [
+        pytest.param([False, True], True, False, StateVerdict.SUSPECT, id="stays frozen"),
+        pytest.param([False], True, False, StateVerdict.SUSPECT, id="was unfrozen right before the save"),
+        pytest.param([True, False], False, True, StateVerdict.SUSPECT, id="trains again"),
+        pytest.param([False, True], True, True, StateVerdict.MATCH, id="is unfrozen again"),
+        pytest.param([False], False, True, StateVerdict.UNKNOWN, id="is unfrozen right after the save"),
+        pytest.param([True], True, False, StateVerdict.UNKNOWN, id="is frozen right after the save"),
+        pytest.param([False, True] * 2, True, False, StateVerdict.UNKNOWN, id="alternates"),
+    ],
+)
+def test_trainable_layer_is_compared(epochs: list[bool], at_save: bool, resumed: bool, verdict: StateVerdict) -> None:
+    first = Loop()
+    for is_trainable in epochs:
+        first.model[0].requires_grad_(is_trainable)
+        first.train(3)
+    first.model[0].requires_grad_(at_save)
+    state, digest = first.save()
+    second = Loop(digest).load(state)
+    second.model[0].requires_grad_(resumed)
+    comparison = second.judge()
+    assert comparison.verdict is verdict and not comparison.has_wrong_weights
+    assert comparison.cause.endswith("requires_grad: 0.weight, 0.bias.") == (verdict is StateVerdict.SUSPECT)
+
+
+def test_models_that_are_frozen_in_turn_match() -> None:
+    def train_in_turn(*loops: Loop) -> None:
+        loops[1].tracker = loops[0].tracker
+        for active in loops * 3:
+            for loop in loops:
+                loop.model.requires_grad_(loop is active)
+            active.train(1)
+
+    critic, generator = Loop(), Loop(seed=1)
+    train_in_turn(critic, generator)
+    state, digest = critic.save()
+    critic, generator = Loop(digest).load(state), Loop().load(generator.save()[0])
+    train_in_turn(critic, generator)
+    assert generator.comparison == Comparison(StateVerdict.MATCH)
 
 
 def test_checkpoint_of_a_diverged_run_is_not_verified() -> None:
@@ -147,6 +221,7 @@ LOSSY: dict[str, Callable[[Any], Any]] = {
     "float16": lambda tensor: tensor.half(),
     "bfloat16": lambda tensor: tensor.bfloat16(),
     "float8": lambda tensor: tensor.to(torch.float8_e4m3fn).float(),
+    "clipped": lambda tensor: tensor.clamp(-0.01, 0.01),
     "int8": lambda tensor: quantize(tensor, 127),
     "int4": lambda tensor: quantize(tensor, 7),
 }
@@ -171,15 +246,6 @@ def test_average_that_is_swapped_in_for_the_save_is_no_mismatch() -> None:
     trained = copy.deepcopy(first.model.state_dict())
     first.model.load_state_dict(first.average)
     state, digest = first.save(trained=trained)
-    assert Loop(digest).load(state, model=trained).judge().verdict is StateVerdict.UNKNOWN
-
-
-def test_schedule_free_weights_are_no_mismatch() -> None:
-    first = Loop().train(20)
-    trained = copy.deepcopy(first.model.state_dict())
-    first.model.load_state_dict(first.average)
-    first.optimizer.param_groups[0]["train_mode"] = False
-    state, digest = first.save()
     assert Loop(digest).load(state, model=trained).judge().verdict is StateVerdict.UNKNOWN
 
 
@@ -232,5 +298,4 @@ def test_saved_tensor_that_supports_no_operator_is_left_alone() -> None:
     loop = Loop().train(3)
     state = {"model": loop.model.state_dict(), "shard": torch.Tensor._make_wrapper_subclass(Opaque, (32, 16))}
     loop.tracker.begin_save(state)
-    loop.tracker.inspect_file(state)
     assert loop.tracker.describe_save() == digest

@@ -21,11 +21,12 @@ from typing import Any
 import numpy as np
 import torch
 
+from ciuic.tensor_digest import Segment, compute_digest
 from ciuic_store.snapshots.resharding import PARTITIONED, Layout, plan_copies
 from ciuic_store.snapshots.shard_format import Shard, TensorSpec
 from ciuic_trainer.engine.adapter import Engine, full_shape, partition_range, partition_size
 from ciuic_trainer.engine.device import Device
-from ciuic_trainer.engine.digest import Segment, compute_digest, reduce_digests
+from ciuic_trainer.engine.digest import reduce_digests
 from ciuic_trainer.errors import DamagedError, PeerDamagedError, RestoreError
 
 MOMENTS = ("exp_avg", "exp_avg_sq")

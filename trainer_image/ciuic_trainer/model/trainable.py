@@ -22,9 +22,10 @@ from typing import Any
 
 import torch
 
+from ciuic.tensor_digest import Segment, compute_digest
 from ciuic_api.training.spec import Lora, Training
 from ciuic_trainer.engine.adapter import full_shape, local_partition, partition_new_parameters, partition_range
-from ciuic_trainer.engine.digest import Segment, compute_digest, reduce_digests
+from ciuic_trainer.engine.digest import reduce_digests
 from ciuic_trainer.errors import ConfigurationError
 
 from .parts import find_decoder_linear_layers, list_parameters_without_gradient

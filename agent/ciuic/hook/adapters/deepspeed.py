@@ -104,7 +104,6 @@ def _save_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, *
     if path is None:
         return original(engine, *args, **kwargs)
     step = engine.global_steps if heartbeats.is_owner(engine) and heartbeats.has_real_steps else None
-    checkpoints.state.saves_exactly |= not checkpoints.has_stage
     if not is_decoupled(engine):
         with checkpoints.saving(path, Scope.FILES, step=step):
             _report_companions(path)

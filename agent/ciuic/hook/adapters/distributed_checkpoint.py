@@ -83,7 +83,6 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         with checkpoints.hiding_saves():  # Each shard is written with `torch.save`.
             return original(*args, **kwargs)
     with checkpoints.saving(path, Scope.FILES):
-        checkpoints.inspect_file(get_argument(args, kwargs, 0, "state_dict"))
         return original(*args, **kwargs)
 
 

@@ -272,8 +272,6 @@ class _Loop:
                 self.was_finished = 0 < state.max_steps <= state.global_step
                 self._restore_callbacks()
             self._offer()
-            hooks = (*_list_hooks(self.trainer), *list_methods(self.trainer.callback_handler.callbacks, "on_save"))
-            checkpoints.state.saves_exactly = not find_user_code(hooks)
             checkpoints.state.check_load(self.trainer.optimizer)
         elif event == "on_step_end":
             self._has_new_step, self._has_epoch_ended = True, False

@@ -133,10 +133,8 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if _is_new_file_of_script(path):
         path = path.name
     if not isinstance(path, (str, os.PathLike)):
-        checkpoints.inspect_file(content)
         return original(*args, **kwargs)
     with checkpoints.saving(path, Scope.FILES, names_directory=False, content=content):
-        checkpoints.inspect_file(content)
         return original(*args, **kwargs)
 
 

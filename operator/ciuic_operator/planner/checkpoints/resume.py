@@ -12,7 +12,7 @@ Lifecycle
 Invariants
 ----------
 - For a script, only a match of the training state is Verified. A step number or a read shows no more than Loaded. The
-  built-in trainer loads its own checksummed shards, so its first step after them is enough.
+  built-in trainer compares the same digest on all ranks and exits if it differs, so its first step proves a match.
 - A resume from a save with a known defect, or with another first batch, is never Verified. Its warning outlasts later resumes.
 - Mismatch and Failed need positive evidence too. Anything else is Unverified, which never stops a job.
 - A conclusion from something that was not seen, such as a read, needs fresh reports from all pods.
@@ -215,7 +215,10 @@ def assess_resume(world: World) -> ResumeStatus | None:
     if job.capabilities.has_managed_loop:
         step = resume.checkpoint.step if resume.checkpoint is not None else 0
         if resume.outcome is ResumeOutcome.PENDING and any(rank.step > step for rank in world.ranks):
-            return _apply(resume, Judgment(ResumeOutcome.VERIFIED, f"Training continued from step {step}.", step=step))
+            if resume.checkpoint is None:
+                return _apply(resume, Judgment(ResumeOutcome.UNVERIFIED, "No checkpoint was restored.", step=step))
+            cause = f"Training continued from step {step}. The weights and the optimizer's state equal the saved ones."
+            return _apply(resume, Judgment(ResumeOutcome.VERIFIED, cause, step=step))
         return resume
     return _assess_script(world, resume)
 

@@ -143,9 +143,8 @@ def run(case: str, train: Callable[[str, Any, torch.Tensor], None]) -> None:
     (BASE / f"{case}-{RANK}.pid").write_text(str(os.getpid()))
     torch.cuda.set_device(RANK)
     dist.init_process_group("nccl", init_method=f"file://{BASE}/{case}.store", rank=RANK, world_size=2)
-    torch.manual_seed(0)
-    model = Model()
     torch.manual_seed(case == "other")
+    model = Model()
     try:
         train(case, model, torch.randn(64, 8))
     except RuntimeError as error:

@@ -11,7 +11,7 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.status.resume import CONTINUED, ResumeOutcome
+from ciuic_api.status.resume import CONTINUED, ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AgentState,
@@ -30,6 +30,7 @@ from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from tests.support.builders import (
     NOW,
     PODS,
+    checkpoint,
     exited_report,
     get_warning_text,
     job,
@@ -311,3 +312,11 @@ def test_overdue_upload_names_the_outputs_and_keeps_the_pods() -> None:
     script.seconds += 1800
     script.reconcile(*reports)
     assert script.status.state is State.RUNNING and "model.bin" in get_warning_text(script.status, "OutputsNotSaved")
+
+
+@pytest.mark.parametrize(("step", "outcome"), [(20, ResumeOutcome.VERIFIED), (0, ResumeOutcome.UNVERIFIED)])
+def test_built_in_trainer_is_verified_only_after_a_restore(step: int, outcome: ResumeOutcome) -> None:
+    resume = ResumeStatus(attempt=1, checkpoint=checkpoint(step) if step else None)
+    reports = {slot: training_report(slot, step=21) for slot in (0, 1)}
+    result = planner.plan(world(job(status(resume=resume)), PODS, reports)).status
+    assert result.resume is not None and result.resume.outcome is outcome and not result.warnings
