@@ -36,6 +36,7 @@ def describe_third_party(group: str, python_version: str = "3.11") -> LockFile:
     return LockFile(f"third-party/{group}", groups=(group,), uses_tested_versions=False, python_version=python_version)
 
 
+WITHOUT_TORCH = "--excludes=tools/lock_excludes.txt"
 DEV = LockFile("dev", ("agent", "cli", "operator", "trainer"), ("dev",), uses_tested_versions=False)
 LOCK_FILES = (
     DEV,  # This comes first, because it constrains others.
@@ -57,6 +58,8 @@ LOCK_FILES = (
     describe_third_party("optuna"),
     describe_third_party("ray"),
     describe_third_party("run-clm"),
+    replace(describe_third_party("stack-torch21", python_version="3.10"), options=(WITHOUT_TORCH,)),
+    replace(describe_third_party("stack-torch26", python_version="3.10"), options=(WITHOUT_TORCH,)),
     describe_third_party("timme"),
     describe_third_party("torchtitan"),
     describe_third_party("trackers"),

@@ -8,6 +8,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.support import ROOT
+from tests.support.stacks import STACKS
 from tools.lock_files import DEV, LOCK_FILES, LockFile
 
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -19,7 +20,7 @@ def read_versions(lock: LockFile) -> dict[str, str]:
 
 
 def test_make_lock_writes_every_lock_file() -> None:
-    files = {str(path.relative_to(ROOT)) for path in (ROOT / "requirements").rglob("*.*")}
+    files = {str(path.relative_to(ROOT)) for path in (ROOT / "requirements").rglob("*.txt")}
     assert files == {lock.path for lock in LOCK_FILES}
 
 
@@ -50,3 +51,9 @@ def test_images_have_the_tested_versions() -> None:
 def test_make_check_needs_no_torch() -> None:
     (lock,) = (lock for lock in LOCK_FILES if lock.name == "check")
     assert "torch" not in read_versions(lock)
+
+
+@pytest.mark.parametrize("stack", STACKS)
+def test_a_conda_lock_file_has_only_versions_and_hashes(stack: str) -> None:
+    for line in (ROOT / f"requirements/conda/{stack}.lock").read_text().splitlines():
+        assert re.fullmatch(r"(linux-64|noarch)/[\w.+-]+#[0-9a-f]{64}", line)

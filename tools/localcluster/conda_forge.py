@@ -55,6 +55,14 @@ class Package:
         return f"{self.filename.rsplit('-', 1)[0]}-{self.sha256[:8]}"
 
 
+def find_channel_url(layout: Layout) -> str:
+    """Return the URL of conda-forge or of the configured mirror."""
+    python = python_packages.install_tool(layout, RATTLER) / "python"
+    script = "import rattler, sys; print(rattler.Channel(sys.argv[1]).base_url)"
+    command = [str(python), "-I", "-c", script, os.environ.get(CHANNEL_VARIABLE) or "conda-forge"]
+    return subprocess.check_output(command, text=True).strip().rstrip("/")
+
+
 def download(layout: Layout, package: Package, destination: Path) -> None:
     """Download and verify a package, then move its executables and directories into `destination`."""
     python = python_packages.install_tool(layout, RATTLER) / "python"
