@@ -33,7 +33,7 @@ class ConformanceError(AssertionError):
 
 
 def check_adapter(name: str, command: Sequence[str], *, trains: bool = True) -> None:
-    """Check that an adapter attaches to a tested version, and that a command resumes correctly after it was killed.
+    """Check that an adapter attaches, and that a command resumes correctly after it was killed.
 
     Call this from the adapter's own tests. The command runs three times in temporary directories, for up to 600 seconds each:
     without the adapter, with it until the second save begins, and again from the first save.

@@ -16,7 +16,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial, reduce
+from functools import cache, partial, reduce
 from typing import Any
 
 from ciuic.ipc import processes
@@ -24,6 +24,7 @@ from ciuic.ipc.attempt_directory import get_attempt_dir
 from ciuic.ipc.rank_env import DISABLED_ADAPTERS
 from ciuic.protocol.records import AdapterState, AdapterUse
 
+from .adapters import pytorch
 from .adapters.adapter import Adapter, BuiltInAdapter
 from .checkpoints import checkpoints
 from .heartbeats import heartbeats
@@ -60,23 +61,29 @@ def _normalize(distribution: str) -> str:
     return re.sub(r"[-_.]+", "-", distribution).lower()
 
 
+def _parse_version(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", f"{version}.0.0")[:3]]
+
+
 def assess_versions(adapter: Adapter) -> tuple[AdapterState, str]:
-    """Return whether the installed versions of a framework are tested ones, and a sentence that names them."""
+    """Return whether an adapter may attach, and a sentence about the versions. It attaches to an unknown version."""
     installed: dict[str, str] = {}
     for _, directory in _list_distributions():
         name, _, version = directory.rpartition(".")[0].partition("-")
         if version:  # A build leaves `<name>.egg-info` beside the source.
             installed.setdefault(_normalize(name), version)
+    base = pytorch.OLDEST_VERSIONS if isinstance(adapter, BuiltInAdapter) else {}  # They all build on that adapter.
     found = []
-    for name, tested in adapter.tested_versions.items():
-        if version := installed.get(_normalize(name), ""):
-            if not any(re.match(rf"{re.escape(prefix)}(?!\d)", version) for prefix in tested):
-                others = ", ".join(tested) or "no version"
-                return AdapterState.UNTESTED, f"The image has {name} {version}. The adapter was tested with {others}."
+    for name, oldest in {**base, **adapter.oldest_versions}.items():
+        version = installed.get(_normalize(name), "")
+        if any(_parse_version(version)):  # A build without its Git history has the version 0.0.0.
+            if _parse_version(version) < _parse_version(oldest):
+                message = (
+                    f"Training with {name} {version} is neither observed nor resumed. That needs {oldest} or later."
+                )
+                return AdapterState.UNSUPPORTED, message
             found.append(f"{name} {version}")
-    if not found:
-        return AdapterState.UNTESTED, f"The version of {adapter.name} is unknown, because pip has not installed it."
-    return AdapterState.ACTIVE, f"The image has {', '.join(found)}."
+    return AdapterState.ACTIVE, f"The image has {', '.join(found) or 'an unknown version'}."
 
 
 class Installer:
@@ -122,7 +129,10 @@ class Installer:
                 self.current = adapter.name
             if adapter.name not in self._uses:
                 self._report(adapter.name, *assess_versions(adapter))
-            function(module)
+            if self._uses[adapter.name].state is AdapterState.UNSUPPORTED:
+                _log_once(self._uses[adapter.name].message)
+            else:
+                function(module)
 
         for name, function in adapter.modules.items():
             after_import(name, partial(self._run, adapter.name, partial(attach, function)))
@@ -157,4 +167,5 @@ class Installer:
             processes.publish(get_attempt_dir(), adapters=tuple(self._uses.values()))
 
 
+_log_once = cache(log)
 installer = Installer()

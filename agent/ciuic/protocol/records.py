@@ -150,7 +150,7 @@ class AdapterState(str, enum.Enum):
     """The state of an adapter. If processes report different states, the first in this order applies."""
 
     FAILED = "Failed"
-    UNTESTED = "Untested"
+    UNSUPPORTED = "Unsupported"
     ACTIVE = "Active"
     DISABLED = "Disabled"
     UNKNOWN = "Unknown"

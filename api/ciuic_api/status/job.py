@@ -306,7 +306,7 @@ class AdapterStatus(Schema):
     name: Annotated[str, Truncated(MAX_ADAPTER_NAME_CHARACTERS)]
     """The name of the framework's module."""
     state: AdapterState
-    """An Untested adapter runs, but was not tested with this version of its framework. A Failed one has raised an error, and the
+    """An Unsupported adapter is not attached, because its framework is too old. A Failed one has raised an error, and the
     program continues without it. Unknown means that no adapter has this name."""
     message: Annotated[str, Truncated(MAX_SENTENCE_CHARACTERS), OMIT_IF_EMPTY] = ""
     """The versions or the error."""

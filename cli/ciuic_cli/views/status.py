@@ -304,8 +304,6 @@ def _describe_restart(checkpoint: ObservedCheckpoint, preview: RestartPreview | 
 
 
 def _format_adapter(adapter: AdapterStatus) -> str:
-    if adapter.state is AdapterState.UNTESTED:
-        return f"{adapter.name} (untested version)"
     if adapter.state is AdapterState.ACTIVE:
         return adapter.name
     return f"{adapter.name} ({adapter.state.value.lower()})"

@@ -63,7 +63,7 @@ def test_example_conforms(tmp_path: Path) -> None:
             "is missing",
         ),
         ("checkpoints.report_load(path)", "checkpoints.report_load(path); trainer.weight = 0", "after a resume"),
-        ('["1.0"]', '["0.9"]', "tested with 0.9"),
+        ('"1.0"', '"1.1"', "needs 1.1 or later"),
     ],
 )
 def test_conformance_test_finds_mistakes(
@@ -96,7 +96,7 @@ IMPORTS = {
 @pytest.mark.parametrize("name", [adapter.name for adapter in ADAPTERS])
 def test_built_in_adapter_conforms(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if name == "openrlhf":
-        pytest.skip("OpenRLHF cannot be installed without CUDA, so its adapter declares no tested version")
+        pytest.skip("OpenRLHF cannot be installed without CUDA")
     python = sys.executable
     if name in ENVIRONMENTS:
         version = sys.executable if name in ("torchtitan", "swift.megatron", "megatron.bridge") else "3.11"
@@ -117,8 +117,8 @@ def test_built_in_adapter_conforms(name: str, tmp_path: Path, monkeypatch: pytes
 def test_built_in_adapter_is_documented_optional_and_harmless_to_a_fork(
     adapter: BuiltInAdapter, tmp_path: Path
 ) -> None:
-    (versions,) = {", ".join(versions) or "None" for versions in adapter.tested_versions.values()}
-    assert re.search(rf"^\| `{adapter.name}` \|.*\| {versions} \|$", GUIDE, re.MULTILINE)
+    (oldest,) = set(adapter.oldest_versions.values())
+    assert re.search(rf"^\| `{adapter.name}` \|.*\| {oldest} \|[^|]+\|$", GUIDE, re.MULTILINE)
     attempt = HookedAttempt(tmp_path)
     for module in adapter.modules:  # This version of the framework has none of the expected functions.
         for package in (Path(*module.split(".")), *Path(*module.split(".")).parents[:-1]):
@@ -150,13 +150,25 @@ def test_adapter_is_loaded_only_with_its_framework(tmp_path: Path) -> None:
     assert read_states(attempt) == {"minitrain": AdapterState.ACTIVE}
 
 
-def test_untested_version_runs_and_is_reported(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", ["1.9", "1.10.0a0+git1", "0.0.0"])
+def test_adapter_attaches_to_a_newer_or_unknown_version(tmp_path: Path, version: str) -> None:
     attempt = HookedAttempt(tmp_path)
-    add_adapter(attempt, EXAMPLE["minitrain_adapter.py"], version="1.01")
+    add_adapter(attempt, break_example('"1.0"', '"1.9.0"'), version)
     attempt.run(EXAMPLE["train.py"], LOCAL_RANK="0")
-    (use,) = processes.read_adapters(tmp_path)
-    assert use.state is AdapterState.UNTESTED and "minitrain 1.01" in use.message
     assert (record := attempt.readers[0].read()) and record.step == 40
+
+
+def test_nothing_is_attached_below_the_oldest_version(tmp_path: Path) -> None:
+    attempt = HookedAttempt(tmp_path)
+    attempt.add_module("torch-1.13.1.dist-info/METADATA", "")
+    attempt.add_module("torch/__init__.py", "from .serialization import save")
+    attempt.add_module("torch/serialization.py", "def save(): pass")
+    attempt.add_module("accelerate/__init__.py", "")
+    attempt.add_module("accelerate/accelerator.py", "")
+    output = attempt.run("import torch, accelerate.accelerator; assert not hasattr(torch.save, '__wrapped__')")
+    (line,) = output.splitlines()
+    assert "torch 1.13.1" in line and "2.1 or later" in line
+    assert read_states(attempt) == dict.fromkeys(("torch", "accelerate"), AdapterState.UNSUPPORTED)
 
 
 def test_disabled_adapter_is_not_imported_and_only_workers_report_a_misspelled_name(tmp_path: Path) -> None:
@@ -210,7 +222,7 @@ def test_wrapper_keeps_the_errors_and_the_kind_of_a_method(tmp_path: Path) -> No
         def attach(module):
             for name in ("static", "create", "fail"):
                 wrap(module.Tool, name, lambda original, *args: [original(*args)])
-        ADAPTER = Adapter("minitrain", {"minitrain": attach}, {"minitrain": ["1"]})
+        ADAPTER = Adapter("minitrain", {"minitrain": attach}, {"minitrain": "1"})
     """
     add_adapter(attempt, textwrap.dedent(adapter))
     framework = """

@@ -1,6 +1,6 @@
 """One adapter per training framework. Nothing outside of an adapter names its framework.
 
-An adapter wraps the functions that it finds in the script's version of the framework, whatever its version number, because
+An adapter wraps the functions that it finds in the script's version of the framework, from its oldest version on, because
 people run forks. It reports steps to `heartbeats`, and stages, saves and loads to `checkpoints`. If a function is missing,
 the adapter keeps what still works and warns, and the agent infers the rest from the files.
 

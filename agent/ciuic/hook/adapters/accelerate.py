@@ -108,6 +108,6 @@ def _attach(module: Any) -> None:
 ADAPTER = BuiltInAdapter(
     "accelerate",
     {"accelerate.accelerator": _attach},
-    {"accelerate": ("1.11", "1.16")},
+    {"accelerate": "0.27"},
     private_files=r"(^|/)(random_states_\d+\.pkl|(pytorch_model_fsdp(_\d+)?|optimizer_\d+)_rank\d+\.bin)$",
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,15 +15,15 @@ class Adapter:
         def attach(module):
             wrap(module.Trainer, "train_step", train_step)
 
-        ADAPTER = Adapter(name="minitrain", modules={"minitrain": attach}, tested_versions={"minitrain": ["1.0"]})
+        ADAPTER = Adapter(name="minitrain", modules={"minitrain": attach}, oldest_versions={"minitrain": "1.0"})
     """
 
     name: str
     """The name of the framework's package or module. It identifies the adapter in `disabledAdapters` and in the status."""
     modules: Mapping[str, Callable[[Any], object]]
     """The function that wraps each module, by the module's name. It is called once the program has imported that module."""
-    tested_versions: Mapping[str, Sequence[str]]
-    """The tested versions of each distribution. `2.6` includes `2.6.1`. Any other version runs too, and is reported."""
+    oldest_versions: Mapping[str, str]
+    """The oldest supported version of each distribution, such as `2.1`. With an older one, the adapter attaches nothing."""
 
 
 @dataclass(frozen=True)

@@ -177,7 +177,7 @@ def _attach_pipeline(module: Any) -> None:
 ADAPTER = BuiltInAdapter(
     "deepspeed",
     {"deepspeed.runtime.engine": _attach, "deepspeed.runtime.pipe.engine": _attach_pipeline},
-    {"deepspeed": ("0.19",)},
+    {"deepspeed": "0.12"},
     private_files=r"zero_pp_rank_\d+_mp_rank_\d+_optim_states\.pt$",
     on_demand_files=r"(expert|expp_rank|zero_pp_rank)_\d+_mp_rank_\d+_(model|optim)_states\.pt$",
     pointer_files=rf"(^|/){POINTER_FILE}(_universal)?$",

@@ -58,9 +58,10 @@ _asynchronous_saves: set[str] = set()
 
 
 def _attach_saver(module: Any) -> None:
-    # `save` and `save_state_dict` both end in this function.
-    if checkpoints.require(NAME, module, "_save_state_dict"):
-        wrap(module, "_save_state_dict", _save)
+    # `save` and `save_state_dict` both end in the private function, which torch 2.1 lacks.
+    name = "_save_state_dict" if hasattr(module, "_save_state_dict") else "save_state_dict"
+    if checkpoints.require(NAME, module, name):
+        wrap(module, name, _save)
     wrap(module, "async_save", _save_asynchronously)
 
 
@@ -142,7 +143,7 @@ def _finish_when_done(future: Any, path: str, scope: Scope, step: int | None = N
 
 
 def _attach_loader(module: Any) -> None:
-    wrap(module, "_load_state_dict", _load_state_dict)
+    wrap(module, "_load_state_dict" if hasattr(module, "_load_state_dict") else "load_state_dict", _load_state_dict)
 
 
 def _load_state_dict(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -460,7 +461,7 @@ ADAPTER = BuiltInAdapter(
         f"{NAME}.state_dict_loader": _attach_loader,
         f"{NAME}.filesystem": _attach_reader,
     },
-    pytorch.TESTED_VERSIONS,
+    pytorch.OLDEST_VERSIONS,
     ranged_files=r"(^|/)__\d+(_\d+\.distcp|\.metadata)$",
 )
 TORCHTITAN_ADAPTER = BuiltInAdapter(
@@ -474,6 +475,6 @@ TORCHTITAN_ADAPTER = BuiltInAdapter(
         "torchtitan.training_engine": _attach_engine,
         "torchtitan.trainer": _attach_trainer,
     },
-    {"torchtitan": ("0.4",)},
+    {"torchtitan": "0.1"},
     private_files=r"(^|/)step-\d+/random-state-\d+\.pt$",
 )

@@ -674,7 +674,7 @@ ADAPTER = BuiltInAdapter(
         "transformers.processing_utils": functools.partial(_attach_exporter, "ProcessorMixin"),
         "peft.peft_model": functools.partial(_attach_exporter, "PeftModel"),
     },
-    {"transformers": ("4.57", "5.6", "5.19", "5.24")},
+    {"transformers": "4.37"},
     private_files=r"(^|/)checkpoint-\d+/rng_state_\d+\.pth$",
     on_demand_files=rf"(^|/)checkpoint-\d+/{re.escape(FSDP_OPTIMIZER_FILE)}$",
 )

@@ -592,5 +592,5 @@ ADAPTER = BuiltInAdapter(
         "lightning.fabric.utilities.distributed": _attach_sampler,
         "lightning_fabric.utilities.distributed": _attach_sampler,
     },
-    {"lightning": ("2.6",), "pytorch-lightning": ("2.6",)},
+    {"lightning": "2.2", "pytorch-lightning": "2.2"},
 )

@@ -735,7 +735,7 @@ def _train_swift(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
 ADAPTER = BuiltInAdapter(
     "megatron",
     {_CHECKPOINTING: _attach_checkpointing, _TRAINING: _attach_training},
-    {"megatron-core": ("0.21",)},
+    {"megatron-core": "0.6"},
     # Every rank looks for the first rank's file, to learn the format.
     on_demand_files=r"(^|/)iter_\d+/(?!mp_rank[0_]+/model)mp_rank[\d_]+/(model_optim_rng|distrib_optim)\.pt$",
     pointer_files=POINTER_FILES,
@@ -749,10 +749,10 @@ BRIDGE_ADAPTER = BuiltInAdapter(
         f"{_BRIDGE}.eval": lambda module: heartbeats.report_as_phase(module, "evaluate", Phase.EVAL),
         f"{_BRIDGE}.pretrain": lambda module: after_call(module, "pretrain", _bridge.end_pretrain),
     },
-    {"megatron-bridge": ("0.8",)},
+    {"megatron-bridge": "0.1"},
 )
 SWIFT_ADAPTER = BuiltInAdapter(
     "swift.megatron",
     {"swift.megatron.utils.megatron_lm_utils": _attach_asynchronous_saves, _SWIFT_TRAINERS: _attach_swift},
-    {"ms-swift": ("4.6",)},
+    {"ms-swift": "4.0"},
 )

@@ -28,7 +28,7 @@ from ..step_timing import find_backward_function, step_timer
 from . import remote_files
 from .adapter import BuiltInAdapter
 
-TESTED_VERSIONS = {"torch": ("2.15",)}
+OLDEST_VERSIONS = {"torch": "2.1"}
 MAX_DUMMY_STEPS = 8
 """An optimizer that steps more often than this without a backward pass trains without one."""
 LOSS_INTERVAL_SECONDS = 2.0
@@ -199,5 +199,5 @@ ADAPTER = BuiltInAdapter(
         "torch": _attach_optimizers,
         "safetensors.torch": _attach_safetensors,
     },
-    TESTED_VERSIONS,
+    OLDEST_VERSIONS,
 )

@@ -507,8 +507,8 @@ VERL_ADAPTER = BuiltInAdapter(
         ),
         "verl.utils.tracking": _attach_tracking,
     },
-    {"verl": ("0.9",)},
+    {"verl": "0.2"},
     on_demand_files=r"(^|/)(model|optim|extra_state)_world_size_\d+_rank_\d+\.pt$",
     pointer_files=rf"(^|/){re.escape(TRACKER_FILE)}$",
 )
-OPENRLHF_ADAPTER = BuiltInAdapter("openrlhf", {"openrlhf.trainer.ppo_trainer": _attach_openrlhf}, {"openrlhf": ()})
+OPENRLHF_ADAPTER = BuiltInAdapter("openrlhf", {"openrlhf.trainer.ppo_trainer": _attach_openrlhf}, {"openrlhf": "0.8"})

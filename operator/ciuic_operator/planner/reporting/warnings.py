@@ -158,6 +158,10 @@ def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
         elif adapter.state is AdapterState.FAILED and adapter.name not in disabled:
             messages.append(adapter.message)
             remedy = f"Correct the adapter, or add {adapter.name} to disabledAdapters."
+        elif adapter.state is AdapterState.UNSUPPORTED and adapter.name not in disabled:
+            if adapter.message not in messages:  # An old PyTorch affects several adapters.
+                messages.append(adapter.message)
+            remedy = f"Upgrade it, or add {adapter.name} to disabledAdapters and resume in the script."
     if not messages:
         return None
     return Notice(join_sentences(*messages[:MAX_FINDINGS]), remedy=remedy)

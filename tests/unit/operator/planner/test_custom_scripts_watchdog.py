@@ -230,7 +230,8 @@ def test_missing_startup_hook_is_reported_with_the_remedy() -> None:
 @pytest.mark.parametrize(
     ("state", "disabled", "warning"),
     [
-        (AdapterState.UNTESTED, None, None),
+        (AdapterState.ACTIVE, None, None),
+        (AdapterState.UNSUPPORTED, None, "Upgrade it"),
         (AdapterState.DISABLED, ["mine"], None),
         (AdapterState.UNKNOWN, ["mine"], "disabledAdapters names mine, but there is no such adapter. Details."),
         (AdapterState.FAILED, None, "add mine to disabledAdapters"),
