@@ -29,16 +29,13 @@ Example:
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 from ciuic.hook import patching
 from ciuic.hook.adapters.adapter import Adapter
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
-from ciuic.hook.installer import installer
 from ciuic.hook.saves.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.ipc.progress import Phase
@@ -70,39 +67,5 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
 
         wrap(module.Trainer, "train_step", train_step)
     """
-    adapter = installer.current
-
-    def call(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if installer.has_failed(adapter):
-            return original(*args, **kwargs)
-        outcome: dict[str, Any] = {}  # The result or the error of the last call of `original`.
-
-        def observe(*args: Any, **kwargs: Any) -> Any:
-            outcome.clear()
-            try:
-                outcome["result"] = original(*args, **kwargs)
-            except BaseException as error:
-                outcome["error"] = error
-                raise
-            return outcome["result"]
-
-        try:
-            return around(observe, *args, **kwargs)
-        except Exception as error:
-            if error is outcome.get("error"):
-                outcome.clear()  # The traceback refers to it, and the cycle would keep the program's tensors alive.
-                raise
-            installer.report_failure(adapter, error)
-        if "error" in outcome:
-            raise outcome.pop("error")
-        if "result" in outcome:
-            return outcome["result"]
-        return original(*args, **kwargs)
-
-    attribute = inspect.getattr_static(owner, name)
-    if inspect.isclass(owner) and isinstance(attribute, (classmethod, staticmethod)):
-        holder = SimpleNamespace(function=attribute.__func__)
-        patching.wrap(holder, "function", call)
-        setattr(owner, name, type(attribute)(holder.function))
-    else:
-        patching.wrap(owner, name, call)
+    getattr(owner, name)
+    patching.wrap(owner, name, around)

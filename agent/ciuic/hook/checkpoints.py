@@ -42,7 +42,7 @@ from ciuic.ipc.checkpoint_directory import Briefing, Digest, LoadError, Observat
 from ciuic.protocol.records import AutomaticResume, Finding
 
 from . import batch_digest, errors, exits, training_stages
-from .patching import after_fork, find_distributed, get_argument, guarded, log, wrap
+from .patching import after_fork, find_distributed, get_argument, guarded, log, passing_errors, wrap
 from .pending_files import pending_files
 from .state_digest import StateTracker
 from .training_stages import NO_BRIEFING, TRIAL_SUFFIX, CauseAndRemedy, NewStage
@@ -392,7 +392,8 @@ class CheckpointEvents:
             RuntimeError: The checkpoint that `begin_stage` has returned was loaded with the wrong weights.
         """
         if self._is_enabled and (error := self._compare_state(optimizer, model)):
-            raise RuntimeError(f"DeepSeekJob has stopped a resume that would train a wrong model. {error}")
+            with passing_errors():
+                raise RuntimeError(f"DeepSeekJob has stopped a resume that would train a wrong model. {error}")
 
     @guarded
     def _compare_state(self, optimizer: object, model: object) -> str:
@@ -757,6 +758,7 @@ class CheckpointEvents:
         directory = self._briefing.automatic_directory
         return directory is not None and Path(_resolve(path)).is_relative_to(directory)
 
+    @passing_errors()
     def fetch_ranges(self, ranges: Mapping[str, Sequence[tuple[int, int]]]) -> dict[str, str]:
         """Fetch byte ranges, given as offset and length by absolute path, of files that are only in the store.
 

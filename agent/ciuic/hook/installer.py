@@ -28,7 +28,7 @@ from .adapters import pytorch
 from .adapters.adapter import Adapter, BuiltInAdapter
 from .checkpoints import checkpoints
 from .heartbeats import heartbeats
-from .patching import after_import, guarded, log
+from .patching import WrapperGroup, after_import, guarded, log
 from .saves.save_requests import save_requests
 
 _SECTION = b"[ciuic.adapters]"
@@ -90,8 +90,6 @@ class Installer:
     """The adapters of this process."""
 
     def __init__(self) -> None:
-        self.current = ""
-        """The name of the installed package's adapter that was attached last."""
         self._uses: dict[str, AdapterUse] = {}
 
     def install(self, built_in: Sequence[BuiltInAdapter]) -> None:
@@ -111,48 +109,50 @@ class Installer:
                 self._watch(adapter)
         for name, target in entry_points.items():
             if name not in disabled:
-                after_import(name, partial(self._run, name, partial(self._load, name, target)))
+                after_import(name, partial(self._load, name, target))
 
     def _load(self, name: str, target: str, _framework: object) -> None:
         """Import the adapter of an entry point, after the program has imported its framework."""
         module, _, attribute = target.partition(":")
-        adapter: Any = reduce(getattr, attribute.split("."), importlib.import_module(module))
-        if type(adapter) is not Adapter or adapter.name != name:
-            raise TypeError(f"{target} must be a ciuic.adapters.Adapter with the name of its entry point, {name}")
-        self._watch(adapter)
+        try:
+            adapter: Any = reduce(getattr, attribute.split("."), importlib.import_module(module))
+            if type(adapter) is not Adapter or adapter.name != name:
+                raise TypeError(f"{target} must be a ciuic.adapters.Adapter with the name of its entry point, {name}")
+            self._watch(adapter)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - an adapter must not stop the program
+            self._report_failure(name, name, error)
 
     def _watch(self, adapter: Adapter) -> None:
         """Call each function in the adapter's `modules` when the program has imported that module."""
+        framework = getattr(adapter, "framework", "") or adapter.name
+        group = WrapperGroup(partial(self._report_failure, adapter.name, framework))
 
         def attach(function: Callable[[Any], object], module: Any) -> None:
-            if type(adapter) is Adapter:
-                self.current = adapter.name
-            if adapter.name not in self._uses:
-                self._report(adapter.name, *assess_versions(adapter))
-            if self._uses[adapter.name].state is AdapterState.UNSUPPORTED:
-                _log_once(self._uses[adapter.name].message)
-            else:
-                function(module)
+            outer, WrapperGroup.attaching = WrapperGroup.attaching, group
+            try:
+                if adapter.name not in self._uses:
+                    self._report(adapter.name, *assess_versions(adapter))
+                use = self._uses[adapter.name]
+                if use.state is AdapterState.UNSUPPORTED:
+                    _log_once(use.message)
+                elif not group.has_failed:
+                    WrapperGroup.by_module[getattr(function, "func", function).__module__] = group
+                    function(module)
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - an adapter must not stop the program
+                group.fail(error)
+            finally:
+                WrapperGroup.attaching = outer
 
         for name, function in adapter.modules.items():
-            after_import(name, partial(self._run, adapter.name, partial(attach, function)))
-
-    def _run(self, name: str, function: Callable[[Any], object], module: Any) -> None:
-        try:
-            function(module)
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - an adapter must not stop the program
-            self.report_failure(name, error)
-
-    def has_failed(self, name: str) -> bool:
-        return name in self._uses and self._uses[name].state is AdapterState.FAILED
+            after_import(name, partial(attach, function))
 
     @guarded
-    def report_failure(self, name: str, error: BaseException) -> None:
+    def _report_failure(self, name: str, framework: str, error: BaseException) -> None:
         """Report an adapter's error, and expect no more steps or saves from it. Their absence would look like a hang."""
         message = f"The adapter {name} raised {error!r:.300}, so the program continues without it."
         log(message)
         self._report(name, AdapterState.FAILED, message)
-        if checkpoints.release_stage(name):
+        if checkpoints.release_stage(framework):
             heartbeats.end_training()
             save_requests.withdraw()
 

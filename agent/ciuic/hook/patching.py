@@ -1,22 +1,27 @@
 """Extends the user's libraries without importing them, and without raising errors in the user's code.
 
 `after_import` waits until the script has imported a module. Its callback then observes a function with `before_call` or
-`after_call`, or takes control of it with `wrap`. Only `wrap` does not protect the script from a bug, so its wrappers do their
-own work in functions that are `guarded`.
+`after_call`, or takes control of it with `wrap`. An error in a wrapper turns off all wrappers of its adapter, so work
+that the adapter can do without belongs in a function that is `guarded`.
 """
 
 from __future__ import annotations
 
 import functools
+import inspect
 import os
+import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 Result = TypeVar("Result")
+
+_PASS_MARK = "_ciuic_is_for_program"
 
 _callbacks: dict[str, list[Callable[[Any], object]]] = {}
 _fork_callbacks: list[Callable[[], object]] = []
@@ -26,6 +31,10 @@ def log(message: str) -> None:
     """Write a line to the standard error descriptor. The script may have replaced or locked `sys.stderr`."""
     with suppress(OSError):
         os.write(2, f"DeepSeekJob: {message}\n".encode(errors="replace"))
+
+
+def _log_error(name: str, error: BaseException) -> None:
+    log(f"the startup hook ignored {error!r} in {name}; set spec.startupHook: Disabled to turn it off")
 
 
 def guarded(function: Callable[..., Result]) -> Callable[..., Result | None]:
@@ -40,9 +49,7 @@ def guarded(function: Callable[..., Result]) -> Callable[..., Result | None]:
         except Exception as error:  # noqa: BLE001 - monitoring must not stop the training
             if not has_failed:
                 has_failed = True
-                log(
-                    f"the startup hook ignored {error!r} in {call.__name__}; set spec.startupHook: Disabled to turn it off"
-                )
+                _log_error(call.__name__, error)
             return None
 
     return call
@@ -51,7 +58,9 @@ def guarded(function: Callable[..., Result]) -> Callable[..., Result | None]:
 def is_compiling() -> bool:
     """Return whether torch.compile is tracing the caller. Tracing a report would break the graph."""
     torch: Any = sys.modules["torch"]
-    check = getattr(getattr(torch, "compiler", None), "is_compiling", None) or torch._utils.is_compiling
+    check = getattr(getattr(torch, "compiler", None), "is_compiling", None) or getattr(
+        torch._utils, "is_compiling", bool
+    )
     return bool(check())
 
 
@@ -69,17 +78,89 @@ def find_distributed() -> Any:
     return None
 
 
+@contextmanager
+def passing_errors() -> Iterator[None]:
+    """Let the errors of a block or a decorated function through `wrap`, because the caller must not continue after them."""
+    try:
+        yield
+    except Exception as error:
+        vars(error)[_PASS_MARK] = True
+        raise
+
+
+def _is_for_program(error: Exception) -> bool:
+    """Return whether an error comes from `passing_errors`, or from a signal handler, which can run within any wrapper."""
+    handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
+    frames = traceback.walk_tb(error.__traceback__)
+    return _PASS_MARK in vars(error) or any(frame.f_code in handlers for frame, _ in frames)
+
+
+class WrapperGroup:
+    """Wrappers that depend on each other. After an error in one of them, all are bypassed."""
+
+    attaching: ClassVar[WrapperGroup | None] = None
+    """The group of the adapter that is being attached."""
+    by_module: ClassVar[dict[str, WrapperGroup]] = {}
+    """The groups for wrappers that an adapter adds later, by the module that defines them."""
+
+    def __init__(self, report: Callable[[BaseException], object]) -> None:
+        self._report = report
+        self.has_failed = False
+
+    def fail(self, error: BaseException) -> None:
+        self.has_failed = True
+        self._report(error)
+
+
+class _Original:
+    """Calls a function, and remembers the result or the error of its last call."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.__wrapped__ = function  # `inspect.signature` follows this name.
+        self.outcome: dict[str, Any] = {}
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            result = self.__wrapped__(*args, **kwargs)
+        except BaseException as error:
+            self.outcome = {"error": error}
+            raise
+        self.outcome = {"result": result}
+        return result
+
+
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
-    """Replace a function or method with `around(original, *args, **kwargs)`, if this version of the library has it."""
-    original = getattr(owner, name, None)
-    if original is None:
+    """Replace a function or method with `around(original, *args, **kwargs)`, if this version of the library has it.
+
+    The caller gets the errors of the original. After an error of `around`, the original is called unless it has been already.
+    """
+    attribute: Any = inspect.getattr_static(owner, name, None)
+    is_decorated = inspect.isclass(owner) and isinstance(attribute, (classmethod, staticmethod))
+    function = attribute.__func__ if is_decorated else getattr(owner, name, None)
+    if function is None:
         return
+    alone = WrapperGroup(functools.partial(_log_error, name))
+    group = WrapperGroup.attaching or WrapperGroup.by_module.get(getattr(around, "__module__", ""), alone)
 
-    @functools.wraps(original)
+    @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        return around(original, *args, **kwargs)
+        if group.has_failed:
+            return function(*args, **kwargs)
+        original = _Original(function)
+        try:
+            return around(original, *args, **kwargs)
+        except Exception as error:
+            if error is original.outcome.get("error") or _is_for_program(error):
+                raise
+            group.fail(error)
+            outcome = original.outcome
+        finally:
+            original.outcome = {}  # A traceback refers to it, and the cycle would keep the program's tensors alive.
+        if "error" in outcome:
+            raise outcome.pop("error")
+        return outcome["result"] if outcome else function(*args, **kwargs)
 
-    setattr(owner, name, call)
+    setattr(owner, name, type(attribute)(call) if is_decorated else call)
 
 
 def before_call(owner: Any, name: str, callback: Callable[..., object]) -> None:

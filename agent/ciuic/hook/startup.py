@@ -14,7 +14,7 @@ Lifecycle
 Invariants
 ----------
 - The hook never imports a library for the script. An earlier import could change which settings the library reads.
-- A bug in the hook does not reach the script. `guarded` reports it, and the script continues unobserved.
+- A bug in the hook does not reach the script. `guarded` or `wrap` reports it, and the script continues unobserved.
 - The hook talks to the agent only through files (see `ipc.attempt_directory`), so the agent can still read them when a
   worker hangs or has been killed.
 """

@@ -240,3 +240,22 @@ def test_wrapper_keeps_the_errors_and_the_kind_of_a_method(tmp_path: Path) -> No
     """
     assert attempt.run(code, exit_code=1).endswith("KeyError: 'own'\n")
     assert read_states(attempt) == {"minitrain": AdapterState.ACTIVE}
+
+
+def test_broken_built_in_adapter_releases_its_stage(tmp_path: Path) -> None:
+    attempt = HookedAttempt(tmp_path)
+    attempt.add_module("transformers/__init__.py", "")
+    attempt.add_module("transformers/trainer.py", "class Trainer:\n    def save_model(self): print('saved')")
+    code = """
+        import os
+        from ciuic.adapters import checkpoints, heartbeats
+        from transformers.trainer import Trainer
+        checkpoints.begin_stage("Hugging Face Trainer", "out")
+        heartbeats.begin_training(Trainer, 0)
+        heartbeats.complete_batch(1)
+        Trainer().save_model()  # The wrapper expects the attribute `args`.
+        os._exit(0)
+    """
+    assert attempt.run(code, LOCAL_RANK="0", PYTHONUNBUFFERED="1").splitlines().count("saved") == 1
+    assert read_states(attempt) == {"transformers": AdapterState.FAILED}
+    assert (record := attempt.readers[0].read()) and record.phase is Phase.SCRIPT

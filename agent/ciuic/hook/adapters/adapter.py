@@ -30,6 +30,8 @@ class Adapter:
 class BuiltInAdapter(Adapter):
     """An adapter with rules about files. The agent applies them itself, even if the adapter or the hook is disabled."""
 
+    framework: str = ""
+    """The name that the adapter passes to `checkpoints.begin_stage`, if that is not its own."""
     private_files: str | None = None
     """A regular expression for paths that only the rank that wrote them reads, unless the topology changes."""
     ranged_files: str | None = None

@@ -34,7 +34,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_call, before_call, find_distributed, get_argument, guarded, log, wrap
+from ..patching import after_call, before_call, find_distributed, get_argument, guarded, log, passing_errors, wrap
 from ..saves.file_pool import pooled_writer
 from ..saves.rank_local import is_fully_sharded, rank_local_saves, require_whole_shards
 from ..saves.save_hooks import list_state_hooks
@@ -87,6 +87,7 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return original(*args, **kwargs)
 
 
+@passing_errors()
 def _may_save_rank_locally(original: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     """Decide together with the other ranks, because the stages of a pipeline hold different tensors."""
     distributed = find_distributed()
@@ -100,6 +101,7 @@ def _may_save_rank_locally(original: Callable[..., Any], args: tuple[Any, ...], 
     return all(votes)
 
 
+@passing_errors()
 def _save_rank_locally(original: Callable[..., Any], kwargs: dict[str, Any]) -> Any:
     """Save without the common plan. Like an ordinary save, this raises the error of any rank in all of them."""
     group_class, results = sys.modules[f"{NAME}.utils"]._DistWrapper, []

@@ -675,6 +675,7 @@ ADAPTER = BuiltInAdapter(
         "peft.peft_model": functools.partial(_attach_exporter, "PeftModel"),
     },
     {"transformers": "4.37"},
+    framework=NAME,
     private_files=r"(^|/)checkpoint-\d+/rng_state_\d+\.pth$",
     on_demand_files=rf"(^|/)checkpoint-\d+/{re.escape(FSDP_OPTIMIZER_FILE)}$",
 )

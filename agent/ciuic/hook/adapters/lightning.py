@@ -25,7 +25,7 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import before_call, get_argument, guarded, replace_argument, wrap
+from ..patching import before_call, get_argument, guarded, passing_errors, replace_argument, wrap
 from ..saves.save_hooks import list_methods, list_state_hooks
 from ..saves.save_requests import Saver, save_requests
 from ..training_stages import CauseAndRemedy
@@ -402,6 +402,7 @@ class _Loop:
             self._finish_resume(self._position)
         return original()
 
+    @passing_errors()  # It runs the script's loaders.
     def begin_batches(self, original: Callable[[], Any]) -> Any:
         if (position := self._position) is None:
             return original()
@@ -593,4 +594,5 @@ ADAPTER = BuiltInAdapter(
         "lightning_fabric.utilities.distributed": _attach_sampler,
     },
     {"lightning": "2.2", "pytorch-lightning": "2.2"},
+    framework=NAME,
 )

@@ -736,6 +736,7 @@ ADAPTER = BuiltInAdapter(
     "megatron",
     {_CHECKPOINTING: _attach_checkpointing, _TRAINING: _attach_training},
     {"megatron-core": "0.6"},
+    framework=NAME,
     # Every rank looks for the first rank's file, to learn the format.
     on_demand_files=r"(^|/)iter_\d+/(?!mp_rank[0_]+/model)mp_rank[\d_]+/(model_optim_rng|distrib_optim)\.pt$",
     pointer_files=POINTER_FILES,
@@ -750,9 +751,11 @@ BRIDGE_ADAPTER = BuiltInAdapter(
         f"{_BRIDGE}.pretrain": lambda module: after_call(module, "pretrain", _bridge.end_pretrain),
     },
     {"megatron-bridge": "0.1"},
+    framework=_bridge.name,
 )
 SWIFT_ADAPTER = BuiltInAdapter(
     "swift.megatron",
     {"swift.megatron.utils.megatron_lm_utils": _attach_asynchronous_saves, _SWIFT_TRAINERS: _attach_swift},
     {"ms-swift": "4.0"},
+    framework=SWIFT,
 )

@@ -511,4 +511,6 @@ VERL_ADAPTER = BuiltInAdapter(
     on_demand_files=r"(^|/)(model|optim|extra_state)_world_size_\d+_rank_\d+\.pt$",
     pointer_files=rf"(^|/){re.escape(TRACKER_FILE)}$",
 )
-OPENRLHF_ADAPTER = BuiltInAdapter("openrlhf", {"openrlhf.trainer.ppo_trainer": _attach_openrlhf}, {"openrlhf": "0.8"})
+OPENRLHF_ADAPTER = BuiltInAdapter(
+    "openrlhf", {"openrlhf.trainer.ppo_trainer": _attach_openrlhf}, {"openrlhf": "0.8"}, framework=OPENRLHF
+)

@@ -32,7 +32,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from ..patching import after_fork, log
+from ..patching import after_fork, log, passing_errors
 
 CHUNK_BYTES = 16 * 2**20
 """Two pinned buffers of this size carry the data from a GPU. One is filled while the other is written."""
@@ -112,6 +112,7 @@ class PooledWriter:
     def is_pooled(self, path: object) -> bool:
         return self._directory is not None and isinstance(path, (str, Path)) and self._directory in Path(path).parents
 
+    @passing_errors()
     def open(self, path: str | Path) -> PooledFile:
         """Open a pooled path for writing, with the pages of a free file whose name differed only in its numbers."""
         key = zlib.crc32(re.sub(r"\d+", "", str(path)).encode())
@@ -125,11 +126,13 @@ class PooledWriter:
             os.link(file, path)
         return PooledFile(io.FileIO(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "w"))
 
+    @passing_errors()
     def refuse_nested_save(self) -> None:
         """End the pooled save of an object that calls `torch.save` while it is pickled. That call would lack its data."""
         if getattr(self._thread, "is_pickling", False):
             raise pickle.PicklingError("an object calls torch.save while it is saved")
 
+    @passing_errors()
     def save_object(self, save: Callable[..., None], content: object, target: Any, protocol: int) -> bool:
         """Do the work of `torch.save`, or return False if the caller must. `target` is a path or an open file."""
         if self._directory is None:
@@ -166,6 +169,7 @@ class PooledWriter:
             _write_bytes(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage), file)
         file.seek(end)
 
+    @passing_errors()
     def save_tensors(self, tensors: Mapping[str, Any], path: Any, metadata: Mapping[str, str] | None) -> bool:
         """Do the work of `safetensors.torch.save_file`, or return False if the caller must."""
         if not self.is_pooled(path) or not all(map(_is_plain, tensors.values())):

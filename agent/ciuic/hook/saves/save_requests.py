@@ -44,7 +44,7 @@ from ciuic.protocol.records import CheckpointId, Finding
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..launcher_support import count_job_ranks, read_topology
-from ..patching import after_fork, find_distributed, guarded, log
+from ..patching import after_fork, find_distributed, guarded, log, passing_errors
 from ..training_stages import CauseAndRemedy
 from .file_pool import pooled_writer
 from .meetings import Meetings, Tally
@@ -483,6 +483,7 @@ class _Loop:
         if decision.is_stop:
             self._hold(step)
 
+    @passing_errors()
     def _save_requested(self, step: int, *, is_saved: bool) -> None:
         self._saver.wait_for_saves()
         if not is_saved:
@@ -557,6 +558,7 @@ class _Loop:
                 self._publish(cost_seconds=cost_seconds)
         return str(error_text)
 
+    @passing_errors()
     def _hold(self, step: int) -> None:
         """Wait for SIGTERM. It ends the process here, unless the script has a handler, which then takes over."""
         log(f"saved step {step} before the job stops")
