@@ -49,6 +49,11 @@ SUITES = {
         needs="the local cluster's binaries, g++, the Hugging Face Hub and 12 GB of memory",
         paths=("tests/component",),
     ),
+    "stacks": Suite(
+        description="The Trainer, Accelerate and Lightning with PyTorch 2.1 and 2.6 and the libraries of their time",
+        needs="the local cluster's binaries, x86-64 and conda-forge",
+        paths=("tests/component",),
+    ),
     "pods": Suite(
         description="Outages, lost nodes, GPU faults, tenants, the plugin, the dashboard and the guides, with real pods",
         needs="root on Debian, g++, the Hugging Face Hub and 12 GB of memory",

@@ -81,6 +81,7 @@ class SaverState:
     """Names the setting because of which `has_automatic_saves` is false, if there is one."""
     estimated_bytes: int | None = None
     """An upper bound of what this process writes in an automatic save, or None unless it may make one now."""
+    has_long_pauses: bool = False
     automatic_error: str = ""
     """The reason why the last automatic save failed, or why no more are made."""
     automatic: AutomaticSave | None = None

@@ -107,6 +107,7 @@ class SaveRequester:
             answered_step=answered_step,
             has_automatic_saves=latest.has_automatic_saves,
             automatic_obstacle=self._describe_automatic_obstacle(latest),
+            has_long_pauses=any(record.saver.has_long_pauses for record in self._savers),
             interval_seconds=_limit(latest.interval_seconds),
             cost_seconds=_limit(latest.cost_seconds),
             total_seconds=_limit(latest.total_seconds),

@@ -497,6 +497,8 @@ class SaveReport(Message, frozen=True, kw_only=True):
     has_automatic_saves: bool = False
     """Whether the loop can save outside the script's directory."""
     automatic_obstacle: Finding | None = None
+    has_long_pauses: bool = False
+    """Whether a rank could not pool a file of its last automatic save."""
     interval_seconds: Seconds = 0.0
     cost_seconds: Seconds = 0.0
     """The time for which the last automatic save has paused the training."""

@@ -325,6 +325,8 @@ def _render_automatic_saves(automatic: AutomaticSaveStatus) -> Text:
         text += f"; each takes {automatic.cost_milliseconds / 1000:.2f} s"
     if automatic.overhead_percent is not None:
         text += f"; {automatic.overhead_percent} % of this attempt so far"
+    if automatic.long_pauses:
+        text += "; short pauses are off (they need PyTorch 2.6 or later and no nested torch.save)"
     return Text(text)
 
 

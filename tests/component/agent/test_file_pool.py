@@ -11,14 +11,17 @@ from tests.support.plugins.selection import HAS_TORCH
 from tests.support.processes.hooked import HookedAttempt
 from tests.support.simulated_gpus.attempts import run_attempt
 from tests.support.simulated_gpus.frameworks import Program
+from tests.support.stacks import install_stack
 
 pytestmark = pytest.mark.skipif(not HAS_TORCH, reason="the script needs PyTorch")
 
 SCRIPT = WORKLOADS / "pooled_saves.py"
 
 
-def test_pooled_files_are_reused_and_load_as_usual(tmp_path: Path) -> None:
-    output = HookedAttempt(tmp_path).run(SCRIPT.read_text().replace("sys.argv[1]", "'cpu'"))
+@pytest.mark.parametrize("stack", [None, pytest.param("torch26", marks=pytest.mark.suite("stacks"))])
+def test_pooled_files_are_reused_and_load_as_usual(tmp_path: Path, stack: str | None) -> None:
+    python = install_stack(stack) if stack else Path(sys.executable)
+    output = HookedAttempt(tmp_path, python).run(SCRIPT.read_text().replace("sys.argv[1]", "'cpu'"))
     assert re.findall(r"cannot be pooled: (\w+)", output) == ["PicklingError"]
 
 

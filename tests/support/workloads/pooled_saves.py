@@ -34,6 +34,7 @@ class SavesItself:
 def create_tensors(size: int) -> dict[str, Any]:
     tensors = {"odd": torch.rand(3) > 0.5, "scalar": torch.rand(()), "half": torch.rand(size, 3).bfloat16()}
     tensors |= {"first": torch.rand(size), "second": torch.rand(size), "integers": torch.randint(9, [size])}
+    tensors |= {f"layer{index}": torch.rand(7) for index in range(12)}  # PyTorch 2.6 writes storage 10 before 2.
     return {name: tensor.to(device) for name, tensor in tensors.items()}
 
 
@@ -43,7 +44,9 @@ def check(loaded: dict[str, Any], expected: dict[str, Any]) -> None:
         assert loaded[name].dtype == tensor.dtype and torch.equal(loaded[name].cpu(), tensor.cpu()), name
 
 
-saves, inodes = [], []
+alone: dict[str, Any] = {"no_dist": True} if torch.distributed.is_initialized() else {}  # PyTorch 2.6 lacks the option.
+saves: list[Any] = []
+inodes: list[set[int]] = []
 for step, size in enumerate((5000, 5000, 3000, 9000)):
     shutil.rmtree(root / str(step - 2), ignore_errors=True)
     directory, tensors = root / str(step), create_tensors(size)
@@ -51,9 +54,11 @@ for step, size in enumerate((5000, 5000, 3000, 9000)):
     views = {"empty": torch.zeros(0), "view": tensors["half"].t()[1:], **tensors, "tied": tensors["first"]}
     with pooled_writer.pooling(directory, root / "pool"):
         torch.save(views, directory / "state.pt")
+        assert not pooled_writer.has_fallen_back
         torch.save([SavesItself(tensors["first"])], directory / "nested.pt")
+        assert pooled_writer.has_fallen_back
         save_file(tensors, directory / "model.safetensors", {"format": "pt"})
-        state_dict_saver.save(tensors, checkpoint_id=directory / "shards", no_dist=True)
+        state_dict_saver.save(tensors, checkpoint_id=directory / "shards", **alone)
         torch.save(tensors, root / "own.pt")
     saves.append((directory, list(tensors), {name: tensor.clone() for name, tensor in views.items()}))
     for tensor in tensors.values():
@@ -71,6 +76,6 @@ for step, size in enumerate((5000, 5000, 3000, 9000)):
         plain = {name: expected[name] for name in names}
         check(load_file(path / "model.safetensors"), plain)
         shards = {name: torch.zeros_like(tensor) for name, tensor in plain.items()}
-        state_dict_loader.load(shards, checkpoint_id=path / "shards", no_dist=True)
+        state_dict_loader.load(shards, checkpoint_id=path / "shards", **alone)
         check(shards, plain)
 assert inodes[:2] == inodes[2:]

@@ -62,16 +62,22 @@ class _Skeleton:
     """Receives the output of `torch.save` without tensor data, and notes the gaps that are left for it."""
 
     def __init__(self, file: PooledFile) -> None:
-        self.write, self.flush, self._file = file.write, file.flush, file
-        self.gaps: list[tuple[int, int]] = []
+        self.flush, self._file, self._key = file.flush, file, -1
+        self.gaps: dict[int, tuple[int, int]] = {}
+        """The offset and the size for each storage. Their order in the file differs between versions of PyTorch."""
+
+    def write(self, data: bytes) -> int:
+        if name := re.fullmatch(rb"archive/data/(\d+)", data):
+            self._key = int(name[1])
+        return self._file.write(data)
 
     def seek(self, size_bytes: int, whence: int) -> None:
-        self.gaps.append((self._file.tell(), size_bytes))
+        self.gaps[self._key] = self._file.tell(), size_bytes
         self._file.seek(size_bytes, whence)
 
 
 class _StorageFinder(pickle.Pickler):
-    """Finds the storages of an object in the order in which `torch.save` writes them."""
+    """Finds the storages of an object in the order in which `torch.save` numbers them."""
 
     def __init__(self, protocol: int) -> None:
         super().__init__(io.BytesIO(), protocol)
@@ -96,6 +102,8 @@ class PooledWriter:
     def reset(self) -> None:
         self._directory: Path | None = None
         self._pool = Path()
+        self.has_fallen_back = False
+        """Whether the last automatic save has written a file with the ordinary `torch.save`."""
         self._owner = uuid.uuid4().hex
         self._lock = threading.Lock()
         self._thread = threading.local()
@@ -104,6 +112,7 @@ class PooledWriter:
     def pooling(self, directory: Path, pool: Path) -> Iterator[None]:
         """Pool the files that a block writes below `directory`. `pool` is on the same volume."""
         self._directory, self._pool = directory, pool
+        self.has_fallen_back = False
         try:
             yield
         finally:
@@ -148,6 +157,7 @@ class PooledWriter:
             self._write_object(save, content, stream, protocol)
         except Exception as error:  # noqa: BLE001 - the ordinary save raises it again if it is a real one
             _log_once(f"an automatic save takes longer, because a file cannot be pooled: {type(error).__name__}")
+            self.has_fallen_back = True
             stream.seek(start)
             return False
         finally:
@@ -158,13 +168,15 @@ class PooledWriter:
         torch: Any = sys.modules["torch"]
         finder, skeleton = _StorageFinder(protocol), _Skeleton(file)
         finder.dump(content)
-        storages = [storage for storage in finder.storages.values() if storage.nbytes()]
+        storages = {key: storage for key, storage in enumerate(finder.storages.values()) if storage.nbytes()}
         with torch.serialization.skip_data():
             save(content, skeleton, pickle_protocol=protocol)
-        if [size_bytes for _, size_bytes in skeleton.gaps] != [storage.nbytes() for storage in storages]:
+        sizes = {key: size_bytes for key, (_, size_bytes) in skeleton.gaps.items()}
+        if sizes != {key: storage.nbytes() for key, storage in storages.items()}:
             raise ValueError("the tensors do not fit the gaps")
         end = file.tell()
-        for storage, (offset, _) in zip(storages, skeleton.gaps):
+        for key, (offset, _) in skeleton.gaps.items():
+            storage = storages[key]
             file.seek(offset)
             _write_bytes(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage), file)
         file.seek(end)

@@ -526,7 +526,7 @@ class _Loop:
             checkpoints.describe_state(),
             is_rank_local=rank_local_saves.was_used,
         )
-        self._publish(automatic=save, automatic_error="")
+        self._publish(automatic=save, automatic_error="", has_long_pauses=pooled_writer.has_fallen_back)
         return True
 
     def _conclude(self, step: int, meeting: Meeting, votes: dict[str, str], began_at: float | None) -> str:

@@ -186,6 +186,7 @@ def _describe_automatic_saves(world: World, answers: list[SaveReport]) -> Automa
         interval_seconds=interval_seconds,
         cost_milliseconds=cost_milliseconds,
         overhead_percent=f"{min(100, 100 * first.total_seconds / first.training_seconds):.1f}",
+        long_pauses=any(answer.has_long_pauses for answer in answers) or None,
     )
 
 

@@ -103,6 +103,13 @@ def test_a_request_uploads_the_next_snapshot() -> None:
     assert run.result == (SaveOutcome.SAVED, 20)
 
 
+def test_the_status_says_when_short_pauses_are_off() -> None:
+    run = Run()
+    run.reconcile(saves=accept(has_automatic_saves=True, interval_seconds=5, training_seconds=9, has_long_pauses=True))
+    saves = run.status.saves
+    assert saves is not None and saves.automatic is not None and saves.automatic.long_pauses
+
+
 def test_the_status_names_the_setting_that_prevents_automatic_saves() -> None:
     run = Run()
     run.reconcile(saves=accept(automatic_obstacle=Finding(cause="--verify-integrity is set.")))
