@@ -4,13 +4,18 @@ The value is a pip requirements file, or the pyproject.toml or setup.py of a Pyt
 extras and dependency groups in brackets, as in `pyproject.toml[train,cpu]`.
 """
 
+import codecs
 import os
 import re
+import shlex
 import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
 
 PYPROJECT, SETUP_SCRIPT, LOCK_FILE = "pyproject.toml", "setup.py", "uv.lock"
 REPLACE_TORCH = "# deepseekjob: replace-torch"
@@ -18,11 +23,11 @@ REPLACE_TORCH = "# deepseekjob: replace-torch"
 
 _UV_CALL = re.compile(r"\buv (?:run|sync)\b.*")
 _PROJECT = re.compile(r"((?:.*/)?(?:pyproject\.toml|setup\.py))(?:\[(.*)\])?")
-_REQUIREMENT = re.compile(r"\s*([A-Za-z0-9][\w.-]*)\s*(?:\[([^\]]*)\])?")
+_PATH_OPTION = re.compile(r"(-r|--requirement|-c|--constraint|-f|--find-links)[ =]*(.+)")
 
 
 def normalize_name(name: str) -> str:
-    return re.sub(r"[-_.]+", "-", name.strip()).lower()
+    return canonicalize_name(name.strip())
 
 
 def split_extras(value: str) -> tuple[str, list[str]]:
@@ -32,9 +37,49 @@ def split_extras(value: str) -> tuple[str, list[str]]:
 
 
 def parse_requirement(line: str) -> tuple[str, list[str]]:
-    """Return the normalized name and the extras in a requirement. The name is empty for a path or an option."""
-    match = _REQUIREMENT.match(line)
-    return (normalize_name(match[1]), _split_names(match[2])) if match else ("", [])
+    """Return the normalized name and the extras in a requirement. The name is empty for a path, a URL or an option."""
+    requirement = _read_requirement(line)
+    if requirement is None:
+        return "", []
+    return normalize_name(requirement.name), sorted(map(normalize_name, requirement.extras))
+
+
+def get_marker(line: str) -> str:
+    """Return the condition of a requirement with its semicolon, or an empty string."""
+    requirement = _read_requirement(line)
+    return f"; {requirement.marker}" if requirement and requirement.marker else ""
+
+
+def _read_requirement(line: str) -> Requirement | None:
+    try:
+        return Requirement(line.partition(" --")[0].strip())  # Options of pip, such as --hash, may follow.
+    except InvalidRequirement:
+        return None
+
+
+def read_requirements_file(file: Path, seen: set[Path] | None = None) -> list[str]:
+    """Return the requirements and options in a pip requirements file, and in the local files that it includes.
+
+    The lines have no comments, and mean the same in a file in another directory. Raises OSError.
+    """
+    seen = set() if seen is None else seen
+    if file.resolve() in seen:
+        return []
+    seen.add(file.resolve())
+    content = file.read_bytes()
+    encoding = "utf-16" if content.startswith(codecs.BOM_UTF16_LE) else "utf-8-sig"  # PowerShell writes UTF-16.
+    text = re.sub(r"(?m)(^|[ \t])#.*", "", content.decode(encoding, errors="replace"))
+    lines = []
+    for line in map(str.strip, re.sub(r"\\\r?\n", "", text).splitlines()):
+        option = _PATH_OPTION.fullmatch(line)
+        if option and os.path.exists(path := file.parent / option[2].strip("\"'")):  # noqa: PTH110 - Path may raise
+            if option[1] in ("-r", "--requirement") and path.is_file():
+                lines += read_requirements_file(path, seen)
+            else:
+                lines.append(f"{option[1]} {shlex.quote(str(path.absolute()))}")
+        elif line:
+            lines.append(line)
+    return lines
 
 
 def _split_names(text: str | None) -> list[str]:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from importlib import metadata
 
 from ciuic_agent.project.errors import PreparationError
-from ciuic_api.requirements import LOCK_FILE, PYPROJECT, PythonProject, normalize_name, parse_requirement
+from ciuic_api.requirements import LOCK_FILE, PYPROJECT, PythonProject, get_marker, normalize_name, parse_requirement
 
 MATCHED_LIBRARIES = (
     "accelerate",
@@ -111,6 +111,11 @@ def _get_extra(requirement: str) -> str:
     return normalize_name(marker[1]) if marker else ""
 
 
-def get_marker(line: str) -> str:
-    """Return the condition of a requirement with its semicolon, or an empty string."""
-    return "".join(line.partition(";")[1:])
+def list_direct_packages(site_dir: str) -> list[str]:
+    """Return the packages from a path or a URL. A line such as `-e .[train]` has no name, so all their extras count."""
+    lines = []
+    for package in metadata.distributions(path=[site_dir]):
+        if package.read_text("direct_url.json") is not None:
+            extras = ",".join(package.metadata.get_all("Provides-Extra") or ())
+            lines.append(f"{package.name}[{extras}]")
+    return lines

@@ -4,7 +4,7 @@ The packages go into a virtual environment that also sees the image's packages. 
 have a read-only root, another virtual environment, or no pip. Its console scripts, such as torchrun, are copied with the new
 interpreter in their first line, so that they see the new packages too.
 
-pip installs everything, because only pip counts the image's packages as installed. A pyproject.toml or setup.py is first reduced
+pip installs everything, because only pip counts the image's packages as installed. Each kind of file is first reduced
 to a list of requirements, in which the image's PyTorch replaces the project's. uv does that for uv.lock. The list has versions
 and no download URLs, so it works through any mirror.
 
@@ -33,7 +33,7 @@ from pathlib import Path
 import msgspec
 
 from ciuic_agent.preflight.software import find_rank_python
-from ciuic_agent.project.dependencies import find_mismatched_libraries, get_marker, list_dependencies
+from ciuic_agent.project.dependencies import find_mismatched_libraries, list_dependencies, list_direct_packages
 from ciuic_agent.project.errors import PreparationError
 from ciuic_agent.ranks.processes import signal_group
 from ciuic_api.requirements import (
@@ -41,9 +41,11 @@ from ciuic_api.requirements import (
     REPLACE_TORCH,
     PythonProject,
     find_uv_calls,
+    get_marker,
     is_project,
     normalize_name,
     parse_requirement,
+    read_requirements_file,
     split_extras,
 )
 from ciuic_api.wire.agent_config import AgentConfig
@@ -212,7 +214,23 @@ class Installer:
         if is_project(self._name):
             self._install_project(image, protected, versions)
         else:
-            self._run_pip(["--requirement", self._name], protected, versions)
+            lines = read_requirements_file(self._root / self._name)
+            self._install_beside_torch(lines, protected, versions)
+            self._hide_mismatched(image, [*lines, *list_direct_packages(str(self._get_site_dir(image)))])
+
+    def _install_beside_torch(self, lines: list[str], protected: Mapping[str, str], versions: Sequence[str]) -> None:
+        if protected:
+            logger.info("keeping the image's torch %s, whichever version %s asks for", protected["torch"], self._name)
+            lines = [line for line in lines if parse_requirement(line)[0] not in protected]
+            for index, line in enumerate(lines):
+                if (name := parse_requirement(line)[0]) in TORCH_BUILDS:
+                    lines[index] = f"{name} {get_marker(line)}"
+        self._install_lines(lines, [], protected, versions)
+
+    def _hide_mismatched(self, image: Image, lines: Sequence[str]) -> None:
+        if hidden := find_mismatched_libraries(lines, str(self._get_site_dir(image)), image.site_dirs):
+            logger.info("hiding the image's %s, which may not work with the project's versions", ", ".join(hidden))
+            self._expose_image(image, hidden)
 
     # --- Python projects ---
 
@@ -230,16 +248,8 @@ class Installer:
                 self._install_local(["--editable", str(directory)])
                 built = next(iter(metadata.distributions(path=[str(site_dir)])))
             lines = list_dependencies(project, built, self._extras)
-        if protected:
-            logger.info("keeping the image's torch %s, whichever version %s asks for", protected["torch"], self._name)
-            lines = [line for line in lines if parse_requirement(line)[0] not in protected]
-            for index, line in enumerate(lines):
-                if (name := parse_requirement(line)[0]) in TORCH_BUILDS:
-                    lines[index] = f"{name} {get_marker(line)}"
-        self._install_lines(lines, [], protected, versions)
-        if hidden := find_mismatched_libraries([*pinned, *lines], str(site_dir), image.site_dirs):
-            logger.info("hiding the image's %s, which may not work with the project's versions", ", ".join(hidden))
-            self._expose_image(image, hidden)
+        self._install_beside_torch(lines, protected, versions)
+        self._hide_mismatched(image, [*pinned, *lines])
         _add_sources_to_path(project, directory, site_dir)
 
     def _export_lock(self, project: PythonProject, *, keeps_torch: bool) -> list[str]:

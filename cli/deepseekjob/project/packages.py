@@ -24,6 +24,7 @@ from ciuic_api.requirements import (
     is_project,
     normalize_name,
     parse_requirement,
+    read_requirements_file,
     split_extras,
 )
 from deepseekjob.cluster.job_summary import get_command
@@ -61,7 +62,7 @@ def apply_packages(spec: Json, task: Task, files: ProjectFiles, given: str | Non
         extras = _select_extras(project, extras, uv_calls)
         _report_project(project, path, extras, files)
     elif path:
-        _report_packages(path, files.read_text(path).splitlines())
+        _report_packages(path, read_requirements_file(files.root / path), files.read_text(path))
     if extras:
         spec["code"]["requirements"] = f"{path}[{','.join(extras)}]"
     elif path:
@@ -177,7 +178,7 @@ def _report_project(project: PythonProject, path: str, extras: Sequence[str], fi
         subject += f" with {', '.join(extras)}"
     if is_locked:
         subject += f", in the versions of {lock}"
-    _report_packages(subject, lines)
+    _report_packages(subject, lines, files.read_text(path))
     if not is_locked and (files.root / lock).exists():
         report_warning(f"{lock} is ignored, so its versions are not used; to use them, run `git add --force {lock}`")
     if unused := [name for name in (*project.extras, *project.groups) if name not in extras]:
@@ -187,8 +188,6 @@ def _report_project(project: PythonProject, path: str, extras: Sequence[str], fi
         locked = files.read_text(lock)
         if missing := sorted(name for name in packages if f'name = "{name}"' not in locked):
             report_warning(f"{lock} lacks {', '.join(missing)}, which will not be installed; run `uv lock`")
-    if "torch" in packages and REPLACE_TORCH not in files.read_text(path):
-        report_hint("If the image has PyTorch, that version is kept, whichever one the project asks for.")
     _warn_about_indexes(project, path, packages)
 
 
@@ -204,12 +203,14 @@ def _warn_about_indexes(project: PythonProject, path: str, packages: set[str]) -
             )
 
 
-def _report_packages(subject: str, lines: Sequence[str]) -> None:
-    names = dict.fromkeys(parse_requirement(line)[0] for line in lines if not re.match(r"[\w+]+://", line))
-    names.pop("", None)  # Comments and options name no package.
+def _report_packages(subject: str, lines: Sequence[str], text: str) -> None:
+    names = dict.fromkeys(parse_requirement(line)[0] for line in lines)
+    names.pop("", None)  # Paths and options name no package.
     if names:
         subject += f": {format_names(list(names), MAX_LISTED_PACKAGES)}"
     report_hint(f"Each pod installs {subject}.")
+    if "torch" in names and REPLACE_TORCH not in text:
+        report_hint("If the image has PyTorch, that version is kept, whichever one the project asks for.")
 
 
 def _report_unused(files: ProjectFiles, chosen: str) -> None:

@@ -213,8 +213,8 @@ def test_error_of_the_index_is_not_blamed_on_the_package(image: Image, run: Chec
 
 
 def test_torch_of_the_image_is_not_replaced(image: Image, run: CheckpointRepository) -> None:
-    with pytest.raises(PreparationError, match=r"another torch than the image's 2\.0 \(it asks for torch==3\.0\)"):
-        install(image, run, "torch==3.0")
+    write_file(image.root.with_name("workspace") / "lists/base.txt", "Torch==3.0  # pinned\nhelper\n")
+    assert install(image, run, "-r lists/base.txt") == {"helper-1.0"}
 
 
 @MORE
