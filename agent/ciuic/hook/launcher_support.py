@@ -247,6 +247,8 @@ def configure_deepspeed(topology: Topology, directory: Path, options: Any) -> No
         return  # DeepSpeed ignores this variable if there is a hostfile.
     if options.hostfile == DEEPSPEED_HOSTFILE and not Path(DEEPSPEED_HOSTFILE).exists():
         options.hostfile = str(launchers.get_hostfile(directory))
+    if topology.nodes > 1 and not hasattr(options, "no_ssh"):
+        log("this deepspeed launcher needs SSH to start several pods; use torchrun, or DeepSpeed 0.14.5 or later")
     options.no_ssh = options.no_ssh_check = True
     if not options.master_addr:
         options.master_addr, options.master_port = topology.master_addr, topology.master_port

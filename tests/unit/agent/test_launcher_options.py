@@ -78,6 +78,13 @@ def test_deepspeed_gets_missing_options(given: str, used: str) -> None:
     assert (options.hostfile, options.node_rank, options.master_addr, options.no_ssh) == (used, 1, "10.0.0.1", True)
 
 
+@pytest.mark.parametrize("known", [{}, {"no_ssh": False}])
+def test_old_deepspeed_launcher_is_explained(known: dict[str, bool], capfd: pytest.CaptureFixture[str]) -> None:
+    options = SimpleNamespace(hostfile="/my/hosts", master_addr="", **known)
+    launcher_support.configure_deepspeed(TOPOLOGY, Path("/attempt"), options)
+    assert ("0.14.5 or later" in capfd.readouterr().err) == (not known)
+
+
 def test_only_trl_training_scripts_are_moved_below_torchrun() -> None:
     script = "/lib/trl/scripts/sft.py"
     assert launcher_support.run_trl_script(list, [sys.executable, script])[1:] == [
