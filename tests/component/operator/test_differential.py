@@ -1,6 +1,7 @@
 """No program of the corpus ends worse with the real operator and a real agent than in a plain restart loop."""
 
 import asyncio
+import json
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -107,6 +108,18 @@ def test_each_save_is_stored_only_once(get_comparison: Compare, program: Program
     stored = get_comparison(program).healthy.ours.stored
     sizes = [len(content) for key, content in stored.items() if "chunks/" in key]
     assert 6 * 300_000 <= sum(sizes) < 6 * 301_000
+
+
+@for_programs(
+    *(program.name for program in PROGRAMS if program.name.startswith(("trainer_epochs", "lightning_epochs")))
+)
+def test_kill_in_the_second_epoch_is_resumed(get_comparison: Compare, program: Program) -> None:
+    """A run from the start would have the right samples and weights too."""
+    plain, ours = get_comparison(program).killed
+    assert ours.work < plain.work, ours.log
+    if not program.warning:
+        status = json.loads(ours.log.splitlines()[-1])
+        assert '"outcome": "Verified"' in ours.log and not status.get("warnings"), status
 
 
 @for_programs("clock_seed", "glob_on_newest_python")

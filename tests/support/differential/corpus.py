@@ -1,18 +1,19 @@
 """The programs of the differential suite.
 
-To add one, put a script into `programs/` and an entry into `PROGRAMS`. The script runs in an empty volume with a directory
+To add one, put a script into `programs/` and an entry into `CURRENT_PROGRAMS`. The script runs in an empty volume with a directory
 `out`, and the files that it leaves there are its results. It calls `workload.work` for each unit of its work, and knows
 nothing of this project.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
 from tests.suites import DEFAULT
 from tests.support.python_versions import NEWEST, OLDEST
+from tests.support.stacks import STACKS
 from tools.localcluster.conda_forge import Package
 
 SCRIPTS = Path(__file__).with_name("programs")
@@ -80,13 +81,15 @@ class Program:
     """The file in requirements/third-party with the program's packages. The default is the development environment."""
     python: Package | None = None
     """Another interpreter, which has only the standard library."""
+    stack: str | None = None
+    """One of the older `STACKS`, which replaces `packages`."""
     suite: str = "components"
     """A program adds about 5 s of CPU time to its suite, or 1 to 2 minutes with PyTorch."""
 
     @property
     def is_light(self) -> bool:
         """Whether the program mostly waits, so that several can run at the same time."""
-        return self.ranks == 1 and self.suite != "frameworks"
+        return self.ranks == 1 and self.suite not in ("frameworks", "stacks")
 
     @property
     def command(self) -> list[str]:
@@ -123,7 +126,7 @@ def describe_sharded_program(setting: str, style: str, **fields: Any) -> Program
 LOST_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.LOST_POD}
 EVICTED_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.EVICTED_POD}
 
-PROGRAMS = (
+CURRENT_PROGRAMS = (
     # Programs that train, without PyTorch.
     Program("clock_seed", "9", directory=None, varying=("run-*", "orders.txt"), suite=DEFAULT),
     Program("csv_logger", "28", suite=DEFAULT),
@@ -209,6 +212,7 @@ PROGRAMS = (
         ranks=2,
     ),
     # Frameworks.
+    describe_framework_program("lightning_epochs", "13", packages="lightning"),
     describe_framework_program("accelerate_state", "29", varying=("llama3-state/*",), can_gain=False),
     describe_framework_program("lightning_export", "85", packages="lightning"),
     describe_ranking_program("lightning_best", "20"),
@@ -239,6 +243,7 @@ PROGRAMS = (
         **LOST_DISK,
     ),
     describe_framework_program("trainer_encoder", "37", extra_restarts=3),
+    describe_framework_program("trainer_epochs", "14"),
     describe_framework_program("trainer_experts", "25"),
     describe_framework_program("trainer_folds", "report"),
     describe_framework_program("trainer_nightly", "35", script="trainer_stock.py pod/out", days=2),
@@ -248,3 +253,28 @@ PROGRAMS = (
     describe_framework_program("trainer_remaining_folds", "fold 1 step 5"),
     describe_framework_program("trainer_search", "trial 2 step 15", packages="optuna"),
 )
+
+NEEDS_NEWER_LIBRARIES = {
+    "torch21": ("trainer_experts", "trainer_patience", "trainer_stopped"),
+    "torch26": ("trainer_experts",),
+}
+LOSES_ORDER_ON_TORCH21 = ("trainer_epochs", "trainer_nightly", "trainer_nightly_on_volume", "trainer_split")
+"""These resume within a later epoch, whose order transformers 4.37 does not restore."""
+
+
+def list_stack_programs() -> list[Program]:
+    """Return the programs of the Trainer, Accelerate and Lightning once for each older stack."""
+    programs = []
+    for stack in STACKS:
+        for program in CURRENT_PROGRAMS:
+            has_framework = program.name.startswith(("trainer_", "accelerate_", "lightning_"))
+            if not has_framework or program.name in NEEDS_NEWER_LIBRARIES[stack]:
+                continue
+            name, script, warning = f"{program.name}_{stack}", program.script or f"{program.name}.py", program.warning
+            if stack == "torch21" and program.name in LOSES_ORDER_ON_TORCH21:
+                warning = "only in the first epoch"
+            programs.append(replace(program, name=name, script=script, warning=warning, stack=stack, suite="stacks"))
+    return programs
+
+
+PROGRAMS = (*CURRENT_PROGRAMS, *list_stack_programs())

@@ -19,6 +19,7 @@ from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.s3_server import S3Server
 from tests.support.python_versions import install_python
+from tests.support.stacks import install_stack
 from tests.support.waiting import GUARD_SECONDS, eventually
 
 POLL_SECONDS = 2.0
@@ -30,7 +31,9 @@ BUCKET = "checkpoints"
 
 def build_environment(run: Run) -> dict[str, str]:
     programs = Path(sys.executable).parent
-    if run.program.packages is not None:
+    if run.program.stack is not None:
+        programs = install_stack(run.program.stack).parent
+    elif run.program.packages is not None:
         programs = environments.install(run.program.packages) / "bin"
     elif run.program.python is not None:
         programs = install_python(run.program.python).parent
