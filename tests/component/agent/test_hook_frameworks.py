@@ -79,6 +79,8 @@ class Decay(torch.optim.Optimizer):
     def step(self):
         self.param_groups[0]["params"][0].mul_(0.5)
 decay = Decay([torch.ones(2)], {})
+from ciuic.adapters import wrap
+wrap(Decay, "step", lambda original, optimizer: original(optimizer))
 compiled_step = torch.compile(lambda: decay.step(), backend=backend, fullgraph=True)
 for _ in range(3):
     compiled_step()

@@ -32,6 +32,8 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
     """Return each way in which `ours` is worse than `plain`. `undisturbed` is the plain run without a fault."""
     harms = [f"foreign file changed: {path}" for path in ours.changed_foreign_files]
     harms += [f"foreign file uploaded: {path}" for path in ours.uploaded_foreign_files]
+    if failure := re.search(r"The adapter \S+ raised [^\n]{,300}", ours.log):
+        harms.append(f"lost protection: {failure[0]}")
     may_differ = bool(program.warning and plain.restarts)
     if may_differ:
         status, _, warnings = ours.log.rpartition('"warnings": ')
