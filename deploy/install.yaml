@@ -2733,12 +2733,12 @@ spec:
                       maxLength: 64
                     state:
                       type: string
-                      description: An Untested adapter runs, but was not tested with this version of its framework. A Failed
-                        one has raised an error, and the program continues without it. Unknown means that no adapter has this
+                      description: An Unsupported adapter is not attached, because its framework is too old. A Failed one
+                        has raised an error, and the program continues without it. Unknown means that no adapter has this
                         name.
                       enum:
                       - Failed
-                      - Untested
+                      - Unsupported
                       - Active
                       - Disabled
                       - Unknown
@@ -3386,6 +3386,10 @@ spec:
                             type: string
                             description: The measured share of this attempt's training time that they have taken, such as
                               `1.7`.
+                          longPauses:
+                            type: boolean
+                            description: True if training waits for an ordinary `torch.save`, and not only for a copy of the
+                              tensors. Short pauses need PyTorch 2.6 or later, and objects that do not call `torch.save` themselves.
                           limitation:
                             type: object
                             description: The reason why a kind of save is not made, or not at every step.
