@@ -57,10 +57,11 @@ def guarded(function: Callable[..., Result]) -> Callable[..., Result | None]:
 
 def is_compiling() -> bool:
     """Return whether torch.compile is tracing the caller. Tracing a report would break the graph."""
-    torch: Any = sys.modules["torch"]
-    check = getattr(getattr(torch, "compiler", None), "is_compiling", None) or getattr(
-        torch._utils, "is_compiling", bool
-    )
+    try:
+        torch: Any = sys.modules["torch"]
+        check = getattr(getattr(torch, "compiler", None), "is_compiling", None) or torch._utils.is_compiling
+    except (KeyError, AttributeError):  # PyTorch is not imported yet, or has no compiler.
+        return False
     return bool(check())
 
 
@@ -146,6 +147,8 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
     def call(*args: Any, **kwargs: Any) -> Any:
         if group.has_failed:
             return function(*args, **kwargs)
+        if is_compiling():  # The compiler of PyTorch 2.1 crashes on a call of `_Original`.
+            return around(function, *args, **kwargs)
         original = _Original(function)
         try:
             return around(original, *args, **kwargs)

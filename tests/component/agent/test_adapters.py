@@ -161,7 +161,9 @@ def test_adapter_attaches_to_a_newer_or_unknown_version(tmp_path: Path, version:
 def test_nothing_is_attached_below_the_oldest_version(tmp_path: Path) -> None:
     attempt = HookedAttempt(tmp_path)
     attempt.add_module("torch-1.13.1.dist-info/METADATA", "")
-    attempt.add_module("torch/__init__.py", "from .serialization import save\nfrom unittest import mock\nnn = cuda = mock.Mock()")
+    attempt.add_module(
+        "torch/__init__.py", "from .serialization import save\nfrom unittest import mock\nnn = cuda = mock.Mock()"
+    )
     attempt.add_module("torch/serialization.py", "def save(): pass")
     attempt.add_module("accelerate/__init__.py", "")
     attempt.add_module("accelerate/accelerator.py", "")
