@@ -328,7 +328,7 @@ class _Loop:
             return None
         return (
             f"A resumed Trainer restores the order of {type(sampler).__name__} only in the first epoch.",
-            "Use the default sampler, or one with a set_epoch method.",
+            "Use the default sampler of transformers 4.38 or later, or one with a set_epoch method.",
         )
 
     def _offer(self) -> None:
