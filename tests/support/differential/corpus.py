@@ -106,6 +106,8 @@ def describe_framework_program(name: str, kill_at: str, **fields: Any) -> Progra
 
 
 def describe_ranking_program(name: str, kill_at: str, option: str = "", **fields: Any) -> Program:
+    # Each start has its own logs, as in a plain Job, but the checkpoints are those of an uninterrupted run.
+    fields["varying"] = ("out/*.ckpt", "out/*")
     return describe_framework_program(
         name, kill_at, script=f"lightning_best.py {option}", packages="lightning", **fields
     )
