@@ -61,7 +61,7 @@ def list_warnings(status: dict[str, Any]) -> dict[str, str]:
 
 
 def read_abandoned(base: Path) -> set[str]:
-    return {path.read_text() for path in base.glob(".ciuic-output/*/abandoned/*/*/weights")}
+    return {path.read_text() for path in base.glob(".ciuic-output/*/moved/*/*/weights")}
 
 
 async def test_trainer_that_cannot_load_its_checkpoints_completes(run: Run, tmp_path: Path) -> None:
@@ -95,6 +95,7 @@ async def test_folds_in_one_directory_never_load_each_other(run: Run, tmp_path: 
     assert (tmp_path / "result").read_text() == "24 steps"
 
 
-async def test_abandoned_checkpoints_stay_on_the_volume_without_a_store(run: Run, tmp_path: Path) -> None:
+async def test_newest_abandoned_checkpoint_stays_on_the_volume_without_a_store(run: Run, tmp_path: Path) -> None:
+    """The older one is left in place, where the script saves over it as it would in a plain Job."""
     await run("own-framework", has_store=False)
-    assert read_abandoned(tmp_path) == {"step 4 of attempt 1", "step 8 of attempt 1"}
+    assert read_abandoned(tmp_path) == {"step 8 of attempt 1"}
