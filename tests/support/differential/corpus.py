@@ -230,6 +230,7 @@ CURRENT_PROGRAMS = (
         varying=("out/*step=11.ckpt", "out/*"),  # The save that is passed over stays, as in the plain Job.
     ),
     describe_ranking_program("lightning_frozen", "20", "--unfreeze", warning="body.weight"),
+    describe_ranking_program("lightning_last_batch", "20", "--last-batch", warning="not exact. Lightning has saved"),
     describe_framework_program("trainer_patience", "28", script="trainer_early_stop.py"),
     describe_framework_program("trainer_stopped", "test", script="trainer_early_stop.py"),
     describe_framework_program(
@@ -257,8 +258,8 @@ CURRENT_PROGRAMS = (
 )
 
 NEEDS_NEWER_LIBRARIES = {
-    "torch21": ("trainer_experts", "trainer_patience", "trainer_stopped"),
-    "torch26": ("trainer_experts",),
+    "torch21": ("lightning_last_batch", "trainer_experts", "trainer_patience", "trainer_stopped"),
+    "torch26": ("lightning_last_batch", "trainer_experts"),
 }
 LOSES_ORDER_ON_TORCH21 = ("trainer_epochs", "trainer_nightly", "trainer_nightly_on_volume", "trainer_split")
 """These resume within a later epoch, whose order transformers 4.37 does not restore."""

@@ -459,10 +459,18 @@ def _has_stopped_early(trainer: Any) -> bool:
 def _find_defect(trainer: Any) -> CauseAndRemedy | None:
     """Return why a resume from the current step would be inexact, or None if no such cause is known."""
     loop = trainer.fit_loop.epoch_loop
-    is_within_epoch = loop.batch_progress.current.ready > 0 and not loop._num_ready_batches_reached()
-    if not is_within_epoch or 0 <= trainer.max_steps <= trainer.global_step:
+    batches = loop.batch_progress.current
+    if not batches.ready or 0 <= trainer.max_steps <= trainer.global_step:
         return None
-    return _find_loader_limitation(trainer.fit_loop)
+    if not loop._num_ready_batches_reached():
+        return _find_loader_limitation(trainer.fit_loop)
+    has_state = any(hasattr(loader, "load_state_dict") for loader in trainer.fit_loop._combined_loader.flattened)
+    if has_state and batches.completed < batches.ready and trainer.current_epoch + 1 != trainer.max_epochs:
+        return (
+            "Lightning has saved an exhausted loader in the last batch of an epoch, so a resume can skip the next epoch.",
+            "Choose an every_n_train_steps that does not fall on the last batch of an epoch, or use every_n_epochs.",
+        )
+    return None
 
 
 def _find_loader_limitation(fit_loop: Any) -> CauseAndRemedy | None:

@@ -32,6 +32,11 @@ class Regression(lightning.LightningModule):
 lightning.seed_everything(0)
 best = ModelCheckpoint(monitor="error", filename="best-{epoch}")
 latest = ModelCheckpoint(every_n_train_steps=11 if "--within-epoch" in sys.argv else None)
+loader_class = torch.utils.data.DataLoader
+if "--last-batch" in sys.argv:
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    latest, loader_class = ModelCheckpoint(every_n_train_steps=8), StatefulDataLoader
 trainer = lightning.Trainer(
     max_epochs=10,
     callbacks=[best, latest, EarlyStopping("error", patience=3)],
@@ -40,7 +45,7 @@ trainer = lightning.Trainer(
     accelerator="cpu",
 )
 model = Regression(Fraction(1, 100))
-trainer.fit(model, torch.utils.data.DataLoader(torch.randn(32, 8), batch_size=4))
+trainer.fit(model, loader_class(torch.randn(32, 8), batch_size=4))
 work("test")
 with open("result.txt", "w") as file:
     print(trainer.global_step, best.best_model_path.rpartition("/")[2], model.head.bias.item(), file=file)
