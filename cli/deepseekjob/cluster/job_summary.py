@@ -106,8 +106,8 @@ class JobSummary(JobStatus):
     def other_warnings(self) -> list[JobWarning]:
         """The warnings that still matter, except for one that is also the reason for the job's state."""
         warnings = [warning for warning in self.warnings if warning.reason != self.reason]
-        if self.state == State.COMPLETE:  # Only these warnings concern the job's result.
-            return [warning for warning in warnings if Reason.parse(warning.reason).entry.alert is Alerting.ONCE]
+        if self.state == State.COMPLETE:
+            return [warning for warning in warnings if _concerns_result(Reason.parse(warning.reason))]
         return warnings
 
     def suggest_command(self, problem: Problem | None = None, options: str = "") -> str | None:
@@ -284,3 +284,7 @@ def _get_pod_phase(metadata: Json, status: Json, state: Json) -> str:
         if (condition.get("type"), condition.get("status")) == ("PodScheduled", "False"):
             return "Unschedulable"
     return str(status.get("phase", ""))
+
+
+def _concerns_result(reason: Reason) -> bool:
+    return reason.entry.alert is Alerting.ONCE or reason in (Reason.RESUME_INEXACT, Reason.DIVERGING)

@@ -336,3 +336,10 @@ def test_unusual_idle_time_replaces_the_remaining_time(
     table = RankTable(time=0, attempt=1, pods=(PodRow(0, "pod", ranks=ranks),))
     text = render(job.model_copy(update={"idle_seconds": find_unusual_idle_seconds(job, table)}))
     assert ("no rank has made progress for 16 s" in text, "remaining" in text) == (is_idle, not is_idle)
+
+
+def test_complete_job_shows_only_the_warnings_about_its_result() -> None:
+    reasons = ("Diverging", "NoProgress", "ResumeInexact")
+    warnings = [{"reason": reason, "cause": "A cause.", "since": "2026-01-01T00:00:00Z"} for reason in reasons]
+    text = render(load_summary("running", state="Complete", warnings=warnings))
+    assert [reason for reason in reasons if reason in text] == ["Diverging", "ResumeInexact"]
