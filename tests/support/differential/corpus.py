@@ -107,7 +107,7 @@ def describe_framework_program(name: str, kill_at: str, **fields: Any) -> Progra
 
 def describe_ranking_program(name: str, kill_at: str, option: str = "", **fields: Any) -> Program:
     # Each start has its own logs, as in a plain Job, but the checkpoints are those of an uninterrupted run.
-    fields["varying"] = ("out/*.ckpt", "out/*")
+    fields["varying"] = (*fields.get("varying", ()), "out/*.ckpt", "out/*")
     return describe_framework_program(
         name, kill_at, script=f"lightning_best.py {option}", packages="lightning", **fields
     )
@@ -227,7 +227,7 @@ CURRENT_PROGRAMS = (
         "14",
         "--within-epoch",
         checkpoint={"automaticResume": "ExactOnly"},
-        varying=("out/*step=11.ckpt", "out/*"),  # The save that is passed over stays, as in the plain Job.
+        varying=("out/*step=11.ckpt",),  # The save that is passed over stays, as in the plain Job.
     ),
     describe_ranking_program("lightning_frozen", "20", "--unfreeze", warning="body.weight"),
     describe_ranking_program("lightning_last_batch", "20", "--last-batch", warning="not exact. Lightning has saved"),
