@@ -74,7 +74,7 @@ class CheckpointEvents:
         self._lock = threading.RLock()
         self._observations = Observations()
         self._thread = threading.local()
-        """Its `is_saving` tells whether the current thread is within a save, so that a nested one is not reported."""
+        """The attribute `is_saving` marks a thread that is within a save, so that a nested one is not reported."""
         self._has_unsecured_save = False
         """Whether the agent may have yet to link or copy the files of the last save."""
         self._failed_saves: list[str] = []

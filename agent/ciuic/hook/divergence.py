@@ -36,7 +36,7 @@ FINAL_WAIT_SECONDS = 2.0
 PUBLISH_INTERVAL_SECONDS = 1.0
 MAX_TENSORS, MAX_OPTIMIZERS, MAX_KEPT_BYTES = 100_000, 8, 16 * 2**20
 FATAL_AFTER_SECONDS = 600.0
-"""A script has this long to restore finite weights or to go on to another model."""
+"""A script has this long to restore finite weights or to continue with another model."""
 MIN_LOSS_SCALE = 1e-6
 MIN_VALUES = 3
 SUSTAINED = {

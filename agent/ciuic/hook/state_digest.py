@@ -265,7 +265,7 @@ def _name_tensors(tensors: Sequence[Any]) -> str:
 
 @dataclass
 class _Run:
-    """What this process has seen of one optimizer."""
+    """The observations of one optimizer in this process."""
 
     first: OptimizerDigest
     """The restored digest, or else that of the first update. Its initial values are passed on to each save."""

@@ -352,7 +352,7 @@ class Attempt:
         watcher, part = self.watcher, self.watcher.newest
         if part is None or (self._is_withdrawn and part.checkpoint.attempt != watcher.attempt):
             return None
-        # Other changes may precede the first save, and a script that is told to resume would then fail.
+        # Other changes may precede the first save, and a script with resume arguments would then fail.
         needed = SaveKind.DECLARED if needs_declared_save(self._config.resume_args) else SaveKind.OBSERVED
         framework = next((stage.framework for stage in watcher.stages.values() if stage.checkpoint == watcher.name), "")
         return ScriptCheckpoint(

@@ -73,7 +73,7 @@ class ResumeStatus(ResumeResult):
 
 
 class RestartPreview(Schema):
-    """What a restart of a custom script would run and load now. Absent until the script has a checkpoint."""
+    """The command and the checkpoint that a restart of a custom script would use now. Absent until it has a checkpoint."""
 
     command: Annotated[str, Truncated(COMMAND_MAX)]
     """The command with `checkpoint.resumeArgs`. Long words are shortened, and only the checkpoint's variables are replaced."""

@@ -3400,7 +3400,8 @@ spec:
                                 maxLength: 512
                   onRestart:
                     type: object
-                    description: What a restart of a custom script would run and load now. Absent until the script has a checkpoint.
+                    description: The command and the checkpoint that a restart of a custom script would use now. Absent until
+                      it has a checkpoint.
                     required:
                     - command
                     properties:

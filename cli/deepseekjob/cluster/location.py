@@ -1,4 +1,4 @@
-"""Where the objects of a run are stored, and with which settings they can be reached."""
+"""The location of a run's objects, and the settings for connecting to its store."""
 
 import os
 import re

@@ -64,7 +64,7 @@ _SHARED_KEYS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Ownership:
-    """What the newest jobs below a prefix own. No remaining job is newer, so no other checkpoint refers to their chunks."""
+    """The objects of the newest jobs in a prefix. No remaining job is newer, so no other checkpoint refers to their chunks."""
 
     uids: Set[str]
     other_uids: Set[str]

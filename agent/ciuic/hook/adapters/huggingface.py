@@ -293,12 +293,12 @@ class _Loop:
             # For several callbacks of one class, each save appends to a list.
             for callback, state in zip(named, saved[-len(named) :] if isinstance(saved, list) else [saved]):
                 vars(callback).update(state.get("attributes", {}))
-        for callback in self._list_impatient_callbacks():
+        for callback in self._list_early_stopping_callbacks():
             is_stock = not find_user_code(list_methods([callback], "on_evaluate"))
             if is_stock and callback.early_stopping_patience_counter >= callback.early_stopping_patience:
                 self.was_finished = True
 
-    def _list_impatient_callbacks(self) -> list[Any]:
+    def _list_early_stopping_callbacks(self) -> list[Any]:
         """Return the early stopping callbacks whose last evaluation was no improvement."""
         callbacks = self.trainer.callback_handler.callbacks
         return [callback for callback in callbacks if getattr(callback, "early_stopping_patience_counter", 0)]
@@ -309,7 +309,7 @@ class _Loop:
         trainer, state = self.trainer, self.trainer.state
         if state.global_step >= state.max_steps:
             return None
-        if not all(hasattr(callback, "state") for callback in self._list_impatient_callbacks()):
+        if not all(hasattr(callback, "state") for callback in self._list_early_stopping_callbacks()):
             return _UNSAVED_PATIENCE
         if state.global_step > self._early_end_step:
             return _ENDED_EARLY
