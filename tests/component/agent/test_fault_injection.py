@@ -108,7 +108,7 @@ async def test_injection_requires_permission_and_a_running_rank(
     agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
     agent = new_agent(command=rank_command("sleep"))
-    await start_ranks(agent_server, agent)
+    await start_sleeping_rank(agent_server, agent, 1)  # Until then, the process may still be at its fork point.
     refused = inject_fault(agent, Chaos.KILL)
     assert (refused.returncode, refused.stderr) == (
         1,
