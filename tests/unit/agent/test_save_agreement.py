@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -109,14 +110,18 @@ class Rank:
 
     get_orders: Callable[[int], Orders]
     has_full_disk: bool = False
+    is_resumable: bool = True
     hook_step: int = STEPS + 1
     """The step from which the script has a save hook of its own."""
     state: SaverState = field(default_factory=SaverState)
     saves: list[tuple[str, int]] = field(default_factory=list)
     step: int = 0
+    stopped_step: int | None = None
 
     def publish(self, **changes: Any) -> None:
         self.state = replace(self.state, **changes)
+        if changes.get("stop") in (StopSave.SAVED, StopSave.IMPOSSIBLE):
+            self.stopped_step = self.step
         if changes.get("automatic") is not None:  # The agent takes the files at once.
             self.saves.append(("automatic", self.step))
             Path(changes["automatic"].directory).rmdir()
@@ -137,7 +142,7 @@ class Rank:
         loop = protocol._Loop(saver, meetings, self.publish)
         for self.step in range(1, STEPS + 1):
             collective.wait()
-            if (decision := loop.decide(self.step, is_resumable=True)) is not None:
+            if (decision := loop.decide(self.step, self.is_resumable)) is not None:
                 loop.execute(decision, self.step)
 
 
@@ -147,7 +152,7 @@ def run_ranks(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
     def read_orders() -> Orders:
         rank: Rank = current.rank
-        return replace(rank.get_orders(rank.step), is_released=rank.state.stop is StopSave.SAVED)
+        return replace(rank.get_orders(rank.step), is_released=rank.stopped_step is not None)
 
     monkeypatch.setattr(protocol, "_read_orders", read_orders)
     monkeypatch.setenv(MIN_INTERVAL_ENV, "0")
@@ -188,6 +193,16 @@ def test_late_lost_and_reordered_orders_never_give_a_mixed_checkpoint(
     ranks = [make_rank(number) for number in range(3)]
     run_ranks(*ranks, timeout_seconds=0.01)
     assert all((rank.saves, rank.state.stop) == (ranks[0].saves, ranks[0].state.stop) for rank in ranks)
+
+
+def test_ranks_that_cannot_save_stop_together(run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
+    """If they trained on until SIGTERM, it could interrupt the script's next save."""
+    hold = create_autospec(protocol._Loop._hold, side_effect=protocol._Loop._hold)
+    monkeypatch.setattr(protocol._Loop, "_hold", hold)
+    ranks = [Rank(lambda step: Orders(is_stopping=step >= 3), is_resumable=False) for _ in range(2)]
+    run_ranks(*ranks)
+    assert [(rank.stopped_step, rank.state.stop, rank.saves) for rank in ranks] == [(3, StopSave.IMPOSSIBLE, [])] * 2
+    assert hold.call_count == 2
 
 
 def test_a_request_that_one_pod_never_gets_is_given_up(run_ranks: Callable[..., None]) -> None:

@@ -321,7 +321,7 @@ class _Loop:
         self._orders = Orders()
         self._last_step = -1
         self._answered_id = ""
-        self._has_saved_for_stop = False
+        self._has_stopped = False
         self._missed_meetings = self._failed_saves = 0
         """The numbers of consecutive failures. `MAX_FAILURES` of either kind end the automatic saves."""
         self._request_tries = 0
@@ -346,11 +346,9 @@ class _Loop:
         if schedule is not None and checkpoints.has_saved_step(step):
             schedule.record_own_save(now)
 
-        wants_stop = orders.is_stopping and not orders.is_released and not self._has_saved_for_stop
+        wants_stop = orders.is_stopping and not orders.is_released and not self._has_stopped
         if not is_resumable:
-            if wants_stop:
-                self._publish(stop=StopSave.IMPOSSIBLE)
-            return None
+            return self._agree_to_stop(step) if wants_stop else None
         request_id = orders.request_id if orders.request_id != self._answered_id else ""
         is_scheduled = schedule is not None and step >= schedule.next_meeting
         if not (is_scheduled or wants_stop or request_id):
@@ -372,6 +370,12 @@ class _Loop:
             return None
         self._missed_meetings = self._request_tries = 0
         return Decision(*outcome)
+
+    def _agree_to_stop(self, step: int) -> Decision | None:
+        """Stop all ranks at a step that cannot be saved. If they trained on, SIGTERM could interrupt the script's next save."""
+        decision, number = Decision(Kind.NONE, 0, is_stop=True), _number_meeting(step, Meeting.DECISION)
+        outcome = self._meetings.meet(number, {}, lambda _: decision, REQUEST_TIMEOUTS_SECONDS[0])
+        return None if outcome is None else decision
 
     def _collect_votes(self, step: int, wants_stop: bool, request_id: str) -> dict[str, str]:
         """Return this rank's votes for `_choose`. One rank's vote on a topic counts for all."""
@@ -463,6 +467,8 @@ class _Loop:
             schedule.next_meeting = decision.next_meeting
         if kind is not Kind.NONE:
             self._save_and_answer(kind, decision, step)
+        elif decision.is_stop:
+            self._hold(StopSave.IMPOSSIBLE)
         if schedule is not None:
             now = time.monotonic()
             schedule.restart_clock(step, now)
@@ -481,7 +487,8 @@ class _Loop:
             self._answered_id = decision.request_id
             self._publish(answer=Answer(decision.request_id, step))
         if decision.is_stop:
-            self._hold(step)
+            log(f"saved step {step} before the job stops")
+            self._hold(StopSave.SAVED)
 
     @passing_errors()
     def _save_requested(self, step: int, *, is_saved: bool) -> None:
@@ -559,11 +566,10 @@ class _Loop:
         return str(error_text)
 
     @passing_errors()
-    def _hold(self, step: int) -> None:
+    def _hold(self, result: StopSave) -> None:
         """Wait for SIGTERM. It ends the process here, unless the script has a handler, which then takes over."""
-        log(f"saved step {step} before the job stops")
-        self._has_saved_for_stop = True
-        self._publish(stop=StopSave.SAVED)
+        self._has_stopped = True
+        self._publish(stop=result)
         deadline = time.monotonic() + HOLD_TIMEOUT_SECONDS
         while time.monotonic() < deadline:
             orders = _read_orders()
