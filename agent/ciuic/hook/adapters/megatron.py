@@ -57,7 +57,6 @@ NAME = "Megatron"
 SWIFT = "megatron sft"
 _POINTER_NAMES = ("latest_checkpointed_iteration.txt", "latest_train_state.pt")
 POINTER_FILES = rf"(^|/)({'|'.join(map(re.escape, _POINTER_NAMES))})$"
-_SAVED_FILE = re.compile(r"(.*/)?iter_\d{7,}/(mp_rank_\d.*|.*\.distcp|common\.pt)")
 _CHECKPOINTING = "megatron.training.checkpointing"
 _TRAINING = "megatron.training.training"
 _BRIDGE = "megatron.bridge.training"
