@@ -105,9 +105,12 @@ def describe_framework_program(name: str, kill_at: str, **fields: Any) -> Progra
     return Program(name, kill_at, **(defaults | fields))
 
 
+LIGHTNING_FILES = ("out/*.ckpt", "out/*")
+"""Each start has its own logs, as in a plain Job, but the checkpoints are those of an uninterrupted run."""
+
+
 def describe_ranking_program(name: str, kill_at: str, option: str = "", **fields: Any) -> Program:
-    # Each start has its own logs, as in a plain Job, but the checkpoints are those of an uninterrupted run.
-    fields["varying"] = (*fields.get("varying", ()), "out/*.ckpt", "out/*")
+    fields["varying"] = (*fields.get("varying", ()), *LIGHTNING_FILES)
     return describe_framework_program(
         name, kill_at, script=f"lightning_best.py {option}", packages="lightning", **fields
     )
@@ -216,7 +219,7 @@ CURRENT_PROGRAMS = (
     # Frameworks.
     describe_framework_program("lightning_epochs", "13", packages="lightning"),
     describe_framework_program("accelerate_state", "29", varying=("llama3-state/*",), can_gain=False),
-    describe_framework_program("lightning_export", "85", packages="lightning"),
+    describe_framework_program("lightning_export", "85", packages="lightning", varying=LIGHTNING_FILES),
     describe_ranking_program("lightning_best", "20"),
     describe_ranking_program("lightning_stopped", "test"),
     describe_ranking_program(
@@ -230,7 +233,7 @@ CURRENT_PROGRAMS = (
         varying=("out/*step=11.ckpt",),  # The save that is passed over stays, as in the plain Job.
     ),
     describe_ranking_program("lightning_frozen", "20", "--unfreeze", warning="body.weight"),
-    describe_ranking_program("lightning_last_batch", "20", "--last-batch", warning="not exact. Lightning has saved"),
+    describe_ranking_program("lightning_last_batch", "20", "--last-batch", warning="not exact. Lightning skips"),
     describe_framework_program("trainer_patience", "28", script="trainer_early_stop.py"),
     describe_framework_program("trainer_stopped", "test", script="trainer_early_stop.py"),
     describe_framework_program(

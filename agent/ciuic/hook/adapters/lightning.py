@@ -395,7 +395,12 @@ class _Loop:
         ranks = checkpoint.get(POSITION_KEY, ())
         if len(ranks) == self.trainer.world_size:
             self._position = ranks[self.trainer.global_rank]
-            checkpoint["loops"]["fit_loop"]["state_dict"].pop("combined_loader", None)
+        loop = checkpoint.get("loops", {}).get("fit_loop", {})
+        batches = loop.get("epoch_loop.batch_progress", {})
+        # After a save within the last batch, Lightning begins the next epoch, which an exhausted loader would leave empty.
+        begins_epoch = batches.get("is_last_batch") and batches["current"]["completed"] < batches["current"]["ready"]
+        if self._position is not None or begins_epoch:
+            loop["state_dict"].pop("combined_loader", None)
 
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
         if self._position is not None and self._position["loaders"] is None:
@@ -464,10 +469,9 @@ def _find_defect(trainer: Any) -> CauseAndRemedy | None:
         return None
     if not loop._num_ready_batches_reached():
         return _find_loader_limitation(trainer.fit_loop)
-    has_state = any(hasattr(loader, "load_state_dict") for loader in trainer.fit_loop._combined_loader.flattened)
-    if has_state and batches.completed < batches.ready and trainer.current_epoch + 1 != trainer.max_epochs:
+    if batches.completed < batches.ready and any(getattr(item, "monitor", None) for item in trainer.callbacks):
         return (
-            "Lightning has saved an exhausted loader in the last batch of an epoch, so a resume can skip the next epoch.",
+            "Lightning skips the end of an epoch after a save in its last batch, so callbacks miss that epoch's metrics.",
             "Choose an every_n_train_steps that does not fall on the last batch of an epoch, or use every_n_epochs.",
         )
     return None
