@@ -30,7 +30,18 @@ from ciuic.protocol.phases import Phase as Phase
 from . import phase_durations
 
 _PHASES = tuple(Phase)
-_INTEGERS = ("attempt", "step", "micro_step", "pid", "metrics_step", "skipped_steps", "first_step", "total_steps")
+_INTEGERS = (
+    "attempt",
+    "step",
+    "micro_step",
+    "pid",
+    "metrics_step",
+    "skipped_steps",
+    "first_step",
+    "total_steps",
+    "epoch_records",
+    "epoch_steps",
+)
 _FLOATS = (
     "updated_at_seconds",
     "compute_seconds",
@@ -157,6 +168,8 @@ class Progress:
     """The number of steps that were already completed when this process began to train."""
     total_steps: int = 0
     """The step at which training ends, or 0 if unknown."""
+    epoch_records: int = 0
+    epoch_steps: int = 0
     learning_rate: float | None = None
     gradient_norm: float | None = None
     timing: StepTiming | None = None
@@ -201,6 +214,9 @@ class ProgressWriter:
 
     def restored(self, step: int) -> None:
         self._write(replace(self._current, step=step, first_step=step, micro_step=0))
+
+    def set_epoch(self, *, records: int, steps: int) -> None:
+        self._write(replace(self._current, epoch_records=records, epoch_steps=steps))
 
     def set_total_steps(self, steps: int) -> None:
         self._write(replace(self._current, total_steps=steps))

@@ -80,6 +80,8 @@ def _describe_rank(rank: RankProcess, progress: Progress | None, now: float) -> 
             compute_seconds=round(progress.compute_seconds, 6),
             timing=_encode_timing(progress),
             total_steps=progress.total_steps,
+            epoch_records=progress.epoch_records,
+            epoch_steps=progress.epoch_steps,
         )
     if progress is None or progress.phase is Phase.SCRIPT:
         return replace(state, no_output_seconds=max(0.0, now - rank.last_output_at))

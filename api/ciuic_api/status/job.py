@@ -319,6 +319,10 @@ class TrainingProgress(Schema):
     """The current optimizer step, counted across attempts and training stages. Absent until one is known."""
     total_steps: int | None = None
     """The step at which training ends. A custom script has one only if its training framework reports it."""
+    records_per_epoch: int | None = None
+    """The number of records on which the built-in trainer trains, without held-out and skipped ones. Absent for plain text."""
+    steps_per_epoch: int | None = None
+    """The built-in trainer's steps in one pass over the data, at the batch size with which the attempt began."""
     loss: str | None = None
     """The latest training loss."""
     eval_loss: str | None = None

@@ -125,6 +125,9 @@ class RankState(Message, frozen=True, kw_only=True):
     """Describes the compute time of a custom script, which is per step."""
     total_steps: Int64 = 0
     """The step at which the built-in trainer ends, or 0 if it is not known yet."""
+    epoch_records: Int64 = 0
+    """The built-in trainer's records per epoch, or 0 if they are unknown or its data is plain text."""
+    epoch_steps: Int64 = 0
     first_step: Int64 | None = None
     """The step from which a custom script resumed, if it is known."""
     relative_step: bool = False

@@ -180,10 +180,29 @@ def _render_problem(problem: Problem, *, with_remedy: bool = True) -> Table:
 
 def _render_details(job: JobSummary, now: datetime) -> Table:
     table = _create_grid()
-    for rows in (_list_progress(job, now), _list_attempt(job), _list_recovery(job), _list_checkpoints(job, now)):
+    for rows in (
+        _list_inputs(job),
+        _list_progress(job, now),
+        _list_attempt(job),
+        _list_recovery(job),
+        _list_checkpoints(job, now),
+    ):
         for label, value in rows:
             table.add_row(label, value)
     return table
+
+
+def _list_inputs(job: JobSummary) -> _Rows:
+    """Yield what the built-in trainer trains, and on how much data."""
+    if job.model:
+        yield "model", Text(job.model)
+    if job.data:
+        yield "data", Text(", ".join(job.data))
+    if job.steps_per_epoch:
+        text = format_count(job.steps_per_epoch, "step")
+        if job.records_per_epoch:
+            text = f"{format_count(job.records_per_epoch, 'record')} in {text}"
+        yield "epoch", text
 
 
 def _list_progress(job: JobSummary, now: datetime) -> _Rows:

@@ -80,6 +80,10 @@ class JobSummary(JobStatus):
     """The job's pods, ordered by slot. Each has a `name`, a `slot`, a `node` and a `phase`."""
     retry_pending: bool
     """True if the job has failed, and the operator has yet to act on an edit or a restart request that retries it."""
+    model: str | None = None
+    """The pretrained model or the preset that the job names for the built-in trainer."""
+    data: tuple[str, ...] = ()
+    """The path or ID of each data source of the built-in trainer."""
     idle_seconds: int | None = None
     """The time for which no rank has made progress, if it is unusually long. Only `kubectl deepseek status` sets it."""
 
@@ -141,9 +145,11 @@ def read_preflight(job: Json) -> dict[str, Any]:
 def summarize_job(job: Json, pods: Iterable[Json] = ()) -> JobSummary:
     """Summarize a job that has the settings of its class. Values that its status lacks are taken from its spec."""
     spec, status, metadata = job.get("spec", {}), read_status(job), job["metadata"]
+    training = spec.get("training") or {}
+    model, data = training.get("model", {}), training.get("data", {})
     planned_steps = None
     if status.reason:  # The operator has processed the job.
-        planned_steps = (spec.get("training") or {}).get("steps")
+        planned_steps = training.get("steps")
     fields = dict(
         status,
         state=(job.get("status") or {}).get("state", State.PENDING),
@@ -162,6 +168,8 @@ def summarize_job(job: Json, pods: Iterable[Json] = ()) -> JobSummary:
         avoided_nodes=tuple(get_manual_exclusions(job)),
         created=metadata.get("creationTimestamp"),
         pods=tuple(sorted(map(_parse_pod, pods), key=lambda pod: (pod.slot, pod.incarnation))),
+        model=model.get("pretrained") or model.get("preset"),
+        data=tuple(source["path"] for source in data.get("sources", [data]) if "path" in source),
         retry_pending=_is_retry_pending(job, status),
     )
 

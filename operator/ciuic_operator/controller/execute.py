@@ -73,6 +73,8 @@ PROGRESS_FIELDS = (
     "problem",
     "step",
     "total_steps",
+    "records_per_epoch",
+    "steps_per_epoch",
     "highest_step",
     "loss",
     "eval_loss",

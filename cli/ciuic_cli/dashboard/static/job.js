@@ -110,6 +110,8 @@ export function renderJob(data) {
   const view = Object.hasOwn(TABS, state.route.view) ? state.route.view : "overview";
   const runtime = job.started && (job.completion_time ? toSeconds(job.completion_time) - toSeconds(job.started) : age(job.started));
   const facts = [
+    job.model,
+    job.data.join(", "),
     t("shape", { count: job.nodes, ranks: t("rankCount", { count: integer(job.nodes * job.ranks_per_node) }) }),
     job.attempt > 0 && t("attempt", job),
     job.resume?.attempt === job.attempt && t(`resume.${job.resume.outcome}`),

@@ -117,6 +117,8 @@ def _update_steps(world: World, status: JobStatus) -> JobStatus:
         approximate_step=is_counted or None,
         skipped_steps=leader.metrics.skipped_steps,
     )
+    if leader.ranks and (first := leader.ranks[0]).epoch_steps:
+        status = update_status(status, records_per_epoch=first.epoch_records or None, steps_per_epoch=first.epoch_steps)
     if (use := leader.checkpoint_use) is not None and use.stage > 1:
         status = update_status(status, stage=use.stage, stage_step=max(0, step - use.stage_offset))
     if total is not None and steps_per_second:
