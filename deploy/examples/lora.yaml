@@ -13,9 +13,9 @@ spec:
     model: {pretrained: HuggingFaceTB/SmolLM2-135M-Instruct}
     lora: {rank: 16}
     data: {path: ./chat.jsonl, heldOutEvery: 0}
-    epochs: 8
-    sequenceLength: 64
-    microBatchSize: 1
+    epochs: 2
+    sequenceLength: 512
+    microBatchSize: 2
     learningRate: {peak: 1.0e-3, warmupSteps: 0}
     export: {format: Adapter} # or Merged
   checkpoint:

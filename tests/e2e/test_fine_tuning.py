@@ -50,11 +50,12 @@ def fine_tune(
             (tmp_path / "job.yaml").write_text(yaml.safe_dump(jobs.merge(example, {"spec": changes})))
             deepseek("run", "-n", namespace, "--detach", "-f", str(tmp_path / "job.yaml"))
             job = TrainingJob(kubectl, namespace, example["metadata"]["name"], {})
-            job.reach(5, signal="SIGKILL")  # By now, the snapshot of step 2 is complete.
+            job.reach(25, signal="SIGKILL")  # By now, a snapshot is complete.
             status = job.wait_state("Complete")
         log = job.log()
         print(log)
         assert status["restarts"]["total"] == 1
+        assert status["progress"]["recordsPerEpoch"] >= 95 and status["progress"]["stepsPerEpoch"] >= 24
         assert "continues after step " in log
         exported = tmp_path / "exported"
         deepseek("download", "-n", namespace, job.name, str(exported))
@@ -96,7 +97,7 @@ def test_tiny_model(fine_tune: FineTune, tmp_path: Path) -> None:
         "tokenizer_config.json": {"chat_template": template},
     }.items():
         (model / name).write_text(json.dumps(json.loads((model / name).read_text()) | fields))
-    training = {"epochs": 40, "sequenceLength": 96, "learningRate": {"peak": 0.03}}
+    training = {"epochs": 20, "learningRate": {"peak": 0.01}}
     assert_taught_answer(fine_tune(model, training), "5.")
 
 

@@ -8,7 +8,6 @@ import torch
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic_api.wire.messages import Rollback, WarningReason
 from ciuic_trainer.checkpoints.state import TrainState
-from ciuic_trainer.data.batch import read_micro_batch
 from ciuic_trainer.data.sampler import SampleOrder
 from ciuic_trainer.engine.device import gather_from_ranks
 from ciuic_trainer.errors import DivergedError, TrainerError
@@ -54,7 +53,7 @@ class AnomalyMonitor:
             if weight := find_nonfinite_weight(self._stepper.engine.module, self._stepper.device.torch):
                 message = f"step {train.step}: the weights of {weight} are not finite"
                 raise self._build_divergence_error(train, message, previous.latest_step)
-            bad_samples, location = self._find_cause(order, cursor, result)
+            bad_samples, location = self._find_cause(order, result)
         state = update_guard_state(
             self._config,
             previous,
@@ -81,7 +80,7 @@ class AnomalyMonitor:
                 train.reduce_on_plateau = reset_loss_history(train.reduce_on_plateau)
                 return reset_spike_baseline(state)
             self._handle_divergence(train, state, result, location)
-        exclusion_limit = max(MAX_EXCLUDED_SAMPLES, BAD_MICRO_BATCHES * max(self._stepper.rank_batch_sizes))
+        exclusion_limit = max(MAX_EXCLUDED_SAMPLES, BAD_MICRO_BATCHES * max(self._stepper.packer.rank_batch_sizes))
         if len(state.excluded_samples) > exclusion_limit:
             message = f"step {train.step}: more than {exclusion_limit} samples cause non-finite losses; check the training data"
             raise DivergedError(message, Rollback(message=message))
@@ -119,7 +118,7 @@ class AnomalyMonitor:
             return DivergedError(message, build_rollback(since, train.consumed_samples, message, restored_step))
         return DivergedError(message, build_rollback(since, train.consumed_samples, message))
 
-    def _find_cause(self, order: SampleOrder, cursor: int, result: StepResult) -> tuple[dict[int, int], str]:
+    def _find_cause(self, order: SampleOrder, result: StepResult) -> tuple[dict[int, int], str]:
         """Return the samples that caused a non-finite step, mapped to their ranks, and where the first NaN or Inf arose."""
         stepper = self._stepper
         finite = result.micro_losses.isfinite().to(torch.uint8)
@@ -129,19 +128,18 @@ class AnomalyMonitor:
             micro_batches[number]
             for number in find_bad_micro_batches([bool(flag) for flags in ranks for flag in flags])
         ]
-        split = stepper.split_step(result.micro_steps)
         samples = {
             order.sample(position): rank
             for rank, micro_step in bad_batches
-            for position in split.get_positions(cursor, micro_step, rank)
+            for position in result.layout.list_micro_batches(rank)[micro_step].positions
         }
         if result.verdict is StepHealth.GRADIENT_NOT_FINITE:
             gradient, scale = f"the gradient of {result.bad_gradient}", stepper.engine.loss_scale
             if scale != 1:
                 gradient += f" under a loss scale of {scale:g} (training.deepspeed.fp16)"
             return samples, gradient
-        positions = result.positions[int(finite.argmin())]
-        batch = read_micro_batch(stepper.samples, order, cursor, positions).move(stepper.device.copy_from_host)
+        part = result.layout.list_micro_batches(stepper.env.rank)[int(finite.argmin())]
+        batch = stepper.packer.read(order, part).move(stepper.device.copy_from_host)
         location = find_nonfinite_output(stepper.engine, batch.model_inputs(), stepper.device.torch)
         return samples, location or "the loss itself"
 

@@ -4,6 +4,7 @@ The host must stay ahead of the device, so nothing here reads from it before the
 device go through `Device.copy_from_host`, because `torch.tensor(..., device=...)` waits for all queued work.
 """
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -15,9 +16,8 @@ import torch.distributed
 from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import Training
-from ciuic_trainer.data.batch import Batch, read_micro_batch
-from ciuic_trainer.data.batch_split import BatchSplit
-from ciuic_trainer.data.dataset import TokenSplit
+from ciuic_trainer.data.batch import Batch
+from ciuic_trainer.data.packing import Packer, StepLayout
 from ciuic_trainer.data.sampler import SampleOrder
 from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.engine.device import Device
@@ -41,11 +41,10 @@ class StepResult:
     stop: bool
     """Whether any rank has received a stop request."""
     micro_steps: int
-    """The number of micro-steps at the job's full size. A shrunk elastic job runs more."""
-    positions: Sequence[range]
-    """The positions in the sample order of each of this rank's micro-batches."""
+    """The number of micro-steps at the job's full size. A shrunk elastic job runs more, and packed records may need fewer."""
+    layout: StepLayout
     micro_losses: torch.Tensor
-    """The token-summed loss of each of this rank's micro-batches, of shape (len(positions),)."""
+    """The token-summed loss of each of this rank's micro-batches, of shape (micro-batches,)."""
     bad_gradient: str | None
     """The first parameter whose gradient was not finite."""
     load: ExpertLoad | None
@@ -67,28 +66,25 @@ class Stepper:
     step_hook: OptimizerStepHook
     compute_timer: ComputeTimer
     balance: ExpertBalance
-    samples: TokenSplit
-    rank_batch_sizes: tuple[int, ...]
-    """The micro-batch size of each rank."""
+    packer: Packer
     training: Training
     env: RankEnv
     device: Device
     progress: ProgressWriter
     stop_requested: Callable[[], bool]
 
-    def run_step(self, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier) -> StepResult:
-        """Run one optimizer step on the samples starting at `cursor`. All ranks must call this.
+    def run_step(self, order: SampleOrder, cursor: int, samples: int, classify: StepClassifier) -> StepResult:
+        """Run one optimizer step on the `samples` samples starting at `cursor`. All ranks must call this.
 
         The update is skipped on all ranks if `classify` rejects the step's loss or gradient norm.
         """
         # Read all micro-batches first, because the loss is scaled by the number of labels in the whole step.
         start_time = time.perf_counter()
-        positions = self.list_positions(cursor, micro_steps)
-        batches = [read_micro_batch(self.samples, order, cursor, part) for part in positions]
+        layout, batches = self._read_step(order, cursor, samples)
         data_seconds = time.perf_counter() - start_time
-        labels = self.count_labels(batches, micro_steps)
+        labels = self._count_labels(batches, layout)
 
-        micro_losses = self._accumulate_gradients(batches, positions, labels, micro_steps)
+        micro_losses = self._accumulate_gradients(batches, layout, labels)
 
         # One collective sums the loss and the stop requests, so all ranks stop after the same step.
         sums = torch.stack((micro_losses.sum(), self._build_scalar(float(self.stop_requested()))))
@@ -108,25 +104,24 @@ class Stepper:
             gradient_norm=self.step_hook.norm,
             verdict=self.step_hook.verdict,
             stop=stop,
-            micro_steps=micro_steps,
-            positions=positions,
+            micro_steps=math.ceil(samples / self.samples_per_step(1)),
+            layout=layout,
             micro_losses=micro_losses,
             bad_gradient=self.step_hook.bad_gradient,
             load=load,
             data_seconds=data_seconds,
         )
 
-    def _accumulate_gradients(
-        self, batches: Sequence[Batch], positions: Sequence[range], labels: torch.Tensor, micro_steps: int
-    ) -> torch.Tensor:
+    def _accumulate_gradients(self, batches: Sequence[Batch], layout: StepLayout, labels: torch.Tensor) -> torch.Tensor:
         """Run a forward and a backward pass for each micro-batch, and return their token-summed losses."""
         # The balance loss is a sum over all tokens, including those without a label.
-        balance_weight = labels / self.tokens_per_step(micro_steps)
+        balance_weight = labels / layout.padded_tokens
         # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
         scale = self._build_scalar(self.env.world_size) / labels
         micro_losses = torch.zeros(len(batches), device=self.device.torch)
+        parts = layout.list_micro_batches(self.env.rank)
         for micro_step, batch in enumerate(batches):
-            loss = self._forward(batch, has_samples=bool(positions[micro_step]), is_timed=micro_step == 0)
+            loss = self._forward(batch, has_samples=any(parts[micro_step].rows), is_timed=micro_step == 0)
             objective = (loss + balance_weight * self.balance.take_loss()) * scale
             self.engine.backward(objective, last=micro_step == len(batches) - 1)
             micro_losses[micro_step] = loss.detach()
@@ -145,23 +140,16 @@ class Stepper:
 
     def samples_per_step(self, micro_steps: int) -> int:
         """Return the global batch size for a number of micro-steps at the job's full size."""
-        return sum(self.rank_batch_sizes) * self.env.full_world_size // self.env.world_size * micro_steps
+        return sum(self.packer.rank_batch_sizes) * self.env.full_world_size // self.env.world_size * micro_steps
 
-    def tokens_per_step(self, micro_steps: int) -> int:
-        return self.samples_per_step(micro_steps) * self.training.get_sequence_length()
+    def _read_step(self, order: SampleOrder, cursor: int, samples: int) -> tuple[StepLayout, list[Batch]]:
+        layout = self.packer.arrange(order, cursor, samples)
+        return layout, [self.packer.read(order, part) for part in layout.list_micro_batches(self.env.rank)]
 
-    def split_step(self, micro_steps: int) -> BatchSplit:
-        return BatchSplit(self.samples_per_step(micro_steps), self.rank_batch_sizes)
-
-    def list_positions(self, cursor: int, micro_steps: int) -> list[range]:
-        """Return the positions in the sample order of each of this rank's micro-batches in a step."""
-        split = self.split_step(micro_steps)
-        return [split.get_positions(cursor, micro_step, self.env.rank) for micro_step in range(split.micro_steps)]
-
-    def count_labels(self, batches: Sequence[Batch], micro_steps: int) -> torch.Tensor:
+    def _count_labels(self, batches: Sequence[Batch], layout: StepLayout) -> torch.Tensor:
         """Count the labels of a step on all ranks, as an fp32 scalar on the device. All ranks must call this."""
-        if not self.samples.flagged:
-            return self._build_scalar(self.tokens_per_step(micro_steps))
+        if not self.packer.split.flagged:
+            return self._build_scalar(layout.tokens)
         count = torch.full((), sum(batch.count_labels() for batch in batches), device=self.device.torch)
         torch.distributed.all_reduce(count)
         return count.clamp(min=1).float()
@@ -174,10 +162,9 @@ class Stepper:
         """Return the mean loss of an earlier step's samples under the current weights. All ranks must call this."""
         self.engine.eval()
         total = torch.zeros((), device=self.device.torch)
-        positions = self.list_positions(cursor, micro_steps)
-        batches = [read_micro_batch(self.samples, order, cursor, part) for part in positions]
+        layout, batches = self._read_step(order, cursor, self.samples_per_step(micro_steps))
         for batch in batches:
             total += compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
         self.engine.train()
         torch.distributed.all_reduce(total)
-        return float(total) / float(self.count_labels(batches, micro_steps))
+        return float(total) / float(self._count_labels(batches, layout))

@@ -47,8 +47,9 @@ from ciuic_trainer.checkpoints.snapshot import compute_state_digests
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.data.dataset import Split, TokenSplit
-from ciuic_trainer.data.epochs import count_total_steps, crosses_interval, describe_short_run
-from ciuic_trainer.data.packing import describe_overlong_records, describe_packing
+from ciuic_trainer.data.epochs import Epoch, count_total_steps, describe_short_run
+from ciuic_trainer.data.packing import Packer
+from ciuic_trainer.data.records import describe_overlong_records
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import compute_data_digest, require_compatible_sources
 from ciuic_trainer.engine.digest import reduce_digests
@@ -183,13 +184,18 @@ class Trainer:
         micro_steps = self._count_micro_steps()
         lr_factor = compute_lr_factor(state, training, micro_steps)
         rates = set_learning_rates(self.engine, training, state.step + 1, lr_factor)
-        batch_size = self.stepper.samples_per_step(micro_steps)
+        full_size = self.stepper.samples_per_step(micro_steps)
+        batch_size = self.epoch.limit_samples(full_size, state.trained_samples)
         self.order = replace(self.order, excluded_samples=frozenset(state.guard.excluded_samples))
         state.guard, cursor = advance_past_skips(state.guard, state.consumed_samples, batch_size)
 
         # Run the forward and backward passes and the update.
-        classify = partial(classify_step, training.guards, state.guard)
-        result = self.stepper.run_step(self.order, cursor, micro_steps, classify)
+        guards = training.guards
+        if batch_size < min(
+            full_size, self.epoch.samples
+        ):  # The short last step of an epoch is noisier than the others.
+            guards = guards.model_copy(update={"spike_sigma": 0})
+        result = self.stepper.run_step(self.order, cursor, batch_size, partial(classify_step, guards, state.guard))
         seconds = time.monotonic() - start_time
 
         # A skipped step also counts, and its samples are not used again.
@@ -289,21 +295,17 @@ class Trainer:
                 self.log.info(f"validation data: {description}")
         if self.data.skipped_records and self.env.rank == 0:
             self._warn(WarningReason.RECORDS_SKIPPED, "; ".join(self.data.skipped_records))
-        if packings := self.samples.packings:
-            self.log.info(f"data: {describe_packing(packings, training.get_sequence_length())}")
+        if self.samples.records:
             if self.env.rank == 0 and self.env.restore is None:
                 self.data.log_sample()
-            warning = describe_overlong_records(packings, training.get_sequence_length())
+            warning = describe_overlong_records(self.samples.records, training.get_sequence_length())
             if warning and self.env.rank == 0:
                 self._warn(WarningReason.RECORDS_TOO_LONG, warning)
 
     def _setup_evaluation(self) -> None:
         """Select the evaluation samples, and forget the best loss of the restored run if it was measured on other data."""
         training, state = self.training, self.state
-        batches = None if training.eval.full else training.eval.batches
-        self.evaluation = Evaluation(
-            self.held_out, training.seed, batches, training.get_micro_batch_size(), self.env, self.device
-        )
+        self.evaluation = Evaluation(self.held_out, training, self.env, self.device)
         eval_data = compute_data_digest(self.validation.sources) if self.validation else ""
         if eval_data != state.eval_data:
             state.best_eval_loss = state.best_eval_step = state.best_checkpoint_loss = None
@@ -312,16 +314,24 @@ class Trainer:
     def _resolve_steps(self) -> None:
         """Convert `training.epochs` to steps, and report the total to the agent."""
         sources = zip(self.samples.sizes, self.training.data.weights(), strict=True)
-        self.epoch_samples = sum(sum(sizes) for sizes, weight in sources if weight)
+        samples = sum(sum(sizes) for sizes, weight in sources if weight)
+        self.epoch = Epoch(samples, has_records=bool(self.samples.records))
         steps = count_total_steps(
             self.training,
-            epoch_samples=self.epoch_samples,
+            self.epoch,
             micro_step_samples=self.stepper.samples_per_step(1),
             completed_steps=self.state.step,
             trained_samples=self.state.trained_samples,
         )
         self.training = self.training.with_steps(steps)
         self.progress.set_total_steps(steps)
+        batch_size = self.stepper.samples_per_step(self._count_micro_steps())
+        epoch_steps = math.ceil(samples / batch_size)
+        self.progress.set_epoch(records=samples if self.epoch.has_records else 0, steps=epoch_steps)
+        unit = "records" if self.epoch.has_records else "samples"
+        self.log.info(
+            f"data: {unit} per epoch: {samples:,}, per step: {batch_size:,}; steps per epoch: {epoch_steps:,}"
+        )
         if self.training.epochs is not None:
             self.log.info(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
             if self.env.rank == 0 and (warning := describe_short_run(self.training)):
@@ -373,13 +383,18 @@ class Trainer:
         if self.training.rank_weights is not None and self.training.rank_weights.mode is RankWeightsMode.AUTO:
             with progress.phase(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
                 speeds = measure_rank_speeds(self.engine, compute_timer, self.training, self.device)
+        packer = Packer(
+            self.samples,
+            compute_rank_batch_sizes(self.training, self.env.world_size, speeds),
+            shares_rows=self.training.document_masking,
+            has_fixed_shape=self.precision.fp8,
+        )
         self.stepper = Stepper(
             engine=self.engine,
             step_hook=OptimizerStepHook(self.engine, self.device.torch),
             compute_timer=compute_timer,
             balance=balance,
-            samples=self.samples,
-            rank_batch_sizes=compute_rank_batch_sizes(self.training, self.env.world_size, speeds),
+            packer=packer,
             training=self.training,
             env=self.env,
             device=self.device,
@@ -448,12 +463,7 @@ class Trainer:
         return final or self.state.step % settings.every_steps == 0
 
     def _crosses_interval(self, every_epochs: float) -> bool:
-        return crosses_interval(
-            every_epochs,
-            epoch_samples=self.epoch_samples,
-            trained_samples=self.state.trained_samples,
-            step_samples=self.last_batch_size,
-        )
+        return self.epoch.crosses_interval(every_epochs, self.state.trained_samples, self.last_batch_size)
 
     def _save_if_due(self, *, final: bool, stopping: bool) -> None:
         every_epochs = self.training.checkpoint_every_epochs
@@ -594,7 +604,7 @@ class Trainer:
             kernels=self.kernels.enabled,
             data=self.metadata.data_digest,
             data_order=self.state.order_version,
-            rank_batch_sizes=self.stepper.rank_batch_sizes,
+            rank_batch_sizes=self.stepper.packer.rank_batch_sizes,
             parameters_digest=f"{digests['parameters']:016x}",
             seconds=round(time.monotonic() - self.start_time, 3),
         )
@@ -618,7 +628,7 @@ class Trainer:
 
     def _report_step(self, result: StepResult, rates: LearningRates, seconds: float) -> None:
         step, count = self.state.step, result.micro_steps
-        tokens_per_second = self.stepper.tokens_per_step(count) / seconds
+        tokens_per_second = result.layout.tokens / seconds
         self.progress.set_optimizer_metrics(rates.highest, result.gradient_norm)
         self.progress.step(
             step, loss=result.loss, tokens_per_second=tokens_per_second, skipped_steps=self.state.skipped_steps
@@ -634,7 +644,7 @@ class Trainer:
             learning_rate=rates.highest,
             learning_rate_lowest=rates.lowest,
             micro_steps=count,
-            positions=[(part.start, part.stop) for part in result.positions],
+            positions=[part.positions for part in result.layout.list_micro_batches(self.env.rank)],
             gradient_norm=result.gradient_norm,
             applied=result.applied,
             tokens_per_second=round(tokens_per_second, 1),

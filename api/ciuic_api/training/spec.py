@@ -163,7 +163,7 @@ class Data(Schema):
     """The training data: raw files that the job tokenizes, or a dataset created by the `ciuic-tokenize` command in the
     trainer image.
 
-    Documents and conversations that are packed into one sample are isolated: position IDs restart at each of them, and
+    Documents and conversations that are packed into one sequence are isolated: position IDs restart at each of them, and
     attention does not cross between them.
     """
 
@@ -283,7 +283,7 @@ class Evaluation(Schema):
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
     batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is the default")] = 4
     """The number of batches per evaluation. A batch has microBatchSize samples per rank, or accumulation.steps samples
-    if microBatchSize is `auto`."""
+    if microBatchSize is `auto`. For conversations and prompts, it has as many records as an optimizer step."""
 
 
 class Adam(Schema):
@@ -550,7 +550,8 @@ class Training(Schema):
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.sequenceLength", 8, 1048576, "4096 is common"),
     ] = None
-    """The number of tokens per sample. Required, except for the Tiny test model, which defaults to 64. `auto` selects the
+    """The number of tokens per sample of plain text, and the limit for a record.
+    Required, except for the Tiny test model, which defaults to 64. `auto` selects the
     largest power of two that the memory, data and model allow at the first start, and keeps it for the run. For `auto`,
     the model's limit is 4096 with a preset, or max_position_embeddings with a config."""
     micro_batch_size: Annotated[
@@ -559,7 +560,8 @@ class Training(Schema):
         _bounded_or_auto("training.microBatchSize", 1, 65536, "smaller values use less memory"),
     ] = 4
     """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
-    accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory."""
+    accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory. For conversations and
+    prompts, a sample is one record, as in TRL and LLaMA-Factory."""
     activation_checkpointing: ActivationCheckpointing | None = None
     """Whether each layer is computed again in the backward pass, which saves memory and adds about a third to the
     computation. With `never`, a rank keeps the activations and gathered weights of all layers. `auto` selects `never` at
@@ -567,7 +569,7 @@ class Training(Schema):
     checkpoints."""
     document_masking: bool = True
     """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each sample
-    is one sequence, as in DeepSeek-V3's pretraining. Keep it on for chat data."""
+    is one sequence, as in DeepSeek-V3's pretraining. Records are then not packed."""
     rank_weights: RankWeights | None = None
     accumulation: Accumulation = Accumulation()
     precision: Precision = Precision.AUTO

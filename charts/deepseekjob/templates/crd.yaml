@@ -636,7 +636,7 @@ spec:
                   data:
                     type: object
                     description: 'The training data: raw files that the job tokenizes, or a dataset created by the `ciuic-tokenize`
-                      command in the trainer image. Documents and conversations that are packed into one sample are isolated:
+                      command in the trainer image. Documents and conversations that are packed into one sequence are isolated:
                       position IDs restart at each of them, and attention does not cross between them.'
                     default:
                       path: /opt/ciuic/data/kjv
@@ -895,10 +895,10 @@ spec:
                         - Truncate
                         - Skip
                   sequenceLength:
-                    description: The number of tokens per sample. Required, except for the Tiny test model, which defaults
-                      to 64. `auto` selects the largest power of two that the memory, data and model allow at the first start,
-                      and keeps it for the run. For `auto`, the model's limit is 4096 with a preset, or max_position_embeddings
-                      with a config.
+                    description: The number of tokens per sample of plain text, and the limit for a record. Required, except
+                      for the Tiny test model, which defaults to 64. `auto` selects the largest power of two that the memory,
+                      data and model allow at the first start, and keeps it for the run. For `auto`, the model's limit is
+                      4096 with a preset, or max_position_embeddings with a config.
                     x-kubernetes-validations:
                     - message: training.sequenceLength must be from 8 to 1048576, or auto; 4096 is common
                       rule: 'type(self) == int ? self >= 8 && self <= 1048576 : self == ''auto'''
@@ -906,7 +906,7 @@ spec:
                   microBatchSize:
                     description: The number of samples per rank in one micro-step (forward and backward pass). With `auto`,
                       each rank processes accumulation.steps samples per optimizer step, in the largest micro-batches that
-                      fit in memory.
+                      fit in memory. For conversations and prompts, a sample is one record, as in TRL and LLaMA-Factory.
                     default: 4
                     x-kubernetes-validations:
                     - message: training.microBatchSize must be from 1 to 65536, or auto; smaller values use less memory
@@ -925,7 +925,7 @@ spec:
                   documentMasking:
                     type: boolean
                     description: If true, tokens attend only to their own document, and position IDs restart at each document.
-                      If false, each sample is one sequence, as in DeepSeek-V3's pretraining. Keep it on for chat data.
+                      If false, each sample is one sequence, as in DeepSeek-V3's pretraining. Records are then not packed.
                     default: true
                   rankWeights:
                     type: object
@@ -1410,7 +1410,8 @@ spec:
                       batches:
                         type: integer
                         description: The number of batches per evaluation. A batch has microBatchSize samples per rank, or
-                          accumulation.steps samples if microBatchSize is `auto`.
+                          accumulation.steps samples if microBatchSize is `auto`. For conversations and prompts, it has as
+                          many records as an optimizer step.
                         default: 4
                         x-kubernetes-validations:
                         - message: training.eval.batches must be from 1 to 1000000; 4 is the default
@@ -3203,6 +3204,14 @@ spec:
                     type: integer
                     description: The step at which training ends. A custom script has one only if its training framework reports
                       it.
+                  recordsPerEpoch:
+                    type: integer
+                    description: The number of records on which the built-in trainer trains, without held-out and skipped
+                      ones. Absent for plain text.
+                  stepsPerEpoch:
+                    type: integer
+                    description: The built-in trainer's steps in one pass over the data, at the batch size with which the
+                      attempt began.
                   loss:
                     type: string
                     description: The latest training loss.

@@ -133,7 +133,7 @@ async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
     assert [size for _, size in sorted(sizes.items())] == [3, 2, 3]
     assert list(steps) == list(range(1, get_committed_step(job) + 1))
     for step, records in steps.items():
-        positions = sorted(n for record in records for part in record["positions"] for n in range(*part))
+        positions = sorted(n for record in records for part in record["positions"] for n in part)
         assert positions == list(range((step - 1) * NODES, step * NODES))
     assert status["progress"]["lostSteps"] == shrunk["progress"]["lostSteps"], "growing must lose no steps"
     assert status["restarts"]["total"] == 1

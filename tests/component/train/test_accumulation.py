@@ -41,9 +41,7 @@ def compare_with_one_process() -> None:
 
     original = Stepper.run_step
 
-    def run_step(
-        self: Stepper, order: SampleOrder, cursor: int, micro_steps: int, classify: StepClassifier
-    ) -> StepResult:
+    def run_step(self: Stepper, order: SampleOrder, cursor: int, samples: int, classify: StepClassifier) -> StepResult:
         update = self.engine.wrapped.step
 
         def compared() -> None:
@@ -55,7 +53,8 @@ def compare_with_one_process() -> None:
                 single.gradient_checkpointing_disable()
                 isolate_documents(single, END_TOKEN)
                 single.load_state_dict(weights | dict(self.engine.module.named_buffers()), strict=False)
-                rows = read_batch(self.samples, order, cursor, self.samples_per_step(micro_steps))
+                rows = read_batch(self.packer.split, order, cursor, samples)
+                micro_steps = samples // self.samples_per_step(1)
                 tokens = torch.from_numpy(rows)
                 imbalances: list[torch.Tensor] = []
                 for router in find_biased_routers(single).values():
@@ -74,7 +73,7 @@ def compare_with_one_process() -> None:
 
         self.engine.wrapped.step = compared
         try:
-            return original(self, order, cursor, micro_steps, classify)
+            return original(self, order, cursor, samples, classify)
         finally:
             self.engine.wrapped.step = update
 

@@ -78,7 +78,9 @@ def train_with_plain_loop(
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0)
     losses = []
     for step in range(steps):
-        rows = read_batch(split, order, step * batch_size, batch_size) & TOKEN_MASK
+        epoch, number = divmod(step, -(-len(split) // batch_size))
+        count = min(batch_size, len(split) - number * batch_size)
+        rows = read_batch(split, order, epoch * len(split) + number * batch_size, count) & TOKEN_MASK
         batch = [item for row in rows for item in encodings if item["input_ids"].numpy().tobytes() in row.tobytes()]
         label_count = sum(int(item["assistant_masks"].sum()) for item in batch)
         losses.append(0.0)
@@ -114,7 +116,7 @@ def finished(
         "data": {"path": str(directory / "chat.jsonl"), "chatTemplate": TEMPLATE, "heldOutEvery": 10},
         "sequenceLength": 128,
         "microBatchSize": 2,
-        "accumulation": {"steps": 2},
+        "accumulation": {"steps": 8},
         "weightDecay": 0,
         "learningRate": {"peak": 1e-3, "warmupSteps": 1},
         "eval": {"batches": 1},
@@ -130,10 +132,10 @@ def finished(
 def test_losses_match_a_plain_loop(context: ForkServerContext, finished: tuple[Job, Attempt, StoreConfig]) -> None:
     running, attempt, _ = finished
     losses = list(attempt.losses().values())
-    assert "36 records are packed into 14 samples" in attempt.output(0)
-    assert len(losses) == 3 == attempt.records("start")[0]["steps"], "1.5 epochs of 14 samples, with 8 per step"
+    assert len(attempt.records("step")[0]["positions"]) < 8, "packing saves passes"
+    assert len(losses) == 3 == attempt.records("start")[0]["steps"], "1.5 epochs are steps of 32, 4 and 32 records"
     reported = ProgressReader(attempt.envs[1].progress_file).read()
-    assert reported is not None and reported.total_steps == 3
+    assert reported is not None and (reported.total_steps, reported.epoch_records, reported.epoch_steps) == (3, 36, 2)
     template, dataset = get_template("llama3", markers=True), running.directory / "datasets/0"
     assert losses == pytest.approx(
         call(context, train_with_plain_loop, running.training, template, dataset, 3, 3), abs=1e-5

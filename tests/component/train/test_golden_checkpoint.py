@@ -43,7 +43,8 @@ PREFIX = "runs/team/golden"
 @WRITES_GOLDEN
 def test_write_golden_run(context: ForkServerContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     block_bytes = 16 * 1024
-    monkeypatch.setattr("ciuic_store.shards.BLOCK_BYTES", block_bytes)
+    for module in ("shards", "repository"):
+        monkeypatch.setattr(f"ciuic_store.{module}.BLOCK_BYTES", block_bytes)
     fields = training_spec(data=shutil.copytree(DIRECTORY / "data", tmp_path / "data"))  # Shards record this path.
     with job(context, tmp_path, fields | {"steps": 2}, memory_every=2) as running:
         assert running.start(1).wait() == (0, 0)

@@ -18,13 +18,13 @@ CHAT_FILE = ROOT / "deploy/examples/chat.jsonl"
 
 
 def list_records_in_order(training: Training, dataset: Path) -> list[dict[str, Any]]:
-    """Return the conversation of each sample. Two of them do not fit into one sample."""
+    """Return the conversation of each sample."""
     from transformers import AutoTokenizer
 
     tokenizer: Any = AutoTokenizer.from_pretrained(training.model.pretrained)
     records = [json.loads(line) for line in CHAT_FILE.read_text().splitlines()]
     texts = tokenizer.batch_decode([sample["input_ids"] for sample in read_samples(training, dataset)])
-    return [record for text in texts for record in records if record["messages"][0]["content"] in text]
+    return [record for text in texts for record in records if f"user\n{record['messages'][0]['content']}<" in text]
 
 
 def test_losses_equal_those_of_sft_trainer(context: ForkServerContext, tmp_path: Path) -> None:

@@ -106,7 +106,7 @@ def build_training(directory: Path) -> dict[str, Any]:
         "data": {"path": str(directory / "chat.jsonl"), "heldOutEvery": 0},
         "sequenceLength": 160,
         "microBatchSize": 2,
-        "accumulation": {"steps": 1},
+        "accumulation": {"steps": 3},
         "precision": "bf16",
         "learningRate": {"peak": 1e-3, "warmupSteps": 0},
         "export": {"path": str(directory / "export")},

@@ -5,13 +5,11 @@ from typing import Any
 import pytest
 
 from ciuic_api.training.spec import Training
-from ciuic_trainer.data.epochs import crosses_interval
+from ciuic_trainer.data.epochs import Epoch
 
 
 def test_intervals_in_epochs_do_not_drift() -> None:
-    due = [
-        step for step in range(11) if crosses_interval(0.5, epoch_samples=20, trained_samples=4 * step, step_samples=4)
-    ]
+    due = [step for step in range(11) if Epoch(20, has_records=False).crosses_interval(0.5, 4 * step, 4)]
     assert due == [0, 3, 5, 8, 10]
 
 

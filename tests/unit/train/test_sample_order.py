@@ -1,4 +1,4 @@
-"""Tests the versioned shuffle, the packing of records and the conversion of epochs to steps."""
+"""Tests the versioned shuffle, the selection of records and the conversion of epochs to steps."""
 
 import zlib
 from typing import Any
@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from ciuic_api.training.spec import OverlongRecords, Training
-from ciuic_trainer.data.epochs import count_total_steps, describe_short_run
+from ciuic_trainer.data.epochs import Epoch, count_total_steps, describe_short_run
 from ciuic_trainer.data.mixture import Mixture
-from ciuic_trainer.data.packing import RECORD_DTYPE, pack_shard
+from ciuic_trainer.data.records import RECORD_DTYPE, select_records
 from ciuic_trainer.data.sampler import SourceSampler, build_sample_order
 
 
@@ -35,26 +35,14 @@ def test_each_epoch_uses_every_shard_once(shards: int) -> None:
         assert sorted(shard for window in sampler.windows(epoch) for shard in window.shards) == list(range(shards))
 
 
-def test_records_are_packed_whole_and_tightly() -> None:
-    lengths = np.random.default_rng(0).integers(20, 900, 2000).tolist()
-    packing = pack_shard(np.array([(n, 1) for n in lengths], RECORD_DTYPE), 2048, OverlongRecords.SKIP)
-    samples = [packing.get_ranges(sample) for sample in range(len(packing))]
-    parts = sorted((part.start, part.stop) for sample in samples for part in sample)
-    assert [stop for _, stop in parts] == np.cumsum(lengths).tolist()
-    assert [stop - start for start, stop in parts] == lengths
-    assert max(sum(part.stop - part.start for part in sample) for sample in samples) <= 2048
-    assert sum(lengths) / (2048 * len(samples)) > 0.99
-    assert zlib.crc32(packing.starts.tobytes()) == 533967903, "packing is part of the data order"
-
-
 @pytest.mark.parametrize(
     ("overlong", "ranges", "truncated", "skipped"),
     [(OverlongRecords.TRUNCATE, [slice(0, 8), slice(20, 28)], 1, 1), (OverlongRecords.SKIP, [slice(20, 28)], 0, 2)],
 )
 def test_overlong_records(overlong: OverlongRecords, ranges: list[slice], truncated: int, skipped: int) -> None:
-    packing = pack_shard(np.array([(10, 7), (10, 8), (8, 7)], RECORD_DTYPE), 8, overlong)
-    assert [part for sample in range(len(packing)) for part in packing.get_ranges(sample)] == ranges
-    assert (packing.truncated, packing.skipped) == (truncated, skipped)
+    records = select_records(np.array([(10, 7), (10, 8), (8, 7)], RECORD_DTYPE), 8, overlong)
+    assert list(map(slice, records.starts, records.starts + records.lengths)) == ranges
+    assert (records.truncated, records.skipped) == (truncated, skipped)
 
 
 STAGES = {"accumulation": {"steps": 1, "mode": "ByStep", "stages": [{"fromStep": 4, "factor": 3}]}}
@@ -78,7 +66,7 @@ def test_epochs_are_converted_to_steps(
 ) -> None:
     steps = count_total_steps(
         Training.model_validate(fields),
-        epoch_samples=100,
+        Epoch(100, has_records=False),
         micro_step_samples=10,
         completed_steps=completed_steps,
         trained_samples=trained_samples,
@@ -93,3 +81,15 @@ def test_epochs_are_converted_to_steps(
 def test_a_run_that_ends_during_the_warmup_is_reported(fields: dict[str, Any], shortest: int) -> None:
     assert describe_short_run(Training.model_validate(fields | {"steps": shortest})) is None
     assert "may learn little" in str(describe_short_run(Training.model_validate(fields | {"steps": shortest - 1})))
+
+
+@pytest.mark.parametrize(("records", "sizes"), [(100, [32, 32, 32, 4]), (64, [32, 32]), (5, [5])])
+def test_an_epoch_of_records_ends_with_a_step(records: int, sizes: list[int]) -> None:
+    """TRL and LLaMA-Factory take the same steps. A resume at any of them finds the same total."""
+    epoch, trained = Epoch(records, has_records=True), 0
+    for step, size in enumerate(3 * sizes):
+        total = count_total_steps(
+            Training(epochs=3), epoch, micro_step_samples=32, completed_steps=step, trained_samples=trained
+        )
+        assert (epoch.limit_samples(32, trained), total) == (size, 3 * len(sizes))
+        trained += size

@@ -32,7 +32,7 @@ class TrainState(msgspec.Struct, kw_only=True):
     """The number of completed optimizer steps, including skipped ones."""
     consumed_samples: int = 0
     """The data cursor: the number of samples that all ranks together have used or skipped."""
-    order_version: Literal[2] = ORDER_VERSION
+    order_version: Literal[3] = ORDER_VERSION
     """A checkpoint with another sample order cannot be restored, because its cursor would point at other samples."""
     trained_samples: int = 0
     """The number of samples in all completed steps. Unlike the data cursor, it excludes samples that a rollback skipped."""

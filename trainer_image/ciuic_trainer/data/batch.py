@@ -7,8 +7,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK, TokenSplit, read_batch
-from .sampler import SampleOrder
+from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK
 
 IGNORED_LABEL = -100
 MIN_DOCUMENTS, MIN_DOCUMENT_TOKENS = 8, 512
@@ -110,16 +109,3 @@ class Batch(NamedTuple):
         if self.position_ids is None:
             return {"input_ids": self.input_ids}
         return {"input_ids": self.input_ids, "position_ids": self.position_ids}
-
-
-def read_micro_batch(split: TokenSplit, order: SampleOrder, cursor: int, positions: range) -> Batch:
-    """Read the samples at `positions` of the order into host memory.
-
-    Without positions, the batch holds the sample at `cursor` but no labels. It lets the rank take part in the collectives.
-    """
-    first = positions.start if positions else cursor
-    samples = read_batch(split, order, first, max(1, len(positions)))
-    batch = Batch.from_samples(samples, flagged=split.flagged, end_token=split.end_token)
-    if not positions:
-        return batch._replace(labels=torch.full_like(batch.labels, IGNORED_LABEL))
-    return batch

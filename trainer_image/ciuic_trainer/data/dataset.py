@@ -1,7 +1,7 @@
-"""Reads fixed-length samples from token shards.
+"""Reads samples from token shards.
 
-A dataset consists of manifest.json and raw little-endian uint32 shards. A sample has `length + 1` tokens, which gives `length`
-inputs and `length` next-token targets. It is either cut from a stream of text, or packed from whole records and padded.
+A dataset consists of manifest.json and raw little-endian uint32 shards. A sample is either one record of at most `length` tokens,
+or `length + 1` tokens that are cut from a stream of text, which gives `length` inputs and `length` next-token targets.
 """
 
 import bisect
@@ -22,7 +22,7 @@ from ciuic.ipc.progress import Phase
 from ciuic_api.training.spec import OverlongRecords
 from ciuic_trainer.errors import ConfigurationError
 
-from .packing import RECORD_DTYPE, PackedShard, pack_shard
+from .records import RECORD_DTYPE, ShardRecords, select_records
 from .sampler import SampleOrder
 
 FORMAT = "ciuic-tokens-1"
@@ -139,7 +139,7 @@ class _IndexedShard(NamedTuple):
     files: TokenFiles
     shard: Shard
     samples: int
-    packing: PackedShard | None = None
+    records: ShardRecords | None = None
 
 
 def _index_shards(files: TokenFiles, split: Split, length: int, overlong: OverlongRecords) -> Iterator[_IndexedShard]:
@@ -152,8 +152,8 @@ def _index_shards(files: TokenFiles, split: Split, length: int, overlong: Overlo
     for shard in manifest.shards:
         end += shard.records
         if shard.split == split:
-            packing = pack_shard(index[end - shard.records : end], length, overlong)
-            yield _IndexedShard(files, shard, len(packing), packing)
+            records = select_records(index[end - shard.records : end], length, overlong)
+            yield _IndexedShard(files, shard, len(records), records)
 
 
 class TokenSplit:
@@ -171,13 +171,14 @@ class TokenSplit:
         """Index the samples of `length` tokens. If `required`, a source without samples raises ConfigurationError."""
         self._sources = sources
         self._split = split
-        self._length = length
+        self.length = length
         self.flagged = any(files.manifest.format == FLAGGED_FORMAT for files in sources)
         """Whether the tokens of all samples have flag bits."""
         self.end_token = sources[0].manifest.end_token
         with progress.phase(Phase.DATA):
             shards = [shard for files in sources for shard in _index_shards(files, split, length, overlong)]
-        self.packings = [shard.packing for shard in shards if shard.packing is not None]
+        self.records = [shard.records for shard in shards if shard.records is not None]
+        """The records of each shard that has some. It is empty for plain text."""
         self._shards = [shard for shard in shards if shard.samples > 0]
         self.sizes = tuple(tuple(shard.samples for shard in self._shards if shard.files is files) for files in sources)
         """The number of samples in each shard, indexed by source and then by shard."""
@@ -188,7 +189,7 @@ class TokenSplit:
                 raise self._explain_empty(files)
 
     def _explain_empty(self, files: TokenFiles) -> ConfigurationError:
-        length = f"training.sequenceLength = {self._length} tokens"
+        length = f"training.sequenceLength = {self.length} tokens"
         if files.manifest.record_index is None:
             problem = f"shard longer than {length}; lower sequenceLength or add more text"
         else:
@@ -201,26 +202,38 @@ class TokenSplit:
         return self._starts[-1]
 
     def __getitem__(self, sample: int) -> Tokens:
-        """Return the tokens of one sample, of shape (length + 1,)."""
+        """Return the tokens of one sample, of shape (tokens,)."""
         index = self.find_shard(sample)
         number = sample - self._starts[index]
-        files, shard, _, packing = self._shards[index]
+        files, shard, _, records = self._shards[index]
         tokens, end_token = files.tokens(shard), files.manifest.end_token
-        if packing is not None:
-            records = np.concatenate([tokens[part] for part in packing.get_ranges(number)])
-            padding = np.full(self._length + 1 - len(records), end_token | NO_LOSS, dtype=np.uint32)
-            padding[0] |= DOCUMENT_START
-            return np.concatenate((records, padding))
-        tokens = tokens[number * self._length : (number + 1) * self._length + 1]
+        if records is not None:
+            return tokens[records.starts[number] :][: records.lengths[number]]
+        tokens = tokens[number * self.length : (number + 1) * self.length + 1]
         if self.flagged and files.manifest.format != FLAGGED_FORMAT:
             tokens = tokens.copy()
             tokens[1:][tokens[:-1] == end_token] |= DOCUMENT_START
         return tokens
 
-    def read(self, samples: Sequence[int]) -> npt.NDArray[np.int64]:
-        """Read samples into an array of shape (samples, length + 1). Slow storage counts as data loading, not as a hung step."""
-        with progress.phase(Phase.DATA):
-            return np.array([self[sample] for sample in samples], dtype=np.int64)
+    def count_tokens(self, sample: int) -> int:
+        """Return the number of input tokens that a sample takes in a row, without reading its shard."""
+        index = self.find_shard(sample)
+        records = self._shards[index].records
+        return self.length if records is None else int(records.lengths[sample - self._starts[index]])
+
+    def read(self, rows: Sequence[Sequence[int]], width: int) -> npt.NDArray[np.int64]:
+        """Join and pad the samples of each row. Return an array of shape (rows, width + 1)."""
+        result = np.empty((len(rows), width + 1), dtype=np.int64)
+        with progress.phase(Phase.DATA):  # Slow storage counts as data loading, not as a hung step.
+            for samples, row in zip(rows, result, strict=True):
+                end = 0
+                for tokens in map(self.__getitem__, samples):
+                    row[end : end + len(tokens)] = tokens
+                    end += len(tokens)
+                if end <= width:
+                    row[end:] = self.end_token | NO_LOSS
+                    row[end] |= DOCUMENT_START
+        return result
 
     def find_shard(self, sample: int) -> int:
         """Return the index, counted across all sources, of the shard that contains a sample."""
@@ -236,8 +249,13 @@ class TokenSplit:
 def read_batch(split: TokenSplit, order: SampleOrder, first_position: int, count: int) -> npt.NDArray[np.int64]:
     """Read `count` consecutive samples of the shuffled order into an array of shape (count, length + 1)."""
     samples = [order.sample(position) for position in range(first_position, first_position + count)]
-    upcoming = order.upcoming_shards(first_position)
+    prefetch_samples(split, order, first_position, samples)
+    return split.read([[sample] for sample in samples], split.length)
+
+
+def prefetch_samples(split: TokenSplit, order: SampleOrder, position: int, samples: Sequence[int]) -> None:
+    """Request the shards of `samples`, and those that follow a position of the order."""
+    upcoming = order.upcoming_shards(position)
     # A batch can extend past the prefetched windows if they are short.
     beyond = [shard for shard in map(split.find_shard, samples) if shard not in upcoming]
     split.prefetch(tuple(dict.fromkeys((*beyond, *upcoming))))
-    return split.read(samples)

@@ -1,14 +1,35 @@
 """Converts a training length in epochs to optimizer steps."""
 
 import math
+from dataclasses import dataclass
 from fractions import Fraction
 
 from ciuic_api.training.accumulation import compute_micro_steps
 from ciuic_api.training.spec import Training
 
 
+@dataclass(frozen=True)
+class Epoch:
+    """One pass over the training data."""
+
+    samples: int
+    has_records: bool
+    """If true, a step never spans two epochs, as in TRL, so the last step of each may be short. Text is an endless stream."""
+
+    def limit_samples(self, samples: int, trained_samples: int) -> int:
+        """Return how many of the `samples` that follow `trained_samples` one step may use."""
+        if self.has_records:
+            return min(samples, self.samples - trained_samples % self.samples)
+        return samples
+
+    def crosses_interval(self, every_epochs: float, trained_samples: int, step_samples: int) -> bool:
+        """Return whether the last step, which had `step_samples` samples, reached a multiple of `every_epochs`."""
+        interval = Fraction(str(every_epochs)) * self.samples
+        return trained_samples // interval > (trained_samples - step_samples) // interval
+
+
 def count_total_steps(
-    training: Training, *, epoch_samples: int, micro_step_samples: int, completed_steps: int, trained_samples: int
+    training: Training, epoch: Epoch, *, micro_step_samples: int, completed_steps: int, trained_samples: int
 ) -> int:
     """Return the step at which training ends: `training.steps`, or the first step that completes `training.epochs`.
 
@@ -17,24 +38,20 @@ def count_total_steps(
     if training.epochs is None:
         return training.get_steps()
     # In floating point, 1.1 epochs of 100 samples would need 111 samples.
-    remaining = math.ceil(Fraction(str(training.epochs)) * epoch_samples) - trained_samples
+    total_samples = math.ceil(Fraction(str(training.epochs)) * epoch.samples)
     step, accumulation = completed_steps, training.accumulation
-    while remaining > 0:
+    while trained_samples < total_samples:
         batch_size = micro_step_samples * compute_micro_steps(training.get_micro_steps(), accumulation, step)
         stage_ends = [stage.from_step - step for stage in accumulation.stages if stage.from_step > step]
+        remaining = epoch.limit_samples(total_samples - trained_samples, trained_samples)
         count = min([-(-remaining // batch_size), *stage_ends])
-        step, remaining = step + count, remaining - count * batch_size
+        step += count
+        trained_samples += epoch.limit_samples(count * batch_size, trained_samples)
     return step
 
 
-def crosses_interval(every_epochs: float, *, epoch_samples: int, trained_samples: int, step_samples: int) -> bool:
-    """Return whether the last step, which had `step_samples` samples, reached a multiple of `every_epochs`."""
-    interval = Fraction(str(every_epochs)) * epoch_samples
-    return trained_samples // interval > (trained_samples - step_samples) // interval
-
-
 def describe_short_run(training: Training) -> str | None:
-    """Return a warning if training ends before the warmup does. Packing often leaves fewer steps than users expect."""
+    """Return a warning if training ends before the warmup does."""
     steps, warmup = training.get_steps(), training.learning_rate.warmup_steps
     if training.deepspeed_config().settings.scheduler.type is not None:
         warmup = max(2, warmup) + 1  # DeepSpeed's schedulers start late, with two steps at the lowest rate.
@@ -42,5 +59,5 @@ def describe_short_run(training: Training) -> str | None:
         return None
     return (
         f"Training ends at step {steps:,}, but the warmup takes {warmup:,} steps, so the model may learn little. Lower"
-        " learningRate.warmupSteps, the batch size or sequenceLength, or raise epochs."
+        " learningRate.warmupSteps or the batch size, or raise epochs."
     )

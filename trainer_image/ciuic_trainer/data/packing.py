@@ -1,98 +1,135 @@
-"""Packs whole records, such as conversations, into samples of a fixed length.
+"""Arranges the samples of one step in micro-batches. Records are packed, but never across steps.
 
-The algorithm is best-fit decreasing (arXiv:2404.10830). Its result defines the sample numbers of a dataset, so a change to it
-needs a new data order version.
+The sample order alone decides which samples a step has. The arrangement only decides which rank computes them in which pass, so it
+is not stored, and it may change with the number of ranks. Every rank computes the arrangement of all ranks from the record index.
+
+Records go into as few rows as hold them, so a step of short records needs fewer passes than `accumulation.steps`. The rows are
+filled evenly, because all ranks wait for the longest one. A row never has more than `sequenceLength` tokens, and a micro-batch
+never has more than `microBatchSize` rows, which is what the memory estimate assumes.
 """
 
-import bisect
-from collections.abc import Sequence
+import heapq
+import itertools
+import math
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
-import numpy as np
-import numpy.typing as npt
+from .batch import Batch
+from .batch_split import BatchSplit
+from .dataset import TokenSplit, prefetch_samples
+from .sampler import SampleOrder
 
-from ciuic_api.training.spec import OverlongRecords
+MIN_WIDTH_MULTIPLE = 16
 
-RECORD_DTYPE = np.dtype([("tokens", "<u4"), ("first_label", "<u4")])
-"""One entry of a record index: the record's length, and the offset of its first token that counts toward the loss."""
 
-Numbers = npt.NDArray[np.int64]
+class MicroBatch(NamedTuple):
+    """The layout of one rank's forward pass. One without samples only lets the rank take part in the collectives."""
+
+    rows: list[list[int]]
+    """The positions in the sample order of the samples in each row. An empty row is only padding."""
+    width: int
+    """The number of input tokens in each row, including padding."""
+
+    @property
+    def positions(self) -> list[int]:
+        return list(itertools.chain(*self.rows))
+
+
+class StepLayout(NamedTuple):
+    list_micro_batches: Callable[[int], list[MicroBatch]]
+    """Returns the micro-batches of a rank. All ranks have the same number of them."""
+    tokens: int
+    """The number of tokens in all samples."""
+    padded_tokens: int
+    """The number of tokens in all rows that have a sample, including their padding."""
 
 
 @dataclass(frozen=True)
-class PackedShard:
-    """Lists the token ranges of a shard's records, grouped by sample."""
+class Packer:
+    """Arranges and reads the samples of a split."""
 
-    starts: Numbers
-    lengths: Numbers
-    bounds: Numbers
-    """Sample i consists of the records from bounds[i] up to bounds[i + 1]."""
-    truncated: int
-    skipped: int
+    split: TokenSplit
+    rank_batch_sizes: tuple[int, ...]
+    """The largest number of rows in a micro-batch of each rank."""
+    shares_rows: bool = True
+    """Whether a row may have several records, which requires document masking."""
+    has_fixed_shape: bool = False
+    """Whether packed micro-batches are padded to their largest shape, because each new shape would be compiled."""
 
-    def __len__(self) -> int:
-        return len(self.bounds) - 1
+    def arrange(self, order: SampleOrder, cursor: int, samples: int) -> StepLayout:
+        """Arrange the `samples` samples of the order that start at `cursor`."""
+        if not self.split.records:
+            return self._arrange_text(cursor, samples)
+        lengths = {}
+        for position in range(cursor, cursor + samples):
+            lengths[position] = self.split.count_tokens(order.sample(position))
+        ranks = self._pack(lengths)
+        padded_tokens = sum(batch.width for batch in itertools.chain(*ranks) for row in batch.rows if row)
+        return StepLayout(ranks.__getitem__, sum(lengths.values()), padded_tokens)
 
-    def get_ranges(self, sample: int) -> list[slice]:
-        records = slice(self.bounds[sample], self.bounds[sample + 1])
-        pairs = zip(self.starts[records].tolist(), self.lengths[records].tolist(), strict=True)
-        return [slice(start, start + length) for start, length in pairs]
+    def read(self, order: SampleOrder, layout: MicroBatch) -> Batch:
+        """Read a micro-batch into host memory."""
+        rows = [[order.sample(position) for position in row] for row in layout.rows]
+        if any(rows):
+            prefetch_samples(self.split, order, min(layout.positions), list(itertools.chain(*rows)))
+        tokens = self.split.read(rows or [[]], layout.width)
+        # Padding always has flag bits.
+        return Batch.from_samples(tokens, flagged=self.split.flagged or not rows, end_token=self.split.end_token)
+
+    def _arrange_text(self, cursor: int, samples: int) -> StepLayout:
+        shares, length = BatchSplit(samples, self.rank_batch_sizes), self.split.length
+
+        def list_micro_batches(rank: int) -> list[MicroBatch]:
+            parts = (shares.get_positions(cursor, micro_step, rank) for micro_step in range(shares.micro_steps))
+            return [MicroBatch([[position] for position in part], length) for part in parts]
+
+        return StepLayout(list_micro_batches, samples * length, samples * length)
+
+    def _pack(self, lengths: Mapping[int, int]) -> list[list[MicroBatch]]:
+        sizes, capacity = self.rank_batch_sizes, self.split.length
+        # Rows are dealt to the ranks in turn. A faster rank has more turns in a round.
+        divisor = math.gcd(*sizes)
+        turns = [rank for rank, size in enumerate(sizes) for _ in range(size // divisor)]
+        needed_rows = sum(lengths.values()) / capacity if self.shares_rows else len(lengths)
+        for rounds in itertools.count(math.ceil(needed_rows / len(turns))):  # One row for each record always fits.
+            rows = _fill_evenly(lengths, rounds * len(turns))
+            if rows[0].tokens <= capacity:
+                break
+
+        ranks: list[list[MicroBatch]] = [[] for _ in sizes]
+        for first in range(0, len(rows), sum(sizes)):
+            # With one width for all ranks, their compute times stay comparable, which straggler detection needs.
+            width = capacity if self.has_fixed_shape else min(capacity, _round_width(rows[first].tokens))
+            for micro_batches in ranks:
+                micro_batches.append(MicroBatch([], width))
+            # Positions are shuffled, so no rank always gets the longest record, which could make its device look faulty.
+            shuffled = sorted(row.positions for row in rows[first : first + sum(sizes)])
+            for rank, positions in zip(itertools.cycle(turns), shuffled):
+                ranks[rank][-1].rows.append(positions)
+        if self.has_fixed_shape:
+            for micro_batches, size in zip(ranks, sizes, strict=True):
+                last_rows = micro_batches[-1].rows
+                last_rows += [[]] * (size - len(last_rows))
+        return ranks
 
 
-def pack_shard(index: npt.NDArray[np.void], capacity: int, overlong: OverlongRecords) -> PackedShard:
-    """Pack the records in `index`, which has RECORD_DTYPE, into samples of at most `capacity` tokens.
-
-    A record is always skipped if truncating it would leave nothing to learn.
-    """
-    lengths = index["tokens"].astype(np.int64)
-    starts = np.cumsum(lengths) - lengths
-    fits = lengths <= capacity
-    kept = index["first_label"] < capacity if overlong is OverlongRecords.TRUNCATE else fits
-    starts, lengths = starts[kept], np.minimum(lengths[kept], capacity)
-    samples = _assign_samples(lengths, capacity)
-    order = np.argsort(samples, kind="stable")
-    return PackedShard(
-        starts=starts[order],
-        lengths=lengths[order],
-        bounds=np.concatenate(([0], np.cumsum(np.bincount(samples)))),
-        truncated=int((kept & ~fits).sum()),
-        skipped=int((~kept).sum()),
-    )
+class _Row(NamedTuple):
+    tokens: int
+    positions: list[int]
 
 
-def describe_packing(shards: Sequence[PackedShard], capacity: int) -> str:
-    records, samples = sum(len(shard.lengths) for shard in shards), sum(map(len, shards))
-    padding = 1 - sum(int(shard.lengths.sum()) for shard in shards) / (samples * capacity)
-    return f"{records:,} records are packed into {samples:,} samples of {capacity:,} tokens, with {padding:.1%} padding"
+def _fill_evenly(lengths: Mapping[int, int], count: int) -> list[_Row]:
+    """Put each record into the emptiest of `count` rows, longest first (Graham, 1969). Return the used rows, fullest first."""
+    rows = [_Row(0, []) for _ in range(min(count, len(lengths)))]
+    for position in sorted(lengths, key=lengths.__getitem__, reverse=True):
+        tokens, positions = rows[0]
+        positions.append(position)
+        heapq.heapreplace(rows, _Row(tokens + lengths[position], positions))
+    return sorted(rows, reverse=True)
 
 
-def describe_overlong_records(shards: Sequence[PackedShard], capacity: int) -> str | None:
-    """Return a warning for the user, or None if all records fit."""
-    truncated, skipped = sum(shard.truncated for shard in shards), sum(shard.skipped for shard in shards)
-    if not truncated and not skipped:
-        return None
-    total = skipped + sum(len(shard.lengths) for shard in shards)
-    return (
-        f"{truncated + skipped:,} of {total:,} records are longer than training.sequenceLength = {capacity}"
-        f" ({truncated:,} truncated, {skipped:,} skipped). To train on them in full, raise it in a new run."
-    )
-
-
-def _assign_samples(lengths: Numbers, capacity: int) -> Numbers:
-    """Return the sample number of each record. The longest record goes first, into the fullest sample that has room."""
-    longest_first = np.argsort(-lengths, kind="stable")
-    open_samples: list[tuple[int, int]] = []  # Sorted pairs of free tokens and sample number.
-    assigned, count = [], 0
-    shortest = int(lengths.min(initial=capacity))
-    for length in lengths[longest_first].tolist():
-        position = bisect.bisect_left(open_samples, (length, 0))
-        if position < len(open_samples):
-            free, sample = open_samples.pop(position)
-        else:
-            free, sample, count = capacity, count, count + 1
-        assigned.append(sample)
-        if free - length >= shortest:
-            bisect.insort(open_samples, (free - length, sample))
-    samples = np.empty_like(lengths)
-    samples[longest_first] = assigned
-    return samples
+def _round_width(tokens: int) -> int:
+    """Round up to one of eight widths between two powers of two, because kernels keep a plan for each shape."""
+    multiple = max(MIN_WIDTH_MULTIPLE, 2 ** tokens.bit_length() // 16)
+    return math.ceil(tokens / multiple) * multiple

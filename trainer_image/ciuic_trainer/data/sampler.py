@@ -86,7 +86,7 @@ def _mix(values: Numbers) -> Numbers:
     return values ^ values >> np.uint64(31)
 
 
-ORDER_VERSION: Final = 2
+ORDER_VERSION: Final = 3
 WINDOW_SHARDS = 32
 """The number of shards in a shuffle window, shared among all sources. Each source gets at least a quarter of them."""
 _STRIDE = 0x9E3779B97F4A7C15

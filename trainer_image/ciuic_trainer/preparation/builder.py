@@ -27,7 +27,7 @@ from ciuic_trainer.data.dataset import (
     Split,
     Tokens,
 )
-from ciuic_trainer.data.packing import RECORD_DTYPE
+from ciuic_trainer.data.records import RECORD_DTYPE
 from ciuic_trainer.errors import ConfigurationError
 
 from .conversation import InvalidRecordError

@@ -1,0 +1,54 @@
+"""Indexes the records of a shard, such as conversations. Each record that is kept is one sample."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from ciuic_api.training.spec import OverlongRecords
+
+RECORD_DTYPE = np.dtype([("tokens", "<u4"), ("first_label", "<u4")])
+"""One entry of a record index: the record's length, and the offset of its first token that counts toward the loss."""
+
+
+@dataclass(frozen=True)
+class ShardRecords:
+    """The token range of each usable record in a shard."""
+
+    starts: npt.NDArray[np.int64]
+    lengths: npt.NDArray[np.int64]
+    truncated: int
+    skipped: int
+
+    def __len__(self) -> int:
+        return len(self.starts)
+
+
+def select_records(index: npt.NDArray[np.void], capacity: int, overlong: OverlongRecords) -> ShardRecords:
+    """Truncate or skip the records in `index`, which has RECORD_DTYPE, that have more than `capacity` tokens.
+
+    A record is always skipped if truncating it would leave nothing to learn.
+    """
+    lengths = index["tokens"].astype(np.int64)
+    starts = np.cumsum(lengths) - lengths
+    fits = lengths <= capacity
+    kept = index["first_label"] < capacity if overlong is OverlongRecords.TRUNCATE else fits
+    return ShardRecords(
+        starts=starts[kept],
+        lengths=np.minimum(lengths[kept], capacity),
+        truncated=int((kept & ~fits).sum()),
+        skipped=int((~kept).sum()),
+    )
+
+
+def describe_overlong_records(shards: Sequence[ShardRecords], capacity: int) -> str | None:
+    """Return a warning for the user, or None if all records fit."""
+    truncated, skipped = sum(shard.truncated for shard in shards), sum(shard.skipped for shard in shards)
+    if not truncated and not skipped:
+        return None
+    total = skipped + sum(map(len, shards))
+    return (
+        f"{truncated + skipped:,} of {total:,} records are longer than training.sequenceLength = {capacity}"
+        f" ({truncated:,} truncated, {skipped:,} skipped). To train on them in full, raise it in a new run."
+    )
