@@ -12,6 +12,8 @@ from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK
 IGNORED_LABEL = -100
 MIN_DOCUMENTS, MIN_DOCUMENT_TOKENS = 8, 512
 """Smaller shapes of variable-length attention are rounded up to these."""
+MAX_SELECTED_FRACTION = 0.9
+"""If more tokens than this have a label, selecting them for the output head gains too little."""
 
 
 def compute_position_ids(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
@@ -69,6 +71,8 @@ class Batch(NamedTuple):
     """Whether each input token only fills the sample after its last record, or None if the data has no records."""
     documents: Documents | None = None
     """`move` derives this from the position IDs while they are on the host, which needs no device synchronization."""
+    labeled: torch.Tensor | None = None
+    """The indices of the flattened tokens that need logits, or None for all. `move` derives this too."""
 
     @classmethod
     def from_tokens(cls, tokens: torch.Tensor) -> Self:
@@ -96,6 +100,10 @@ class Batch(NamedTuple):
     def move(self, copy: Callable[[torch.Tensor], torch.Tensor]) -> "Batch":
         """Return a batch in host memory with `copy` applied to each tensor."""
         moved = Batch._make(copy(field) if isinstance(field, torch.Tensor) else field for field in self)
+        needs_logits = self.labels.flatten() != IGNORED_LABEL
+        if needs_logits.sum() < MAX_SELECTED_FRACTION * len(needs_logits):
+            needs_logits[0] = True  # Without any label, the output head must still take part in the backward pass.
+            moved = moved._replace(labeled=copy(needs_logits.nonzero().flatten()))
         if self.position_ids is None:
             return moved
         offsets, longest = Documents.from_positions(self.position_ids)

@@ -158,4 +158,13 @@ def compute_loss_sum(model: Any, batch: Batch) -> torch.Tensor:
     inputs = batch.model_inputs()
     if batch.documents is not None and uses_varlen_attention(model):
         inputs |= batch.documents._asdict()
-    return compute_cross_entropy(model, batch.labels, **inputs, use_cache=False)
+    if batch.labeled is None:
+        return compute_cross_entropy(model, batch.labels, **inputs, use_cache=False)
+
+    # Prompts and padding need no logits. The output head can be a fifth of a small model's work.
+    def select_labeled(tensor: Any) -> Any:
+        return tensor.flatten(0, 1).index_select(0, batch.labeled).unsqueeze(0)
+
+    head = getattr(model, "module", model).get_output_embeddings()
+    with head.register_forward_pre_hook(lambda _head, arguments: select_labeled(*arguments), prepend=True):
+        return compute_cross_entropy(model, select_labeled(batch.labels), **inputs, use_cache=False)

@@ -54,7 +54,7 @@ class ExpertBalance:
             if self._factor:
                 layer.router.register_forward_hook(self._collect_balance_loss)
         model.register_forward_pre_hook(self._forget_padding)
-        model.register_forward_hook(self._collect_builtin_loss)
+        model.register_forward_hook(self._collect_builtin_loss, with_kwargs=True)
 
     @contextmanager
     def forward(self, padding: torch.Tensor | None = None) -> Iterator[None]:
@@ -97,7 +97,7 @@ class ExpertBalance:
                     router.e_score_correction_bias += move
         self._counts.zero_()
 
-    def _collect_builtin_loss(self, model: Any, _inputs: Any, outputs: Any) -> None:
+    def _collect_builtin_loss(self, model: Any, _inputs: Any, options: dict[str, Any], outputs: Any) -> None:
         """Collect the auxiliary loss that non-DeepSeek MoE models compute themselves when `output_router_logits` is set."""
         aux_loss = getattr(outputs, "aux_loss", None)
         has_own_loss = model.config.model_type in MODEL_TYPES.values()
@@ -106,7 +106,7 @@ class ExpertBalance:
                 f"training.model.config.output_router_logits does nothing: {model.config.model_type} has no balance loss; remove it"
             )
         if aux_loss is not None and self._in_forward and torch.is_grad_enabled():
-            samples, tokens, _ = outputs.logits.shape
+            samples, tokens = options["input_ids"].shape
             self._losses.append(model.config.router_aux_loss_coef * aux_loss * samples * tokens)
 
     def _forget_padding(self, _model: Any, _inputs: Any) -> None:
