@@ -45,6 +45,7 @@ def test_write_golden_run(context: ForkServerContext, tmp_path: Path, monkeypatc
     block_bytes = 16 * 1024
     for module in ("shards", "repository"):
         monkeypatch.setattr(f"ciuic_store.{module}.BLOCK_BYTES", block_bytes)
+    monkeypatch.setattr("ciuic_store.manifest.list_blocks.__defaults__", (block_bytes,))
     fields = training_spec(data=shutil.copytree(DIRECTORY / "data", tmp_path / "data"))  # Shards record this path.
     with job(context, tmp_path, fields | {"steps": 2}, memory_every=2) as running:
         assert running.start(1).wait() == (0, 0)
