@@ -36,6 +36,7 @@ BENCHMARKS = {
     "script-hangs": Benchmark("script_hangs.__main__", "Hang detection and false alarms for an unmodified script"),
     "hook-overhead": Benchmark("hook_overhead", "The CPU time that the startup hook adds"),
     "step-times": Benchmark("step_times.__main__", "The step time compared with other training loops"),
+    "fine-tuning": Benchmark("fine_tuning", "The steps, losses and time of a fine-tune compared with TRL"),
     "lora": Benchmark("lora", "The LoRA step time compared with TRL's SFTTrainer"),
     "data-loading": Benchmark("data_loading", "Data loading compared with PyTorch's DataLoader"),
     "checkpoint-costs": Benchmark("checkpoint_costs", "Snapshots and uploads compared with DeepSpeed and boto3"),
