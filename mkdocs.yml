@@ -45,6 +45,7 @@ nav:
       - Ray and verl: guides/ray.md
       - Fine-tune a model: guides/fine-tune.md
       - LoRA: guides/lora.md
+      - Use the tricks from the articles: guides/articles.md
       - Find out why a job failed or is slow: guides/diagnose.md
       - Manage jobs and get results: guides/manage-jobs.md
       - Install: guides/install.md
@@ -122,6 +123,7 @@ nav:
       - zh/guides/ray.md
       - zh/guides/fine-tune.md
       - zh/guides/lora.md
+      - zh/guides/articles.md
       - zh/guides/diagnose.md
       - zh/guides/manage-jobs.md
       - zh/guides/install.md

@@ -83,6 +83,11 @@ def test_guide_shows_the_sweep_that_is_run() -> None:
     assert (ROOT / "deploy/examples/sweep.py").read_text() in TEXTS["docs/guides/python.md"]
 
 
+def test_guide_shows_the_manifest_with_the_tricks() -> None:
+    _, _, manifest = (ROOT / "deploy/examples/article-tricks.yaml").read_text().partition("\n")
+    assert manifest in TEXTS["docs/guides/articles.md"]
+
+
 def test_documented_cli_options_exist() -> None:
     commands: dict[str, Any] = vars(typer.main.get_command(app))["commands"]
     texts = [text.replace("\\\n", " ") for text in TEXTS.values()]  # Join continued lines.
