@@ -17,7 +17,7 @@ from ciuic_api.reasons import WARNINGS, Alerting, Reason, suggest_command
 from ciuic_api.signatures import SIGNATURES
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.job_class import CLASS_KIND, ClassSpec
-from ciuic_api.spec.mutability import IMMUTABLE, REPLACES_PODS
+from ciuic_api.spec.mutability import REPLACES_PODS, RUN_FIELDS
 from ciuic_api.status.job import CONDITION_STATES
 from tools.crd import INT_OR_STRING, custom_resource_definition, model_schema
 
@@ -48,6 +48,8 @@ def api_markdown() -> str:
         "Each object in the spec has its own section. `Mutable` shows when you can edit a field of an existing job:\n\n"
         "- `any time`: you can edit the field while the job runs.\n"
         "- `replaces pods`: the job saves a checkpoint and resumes in new pods. See [Updating jobs](updating-jobs.md).\n"
+        "- `until a checkpoint`: the job [starts over](updating-jobs.md#correct-a-job-that-has-no-checkpoint) in new pods."
+        " Once it has a checkpoint, the field is treated like `never`.",
         "- `never`: delete the job and apply it again. It resumes from its checkpoints, even with different `nodes` or"
         " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`. A job with a"
         " `command` resumes only if it [names its run](updating-jobs.md#submit-a-job-again).\n",
@@ -253,11 +255,13 @@ def _describe_mutability(dotted: str) -> str:
     def listed(fields: tuple[str, ...]) -> bool:
         return any(dotted == field or dotted.startswith(f"{field}.") for field in fields)
 
-    if listed(IMMUTABLE):
+    if dotted == "className":
         return "never"
+    if listed(RUN_FIELDS) and not dotted.endswith(".weight"):
+        return "until a checkpoint"
     if listed(REPLACES_PODS):
         return "replaces pods"
-    if any(field.startswith(f"{dotted}.") for field in (*IMMUTABLE, *REPLACES_PODS)):
+    if any(field.startswith(f"{dotted}.") for field in (*RUN_FIELDS, *REPLACES_PODS)):
         return "see its fields"
     return "any time"
 

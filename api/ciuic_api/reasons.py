@@ -673,7 +673,7 @@ class Reason(enum.StrEnum):
             "已有检查点与当前的模型、数据集或随机种子不兼容。",
         ),
         remedy=_ANOTHER_RUN,
-        command=_RECREATE,
+        command=_APPLY,
     )
     CHECKPOINTS_LOST = Entry(
         "CheckpointsLost",
@@ -1172,8 +1172,8 @@ class Reason(enum.StrEnum):
         ),
         effect=Text("They are truncated or skipped.", "这些对话将被截断或跳过。"),
         remedy=Text(
-            "Raise training.sequenceLength, or shorten the conversations.",
-            "请调大 training.sequenceLength，或缩短对话。",
+            "Raise training.sequenceLength, or shorten the conversations. After the first checkpoint, that needs a new job.",
+            "请调大 training.sequenceLength，或缩短对话。已有检查点后，需要新建任务。",
         ),
         alert=Alerting.ONCE,
     )

@@ -13,7 +13,7 @@ import yaml
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.mutability import IMMUTABLE, REPLACES_PODS
+from ciuic_api.spec.mutability import REPLACES_PODS, RUN_FIELDS
 from tests.support import ROOT
 from tools.api_reference import api_markdown, reasons_markdown
 from tools.crd import custom_resource_definition
@@ -133,7 +133,7 @@ def test_each_message_names_field_and_remedy() -> None:
 
 def test_transition_rules_refer_to_existing_fields() -> None:
     """The API server rejects a CRD whose rules refer to a field that has been renamed."""
-    for dotted in (*IMMUTABLE, *REPLACES_PODS):
+    for dotted in (*RUN_FIELDS, *REPLACES_PODS):
         node = SCHEMA["properties"]["spec"]
         for name in dotted.split("."):
             assert name in node["properties"], dotted

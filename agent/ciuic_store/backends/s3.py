@@ -291,9 +291,7 @@ class S3Store(Store):
         detail = redact(str(error.response.get("Error", {}).get("Message") or code))[:MAX_ERROR_CHARACTERS]
         status = _get_status(error)
         if code == "NoSuchBucket":
-            return StoreRejectedError(
-                f"{self.location} does not exist: create it, or recreate the job with another {self._field}"
-            )
+            return StoreRejectedError(f"{self.location} does not exist: create it, or correct {self._field}")
         if code == "NoSuchKey" and error.operation_name == "ListObjectsV2":
             return StoreRejectedError(
                 f"{self.location} cannot be listed: remove the bucket name or path from checkpoint.s3.endpoint"

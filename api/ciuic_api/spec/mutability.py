@@ -1,55 +1,71 @@
 """CEL transition rules that define which fields of an existing job can change, and when."""
 
+from typing import NamedTuple
+
 from pydantic.alias_generators import to_camel
 
-from ciuic_api.reasons import Reason
 from ciuic_api.schema import cel
 from ciuic_api.training.spec import HUB_FIELDS, IMMUTABLE_FIELDS, RAW_DATA_FIELDS, Training
 
-_IS_NOT_COMPLETE = "!has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'"
-_AWAITS_RUN_CHOICE = (
-    "has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Failed'"
-    f" && has(oldSelf.status.reason) && oldSelf.status.reason == '{Reason.RUN_HAS_OTHER_SETTINGS}'"
+_STATE = "oldSelf.?status.?state.orValue('')"
+_HAS_NO_CHECKPOINT = " && ".join(
+    f"!oldSelf.?status.?checkpoints.?{name}.hasValue()" for name in ("lastCheckpoint", "lastCommitted")
 )
-_AWAITS_CLASS = "has(oldSelf.status) && has(oldSelf.status.internal) && has(oldSelf.status.internal.classError)"
-_EXCEPTIONS = {"checkpoint.run": _AWAITS_RUN_CHOICE, "className": _AWAITS_CLASS}
-"""An immutable field can be corrected while the job waits for that."""
 
 
-def _build_immutability_rule(dotted: str, once_complete: bool = False) -> dict[str, str]:
-    """Build a CEL rule that forbids changing a field. It is evaluated at the root, so it also catches adding or removing
-    the field."""
+class _Window(NamedTuple):
+    """The time in which a field can be edited."""
+
+    condition: str
+    refusal: str
+    """Completes the sentence "The field cannot be changed"."""
+
+
+_UNTIL_COMPLETE = _Window(f"{_STATE} != 'Complete'", "after the job has completed")
+_UNTIL_CHECKPOINT = _Window(
+    f"{_UNTIL_COMPLETE.condition} && ({_HAS_NO_CHECKPOINT} || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))",
+    "after the job has saved a checkpoint or completed",
+)
+# The operator needs the size of running ranks to stop them.
+_WHILE_IDLE = _Window(
+    f"{_UNTIL_CHECKPOINT.condition}"
+    f" && ({_STATE} in ['Failed', 'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))",
+    f"while the ranks run, or {_UNTIL_CHECKPOINT.refusal}",
+)
+_UNTIL_CLASS = _Window("oldSelf.?status.?internal.?classError.hasValue()", "after the job has its class")
+
+
+def _build_rule(dotted: str, window: _Window, is_unchanged: str = "") -> dict[str, str]:
+    """Build a CEL rule that forbids changing a field outside of a window."""
+    rule = f"({is_unchanged or _compare_field(dotted)}) || {window.condition}"
+    remedy = f"delete the job and apply it again {_describe_resume(dotted)}"
+    return cel(rule, f"{dotted} cannot be changed {window.refusal}; {remedy}", field_path=".spec")
+
+
+def _compare_field(dotted: str) -> str:
+    """Compare a field from the root, which also catches adding or removing it."""
     names = dotted.split(".")
     present = {}
     for side in ("self", "oldSelf"):
         tests = " && ".join(f"has({side}.spec.{'.'.join(names[:depth])})" for depth in range(1, len(names) + 1))
         present[side] = f"({tests})" if len(names) > 1 else tests
-    rule = (
+    return (
         f"{present['self']} == {present['oldSelf']}"
         f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
     )
-    if dotted in _EXCEPTIONS:
-        rule = f"({rule}) || {_EXCEPTIONS[dotted]}"
-    cause = f"{dotted} cannot be changed"
-    if once_complete:
-        rule = f"({rule}) || {_IS_NOT_COMPLETE}"
-        cause += " after the job has completed"
-    return cel(rule, f"{cause}; delete the job and apply it again {_describe_resume(dotted)}", field_path=".spec")
 
 
-def _build_data_path_rule() -> dict[str, str]:
-    """Build a CEL rule that forbids changing the data paths, but allows changing the weights of data sources."""
-    paths = [
+def _compare_data_paths() -> str:
+    """Compare the data paths, but not the weights of data sources."""
+    return " == ".join(
         f"(!has({side}.spec.training) ? [] : has({side}.spec.training.data.sources)"
         f" ? {side}.spec.training.data.sources.map(s, s.path) : [{side}.spec.training.data.path])"
         for side in ("self", "oldSelf")
-    ]
-    message = f"training.data cannot be changed; delete the job and apply it again {_describe_resume(DATA_PATH_FIELD)}"
-    return cel(" == ".join(paths), message, field_path=".spec")
+    )
 
 
-def _build_source_rule(name: str) -> dict[str, str]:
-    """Build a CEL rule that forbids changing an optional field of any data source."""
+def _compare_sources(name: str) -> str:
+    """Compare an optional field of all data sources."""
     has_sources = " && ".join(
         f"has({side}.spec.training) && has({side}.spec.training.data.sources)" for side in ("self", "oldSelf")
     )
@@ -57,14 +73,13 @@ def _build_source_rule(name: str) -> dict[str, str]:
         " == ".join(f"{side}.spec.training.data.sources.map(s, {items})" for side in ("self", "oldSelf"))
         for items in (f"has(s.{name})", f"has(s.{name}), s.{name}")
     )
-    message = f"training.data.sources[].{name} cannot be changed; delete the job and apply it again with another checkpoint.run"
-    return cel(f"!({has_sources}) || {' && '.join(comparisons)}", message, field_path=".spec")
+    return f"!({has_sources}) || {' && '.join(comparisons)}"
 
 
 def _describe_resume(dotted: str) -> str:
-    if dotted == DATA_PATH_FIELD:
+    if dotted == "training.data":
         return "with another checkpoint.run, unless the same data has only moved"
-    if dotted in COMPATIBILITY_FIELDS:
+    if dotted in COMPATIBILITY_FIELDS or dotted.startswith(SOURCES_FIELD):
         return (
             "with another checkpoint.run: existing checkpoints require the same model, data, sequence length and seed"
         )
@@ -73,19 +88,18 @@ def _describe_resume(dotted: str) -> str:
     return "(it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)"
 
 
-DATA_PATH_FIELD = "training.data.path"
+SOURCES_FIELD = "training.data.sources"
 COMPATIBILITY_FIELDS = (
     *(f"training.{name}" for name in IMMUTABLE_FIELDS),
     *(f"training.data.{to_camel(name)}" for name in (*RAW_DATA_FIELDS, *HUB_FIELDS, "overlong_records")),
 )
 """The fields whose values must match a checkpoint for a job to resume from it."""
 
-IMMUTABLE = (
-    *("className", "nodes", "ranksPerNode", "accelerator", "customAccelerator"),
-    *(DATA_PATH_FIELD, *COMPATIBILITY_FIELDS),
-    *(f"checkpoint.{name}" for name in ("path", "run", "directory", "s3")),
-)
-"""The fields that cannot change after a job is created."""
+SIZE_FIELDS = ("nodes", "ranksPerNode", "accelerator", "customAccelerator")
+LOCATION_FIELDS = tuple(f"checkpoint.{name}" for name in ("path", "run", "directory", "s3"))
+RUN_FIELDS = (*SIZE_FIELDS, *LOCATION_FIELDS, *COMPATIBILITY_FIELDS, "training.data.path", SOURCES_FIELD)
+"""The fields that checkpoints depend on, except for the weights of the sources. Until the job has a checkpoint, changing one
+starts the job over in new pods."""
 
 REPLACES_PODS = (
     "elastic.minNodes",
@@ -100,7 +114,7 @@ REPLACES_PODS = (
     ),
 )
 """The fields that are part of the pods, so that changing one replaces all pods. Fields that are neither listed here nor
-immutable take effect without a restart."""
+in RUN_FIELDS take effect without a restart."""
 
 TRANSITIONS = (
     cel(
@@ -108,8 +122,13 @@ TRANSITIONS = (
         "training cannot be added or removed; delete the job and apply another",
         ".spec",
     ),
-    _build_data_path_rule(),
-    *(_build_source_rule(name) for name in (*HUB_FIELDS, "columns")),
-    *(_build_immutability_rule(dotted) for dotted in IMMUTABLE if dotted != DATA_PATH_FIELD),
-    *(_build_immutability_rule(dotted, once_complete=True) for dotted in REPLACES_PODS),
+    _build_rule("className", _UNTIL_CLASS),
+    _build_rule("training.data", _UNTIL_CHECKPOINT, _compare_data_paths()),
+    *(
+        _build_rule(f"{SOURCES_FIELD}[].{name}", _UNTIL_CHECKPOINT, _compare_sources(name))
+        for name in (*HUB_FIELDS, "columns")
+    ),
+    *(_build_rule(dotted, _UNTIL_CHECKPOINT) for dotted in (*COMPATIBILITY_FIELDS, *LOCATION_FIELDS)),
+    *(_build_rule(dotted, _WHILE_IDLE) for dotted in SIZE_FIELDS),
+    *(_build_rule(dotted, _UNTIL_COMPLETE) for dotted in REPLACES_PODS),
 )

@@ -437,6 +437,10 @@ class InternalState(Schema):
     handled_restart_request: Annotated[str, Truncated(MAX_REQUEST_CHARACTERS)] = ""
     """The last value of the annotation ciuic.io/restarted-at that the operator has handled."""
     revision: Revision | None = None
+    has_early_edit: bool = False
+    """Whether an edit from before the first checkpoint is not applied yet. It can still be corrected or undone."""
+    superseded_attempt: int = 0
+    """The last attempt before an edit has made the job start over. Later attempts have higher numbers."""
     stop: Stop | None = None
     success: Success | None = None
     start: Start | None = None

@@ -735,4 +735,4 @@ class Training(Schema):
 
 
 IMMUTABLE_FIELDS = ("model", "lora", "freeze", "sequenceLength", "seed")
-"""The fields of `training` that are immutable because they are part of the checkpoint compatibility key."""
+"""The fields of `training` that the first checkpoint freezes, because they are part of its compatibility key."""

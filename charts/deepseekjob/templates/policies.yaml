@@ -50,11 +50,13 @@ spec:
       messageExpression: >-
         'annotation ciuic.io/checkpoint-path is "' + variables.annotation.orValue('')
         + '" but must name a bucket of 3 to 63 lowercase characters; for example, use s3://my-bucket/deepseek-ckpts'
+    # The CRD decides about a change of the spec. An annotation does not change the generation, so no pods would be replaced.
     - expression: >-
         !variables.oldPath.hasValue() || variables.oldPath == variables.path.or(variables.annotation)
+        || oldObject.spec.?checkpoint.?path != variables.path
       messageExpression: >-
         'the checkpoint path is "' + variables.oldPath.orValue('') + '" and cannot be changed to "'
-        + variables.path.or(variables.annotation).orValue('') + '"; delete the job and apply it again'
+        + variables.path.or(variables.annotation).orValue('') + '" with the annotation; replace it with spec.checkpoint.path'
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -159,7 +159,7 @@ def _suggest_accelerator(world: World, message: str) -> str | None:
     if has_run:
         return remedy
     remedy += " If the cluster offers them through DRA, add a claim to podTemplate."
-    return f"{remedy} To train on CPUs, delete the job and create it with accelerator: cpu (--gpus 0 for `run`)."
+    return f"{remedy} To train on CPUs, set accelerator: cpu (--gpus 0 for `run`)."
 
 
 def _find_remedy(remedies: dict[str, str], message: str) -> str | None:

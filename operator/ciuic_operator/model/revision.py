@@ -6,7 +6,7 @@ from typing import Any
 
 from ciuic_api.schema import parse_quantity
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.mutability import REPLACES_PODS
+from ciuic_api.spec.mutability import REPLACES_PODS, RUN_FIELDS, SOURCES_FIELD
 from ciuic_api.status.job import Revision
 
 from .world import Job
@@ -15,7 +15,6 @@ LIMIT_FIELDS = (
     "watchdog",
     "runPolicy.activeDeadlineSeconds",
     "runPolicy.startupDeadlineSeconds",
-    "checkpoint.run",
 )
 """Changing one of these fields needs no new pods, but can correct a job that has failed before it trained."""
 OPTIONAL_COLLECTIONS = frozenset(
@@ -59,18 +58,34 @@ def compute_revision(spec: JobSpec, generation: int) -> Revision:
         "resources": normalize_template(spec.resources) or None,
     }
     hashes = []
-    for field in (*REPLACES_PODS, *LIMIT_FIELDS):
+    for field in (*REPLACES_PODS, *RUN_FIELDS, *LIMIT_FIELDS):
         value: Any = values
         for name in field.split("."):
             value = (value or {}).get(name)
         if value is not None:
+            if field == SOURCES_FIELD:
+                value = [source | {"weight": None} for source in value]
             hashes.append(f"{field}={hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]}")
     return Revision(generation=generation, hashes=tuple(hashes))
 
 
 def list_outdated_fields(job: Job) -> list[str]:
     """Return the fields whose current values are not those that the job's pods were built from."""
-    return [field for field in list_changed_fields(job.status.revision, job.revision) if field in REPLACES_PODS]
+    changed = list_changed_fields(job.status.revision, job.revision)
+    return [field for field in changed if field in REPLACES_PODS or field in RUN_FIELDS]
+
+
+def has_early_edit(job: Job) -> bool:
+    """Return whether a field that checkpoints depend on was edited before the first one was recorded, and is not applied yet.
+
+    An unusable spec has no revision, so it may contain such an edit.
+    """
+    status = job.status
+    if (status.last_checkpoint or status.last_committed) and not status.has_early_edit:
+        return False
+    if job.revision is None:
+        return status.revision is not None
+    return any(field in RUN_FIELDS for field in list_outdated_fields(job))
 
 
 def list_changed_fields(recorded: Revision | None, current: Revision | None) -> list[str]:

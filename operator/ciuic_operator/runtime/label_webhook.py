@@ -48,16 +48,21 @@ class _LabeledJob(msgspec.Struct):
     spec: _Spec
 
 
-class _Request(msgspec.Struct):
+class _StoredJob(msgspec.Struct):
+    spec: _Spec
+
+
+class _Request(msgspec.Struct, rename="camel"):
     uid: str
     object: msgspec.Raw
+    old_object: _StoredJob | None = None
 
 
 class _Review(msgspec.Struct):
     request: _Request
 
 
-def admit_job(job_json: bytes) -> JsonObject:
+def admit_job(job_json: bytes, stored: _StoredJob | None = None) -> JsonObject:
     """Return the AdmissionResponse, without its UID, for a job that has not been validated yet."""
     try:
         job = msgspec.json.decode(job_json, type=_LabeledJob)
@@ -68,12 +73,13 @@ def admit_job(job_json: bytes) -> JsonObject:
     patch: list[JsonObject] = [{"op": "remove", "path": format_label_pointer(LABEL)}]
     if checkpoint is None:
         patch.append({"op": "add", "path": "/spec/checkpoint", "value": {"path": path}})
-    elif checkpoint.path is None:
+    elif checkpoint.path is None or (stored is not None and stored.spec.checkpoint == checkpoint):
+        # An update still has the path from the earlier label. The CRD decides whether that may change.
         patch.append({"op": "add", "path": "/spec/checkpoint/path", "value": path})
     elif checkpoint.path != path:
         message = (
             f'label {LABEL} is "{path}" but spec.checkpoint.path is "{checkpoint.path}"; make them equal or remove'
-            " the label. To change the path of an existing job, delete the job and apply it again"
+            " the label"
         )
         return {"allowed": False, "status": {"code": 400, "message": message}}
     return {"allowed": True, "patchType": "JSONPatch", "patch": base64.b64encode(msgspec.json.encode(patch)).decode()}
@@ -98,7 +104,7 @@ async def serve_webhook(
 async def _handle_review(request: web.BaseRequest) -> web.Response:
     try:
         review = msgspec.json.decode(await request.content.read(), type=_Review).request
-        response = {"uid": review.uid, **admit_job(bytes(review.object))}
+        response = {"uid": review.uid, **admit_job(bytes(review.object), review.old_object)}
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return web.Response(status=400, text="The request body must be an AdmissionReview.")
     return web.json_response({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})

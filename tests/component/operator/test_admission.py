@@ -5,6 +5,7 @@ The tests share a private API server with the chart. The operator serves only it
 
 import copy
 import json
+import re
 import subprocess
 import sys
 import uuid
@@ -308,7 +309,8 @@ FULL = job(
     podTemplate={"metadata": {"labels": {"team": "a"}}},
 )
 
-IMMUTABLE = {
+CHECKPOINTS = {"lastCommitted": {"step": 1, "attempt": 1, "tier": "store", "at": "2026-01-01T00:00:00Z"}}
+RUN_FIELDS = {
     "nodes": 3,
     "ranksPerNode": 2,
     "accelerator": "nvidia",
@@ -361,18 +363,49 @@ def _group(dotted: str) -> str:
     return ".".join(parts[:2]) if parts[0] in ("training", "checkpoint") else parts[0]
 
 
-@pytest.mark.parametrize("dotted", IMMUTABLE)
-def test_immutable_field_cannot_be_edited(server: ApiServer, existing: Json, dotted: str) -> None:
-    error = _edit(server, existing, (dotted, IMMUTABLE[dotted])).error
-    assert f"{_group(dotted)} cannot be changed; delete the job and apply it again" in error
+def _set_status(server: ApiServer, stored: Json, **status: Any) -> Json:
+    return server.write("PATCH", f"{_get_path(stored)}/status", {"status": status})
 
 
-def test_immutable_field_cannot_be_removed(server: ApiServer, existing: Json) -> None:
+@pytest.mark.parametrize("dotted", RUN_FIELDS)
+def test_field_is_frozen_by_the_first_checkpoint(server: ApiServer, existing: Json, dotted: str) -> None:
+    change = (dotted, RUN_FIELDS[dotted])
+    assert not _edit(server, existing, change).error
+    error = _edit(server, _set_status(server, existing, checkpoints=CHECKPOINTS), change).error
+    assert f"{_group(dotted)} cannot be changed" in error and "delete the job and apply it again" in error
+
+
+@pytest.mark.parametrize(
+    ("status", "frozen"),
+    [
+        ({"state": "Running", "internal": {"ranksStarted": True}}, ["nodes"]),
+        ({"state": "Complete"}, ["nodes", "training.seed"]),
+        ({"checkpoints": {"lastCheckpoint": CHECKPOINTS["lastCommitted"]}}, ["nodes", "training.seed"]),
+        ({"checkpoints": CHECKPOINTS, "internal": {"hasEarlyEdit": True}}, []),
+    ],
+)
+def test_status_decides_what_is_frozen(server: ApiServer, existing: Json, status: Json, frozen: list[str]) -> None:
+    error = _edit(server, _set_status(server, existing, **status), ("nodes", 3), ("training.seed", 3)).error
+    assert sorted(re.findall(r"(\S+) cannot be changed", error)) == frozen
+
+
+def test_label_can_be_corrected_until_the_first_checkpoint(server: ApiServer, kubectl: Command, namespace: str) -> None:
+    apply = partial(kubectl, "-n", namespace, "apply", "-o", "json", "-f", "-")
+    apply(stdin=labeled("s3://ckpt/typo"))
+    stored = json.loads(apply(stdin=labeled("s3://ckpt/tests")).stdout)
+    assert stored["spec"]["checkpoint"]["path"] == "s3://ckpt/tests"
+    _set_status(server, stored, checkpoints=CHECKPOINTS)
+    assert "checkpoint.path cannot be changed" in apply(stdin=labeled("s3://ckpt/other"), check=False).stderr
+
+
+def test_frozen_field_cannot_be_removed(server: ApiServer, existing: Json) -> None:
+    existing = _set_status(server, existing, checkpoints=CHECKPOINTS)
     assert "checkpoint.run cannot be changed" in _edit(server, existing, ("checkpoint.run", None)).error
 
 
-def test_immutable_field_cannot_be_added(server: ApiServer, namespace: str) -> None:
+def test_frozen_field_cannot_be_added(server: ApiServer, namespace: str) -> None:
     stored = server.write("POST", get_jobs_path(namespace), job())
+    _set_status(server, stored, checkpoints=CHECKPOINTS)
     response = server.send("PATCH", _get_path(stored), {"spec": {"checkpoint": {"run": "tests/run"}}})
     assert "checkpoint.run cannot be changed" in response.error
 
@@ -402,9 +435,10 @@ def test_annotation_cannot_change_checkpoint_path(kubectl: Command, namespace: s
     changed = kubectl("-n", namespace, "apply", "-f", "-", stdin=annotated("s3://ckpt/elsewhere"), check=False)
     assert changed.returncode != 0
     assert (
-        'the checkpoint path is "s3://ckpt/tests" and cannot be changed to "s3://ckpt/elsewhere";'
-        " delete the job and apply it again"
+        'the checkpoint path is "s3://ckpt/tests" and cannot be changed to "s3://ckpt/elsewhere"'
+        " with the annotation; replace it with spec.checkpoint.path"
     ) in changed.stderr
+    kubectl("-n", namespace, "apply", "-f", "-", stdin=job(checkpoint={"path": "s3://ckpt/elsewhere"}))
 
 
 def test_a_job_from_before_the_policies_can_be_deleted(kubectl: Command, namespace: str) -> None:
@@ -470,7 +504,7 @@ def test_submit_prints_concise_validation_errors(
     assert stored["metadata"]["annotations"]["ciuic.io/owner"] == cluster_user
     for spec, message in (
         ({"checkpoint": None, "nodes": -1}, "spec.nodes is -1: nodes must be from 1 to 4096"),
-        ({"checkpoint": None, "nodes": 3}, "nodes cannot be changed; delete the job and apply it again"),
+        ({"checkpoint": None, "className": "other"}, "className cannot be changed after the job has its class; delete"),
         (
             {"checkpoint": None, "training": {"steps": 10, "model": {"hidenSize": 64}}},
             "spec.training.model.hidenSize: field not declared in schema; correct or remove it",

@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes.api_server import ApiServer
+from tests.support.processes.api_server import ApiServer, get_jobs_path
 
 Json = dict[str, Any]
+SAVED = {"step": 1, "attempt": 1, "tier": "store", "at": "2026-01-01T00:00:00Z"}
 WEB, CODE = {"path": "s3://tokens/web", "weight": 3}, {"path": "/tokens/code", "weight": 1}
 
 
@@ -53,13 +54,16 @@ def test_ids_on_both_hubs_are_accepted(api: ApiServer) -> None:
     assert not api.dry_run_job(job(training)).error
 
 
-def test_only_weights_can_change(api: ApiServer) -> None:
+def test_only_weights_can_change_after_a_checkpoint(api: ApiServer) -> None:
     def changed(*sources: Json, **settings: Any) -> str:
         body = job({"data": {"sources": list(sources), **settings}, "rankWeights": {"values": [1, 2]}}, cache={})
         return api.run("apply", "--dry-run=server", "-f", "-", stdin=body).stderr
 
     first = job({"data": {"sources": [WEB, CODE]}, "rankWeights": {"values": [1, 2]}}, cache={})
     assert (result := api.run("apply", "-f", "-", stdin=first)).returncode == 0, result.stderr
+    api.write(
+        "PATCH", f"{get_jobs_path('default')}/data-rules/status", {"status": {"checkpoints": {"lastCommitted": SAVED}}}
+    )
     assert changed({**WEB, "weight": 5}, CODE) == ""
     assert "training.data cannot be changed" in changed({**WEB, "path": "s3://tokens/other"}, CODE)
     assert "sources[].columns cannot be changed" in changed(WEB, {**CODE, "columns": {"text": "a"}})

@@ -38,6 +38,15 @@ def test_job_owns_its_secret_and_changes_only_with_the_value(job: LiveJob) -> No
     apply(job)
     assert job.body()["metadata"]["generation"] == 1 and len(list_secrets(job)) == 1
 
+    job.kubectl(
+        "patch",
+        "dsj",
+        job.name,
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        '{"status": {"internal": {"ranksStarted": true}}}',
+    )
     with pytest.raises(ClientError, match="nodes cannot be changed"):
         apply(job, nodes=2, secrets={"HF_TOKEN": "refused-value"})
     assert read_variable(job) == "first-$(value)" and len(list_secrets(job)) == 1

@@ -26,7 +26,7 @@ def find_remedy(**state: Any) -> str:
     ("message", "remedy"),
     [
         ("1 Insufficient cpu, 1 Insufficient nvidia.com/gpu. preemption: none.", "accelerator is nvidia (the default)"),
-        ("1 Insufficient nvidia.com/gpu.", "create it with accelerator: cpu"),
+        ("1 Insufficient nvidia.com/gpu.", "set accelerator: cpu"),
         ("1 Insufficient cpu.", "Lower resources.requests.cpu"),
         ('persistentvolumeclaim "data" not found. not found', "Create the PersistentVolumeClaim data "),
         ("1 node(s) had untolerated taint {a: b}.", "podTemplate.spec.tolerations"),

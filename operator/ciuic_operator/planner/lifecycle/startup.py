@@ -74,9 +74,11 @@ def prepare_first_attempt(world: World) -> Plan | None:
         return make_blocked_plan(
             world, Reason.RUN_OWNED, Notice(message, remedy="Choose another checkpoint.run or delete that job.")
         )
-    is_own_run = run.owner is not None and run.owner.uid == job.uid  # The job's status was deleted.
+    is_own_run = run.owner is not None and run.owner.uid == job.uid  # The job was edited, or its status was deleted.
     if not is_own_run and _needs_new_run(job, run):
-        return _start_new_run(world, run)
+        return _start_new_run(world, run, "An earlier job had this name, and checkpoint.run is not set")
+    if is_own_run and status.superseded_attempt and _has_superseded_save(run):
+        return _start_new_run(world, run, "A save with the old settings began before the edit was applied")
     if run.manifests or run.refused:
         training = job.spec.training
         if run.compatibility_key and training is not None:
@@ -100,11 +102,18 @@ def _needs_new_run(job: Job, run: RunState) -> bool:
     return run.owner is not None or bool(run.manifests or run.refused)
 
 
-def _start_new_run(world: World, run: RunState) -> Plan:
+def _has_superseded_save(run: RunState) -> bool:
+    """Return whether the ranks from before an edit have left a save that the job cannot continue from."""
+    if run.manifests or run.refused:
+        return bool(run.changed_settings)
+    return bool(run.attempts)  # The save was interrupted.
+
+
+def _start_new_run(world: World, run: RunState, cause: str) -> Plan:
     """Leave the earlier run as it is. Data, code or configuration files may have changed, which no spec shows."""
     attempt = _find_unused_attempt(world, run)
     message = (
-        "An earlier job had this name, and checkpoint.run is not set, so this job starts a new run. The earlier"
+        f"{cause}, so this job starts a new run. The earlier"
         f" checkpoints and outputs are kept, with attempts below {attempt}."
     )
     status = update_status(world.job.status, attempt=attempt, run_start=attempt)
@@ -119,7 +128,7 @@ def _describe_unfinished_run(job: Job, newest: CheckpointId) -> Notice:
     suffix = f"-a{newest.attempt}"
     name = job.name[: MAX_JOB_NAME - len(suffix)] + suffix
     run = default_run(job.namespace, name)
-    cause = f"An earlier job with this name did not finish, and this job does not continue from its checkpoint {newest.step}."
+    cause = f"An earlier run with this name did not finish, and this job does not continue from its checkpoint {newest.step}."
     remedy = (
         f"To continue from it, run `kubectl deepseek checkpoints fork {job.name} {run} --step {newest} -n {job.namespace}`."
         f" Then delete this job, and submit it again with `checkpoint.run: {run}`, or with"
@@ -190,7 +199,7 @@ def _list_writers(run: RunState) -> list[int]:
 
 
 def _find_unused_attempt(world: World, run: RunState | None) -> int:
-    used_numbers = [0, *(report.attempt for report in world.reports.values())]
+    used_numbers = [world.job.status.superseded_attempt, *(report.attempt for report in world.reports.values())]
     if run is not None:
         used_numbers += [run.highest_attempt, run.run_start - 1, *_list_writers(run)]
         if run.owner is not None:

@@ -8,7 +8,7 @@ pod was deleted, because its ranks have been asked to stop. Pods of two specs ne
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.mutability import REPLACES_PODS
+from ciuic_api.spec.mutability import REPLACES_PODS, RUN_FIELDS
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import RETRY_NOT_REQUESTED
 from ciuic_api.status.waits import StopCause, WaitKind
@@ -25,7 +25,7 @@ from ciuic_operator.model.plan import (
     make_wait_plan,
     next_attempt,
 )
-from ciuic_operator.model.revision import list_changed_fields, list_outdated_fields
+from ciuic_operator.model.revision import has_early_edit, list_changed_fields, list_outdated_fields
 from ciuic_operator.model.status import (
     find_warning,
     join_sentences,
@@ -44,6 +44,13 @@ from ciuic_operator.planner.stop import POLICIES, StopResult, assess_checkpoint,
 
 from .last_upload import is_completing
 from .validation import find_spec_problem
+
+KEPT_FIELDS = (
+    *("observed_generation", "state", "state_since", "conditions", "ready", "restarts", "failure_history"),
+    *("class_name", "class_settings", "schedulers", "excluded_nodes", "next_incarnation", "diagnostics_request_id"),
+    *("revision", "saved_generation", "handled_restart_request"),
+)
+"""These fields of the status describe the job and not its run, so they are kept when it starts over."""
 
 
 def suspend_job(world: World) -> Plan:
@@ -141,7 +148,7 @@ def apply_update(world: World) -> Plan | None:
         return plan
     if find_spec_problem(world.job) is not None:
         return None  # The job is refused until the edit is corrected or undone.
-    world = world.with_status(reconsider_checkpoints(world.job.status))
+    world = world.with_status(_forget_edited_run(reconsider_checkpoints(world.job.status)))
     return _adopt_spec(world, resume_job(world, f"Applied the change to {names}."))
 
 
@@ -163,10 +170,19 @@ def retry_failed_job(world: World) -> Plan | None:
         )
     if status.reason == Reason.CHECKPOINTS_LOST:  # The user may have repaired the files.
         status = update_status(status, quarantined=())
+    status = _forget_edited_run(status)
     plan = resume_job(world.with_status(status), f"Retrying the failed job because {_describe_retry_request(job)}.")
     if plan.status.state is not State.PENDING:
         return keep_state(world)
     return _adopt_spec(world, plan)
+
+
+def _forget_edited_run(status: JobStatus) -> JobStatus:
+    """Start over after an early edit. Like a new job, this one then checks its run in the store before it numbers an attempt."""
+    if not status.has_early_edit:
+        return status
+    kept = {name: getattr(status, name) for name in KEPT_FIELDS}
+    return JobStatus(**kept, superseded_attempt=max(status.attempt, status.superseded_attempt))
 
 
 def _is_retry_pending(job: Job) -> bool:
@@ -190,7 +206,7 @@ def record_revision(job: Job, status: JobStatus) -> JobStatus:
     changed = list_changed_fields(recorded, current)
     if job.status.state is State.FAILED and changed:
         return status
-    if any(field in REPLACES_PODS for field in changed):
+    if any(field in REPLACES_PODS or field in RUN_FIELDS for field in changed):
         return status
     return update_status(status, revision=current)
 
@@ -255,7 +271,7 @@ def _describe_retry_request(job: Job) -> str | None:
     if job.is_restart_requested:
         return "a restart was requested"
     fields = list_changed_fields(job.status.revision, job.revision)
-    if fields and not job.status.has_trained:
+    if fields and (has_early_edit(job) or not job.status.has_trained):
         return f"{', '.join(fields)} changed"
     return None
 

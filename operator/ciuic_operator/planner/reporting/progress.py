@@ -36,6 +36,7 @@ from ciuic_operator.model.phase_timeouts import (
     update_phase_durations,
 )
 from ciuic_operator.model.plan import Notice, Plan, set_warning
+from ciuic_operator.model.revision import has_early_edit
 from ciuic_operator.model.status import (
     find_warning,
     get_lineage_tip,
@@ -76,6 +77,7 @@ def aggregate_reports(world: World) -> JobStatus:
     connected = sum(agent.connected for agent in world.slot_agents.values())
     ready = f"{connected}/{world.job.nodes}"
     status = set_observed_generation(update_status(status, ready=ready), world.job.generation)
+    status = update_status(status, has_early_edit=has_early_edit(world.job))
     if not status.ranks_started and status.state is not State.FAILED:
         status = accept_restart_request(world.job, status)
     status = _update_steps(world, status)

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import PendingRollback
-from ciuic_api.wire.lineage import Skip
-from ciuic_api.wire.messages import Rollback, UploadState
+from ciuic_api.status.job import ObservedCheckpoint, PendingRollback
+from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic_api.wire.messages import Rollback, Tier, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.phase_timeouts import hash_timing_fields
 from ciuic_operator.model.plan import CreatePod, DeletePod, StopPod
@@ -20,7 +20,9 @@ from tests.support.builders import (
     exited_report,
     get_warning_text,
     job,
+    quiesced_report,
     replace,
+    run_state,
     spec,
     status,
     training_report,
@@ -194,3 +196,50 @@ def test_pod_with_a_running_sidecar_keeps_its_logs(policy: str, action: type | N
 def test_quantities_are_compared_by_value(before: Any, after: Any, is_changed: bool) -> None:
     templates = [normalize_template({"limits": {"memory": amount}}) for amount in (before, after)]
     assert (templates[0] != templates[1]) is is_changed
+
+
+SAVED = ObservedCheckpoint(step=5, attempt=3, tier=Tier.STORE, at="2026-11-30T11:59:00Z")
+
+
+def edit_size(state: State, **fields: Any) -> Job:
+    persisted = status(state, attempt=3, has_trained=True, revision=compute_revision(spec(), 1), **fields)
+    return replace(job(persisted, nodes=4), revision=compute_revision(spec(nodes=4), 2))
+
+
+@pytest.mark.parametrize("state", [State.FAILED, State.SUSPENDED])
+@pytest.mark.parametrize(
+    "fields", [{}, {"last_committed": SAVED, "has_early_edit": True}], ids=["unsaved", "saved later"]
+)
+def test_early_edit_starts_the_job_over(state: State, fields: dict[str, Any]) -> None:
+    after = planner.plan(world(edit_size(state, **fields), ())).status
+    assert (after.state, after.attempt, after.superseded_attempt) == (State.PENDING, 0, 3)
+    assert after.last_committed is None and not after.has_early_edit
+
+
+def test_checkpoint_from_before_an_edit_is_never_forgotten() -> None:
+    after = planner.plan(world(edit_size(State.SUSPENDED, last_committed=SAVED), ())).status
+    assert (after.attempt, after.last_committed) == (4, SAVED)
+
+
+def test_unusable_early_edit_can_be_undone_after_a_checkpoint() -> None:
+    unusable = replace(edit_size(State.RUNNING), revision=None)
+    saved = planner.plan(world(unusable, PODS)).status.model_copy(update={"last_committed": SAVED})
+    assert planner.plan(world(replace(unusable, status=saved), PODS)).status.has_early_edit
+    undone = replace(job(saved), revision=compute_revision(spec(), 3))
+    assert not planner.plan(world(undone, PODS)).status.has_early_edit
+
+
+@pytest.mark.parametrize(
+    ("is_committed", "changes", "parent", "run_start"),
+    [(True, (), 2, None), (True, ("training.seed",), None, 4), (False, (), None, 4)],
+)
+def test_save_after_an_early_edit_is_continued_or_kept(
+    is_committed: bool, changes: tuple[str, ...], parent: int | None, run_start: int | None
+) -> None:
+    manifests = (CheckpointId(5, 2),) if is_committed else ()
+    run = run_state(
+        0, manifests=manifests, attempts=(Attempt(attempt=2, parent=None, restored=None),), changed_settings=changes
+    )
+    reports = {0: quiesced_report(0, 0, run=run), 1: quiesced_report(1, 0)}
+    after = planner.plan(world(job(JobStatus(superseded_attempt=3, next_incarnation=2)), PODS, reports)).status
+    assert (after.attempt, after.parent, after.run_start) == (4, parent, run_start)
