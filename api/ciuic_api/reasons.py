@@ -1185,6 +1185,42 @@ class Reason(enum.StrEnum):
         remedy=Text("If you need them, correct them and start a new run.", "如需使用这些记录，请修正后重新开始训练。"),
         alert=Alerting.ONCE,
     )
+    WARMUP_TOO_LONG = Entry(
+        "WarmupTooLong",
+        Severity.WARNING,
+        Text("Training ends before the warmup does.", "训练在预热完成之前就会结束。"),
+        effect=Text("The learning rate never reaches its peak.", "学习率始终达不到峰值。"),
+        remedy=Text("Shorten the warmup, or train for longer.", "请缩短预热，或延长训练。"),
+        alert=Alerting.ONCE,
+    )
+    KERNEL_UNAVAILABLE = Entry(
+        "KernelUnavailable",
+        Severity.WARNING,
+        Text("A fast kernel cannot be used.", "无法使用某个高性能算子。"),
+        effect=Text("Training continues with a slower one.", "任务改用较慢的实现继续训练。"),
+        remedy=Text("Check the GPU driver and the image.", "请检查 GPU 驱动和镜像。"),
+        alert=Alerting.ONCE,
+    )
+    BEST_CHECKPOINT_MISSING = Entry(
+        "BestCheckpointMissing",
+        Severity.WARNING,
+        Text("The step with the lowest held-out loss has no checkpoint.", "验证损失最低的训练步没有检查点。"),
+        effect=Text("Another step is exported.", "任务改为导出其他训练步。"),
+        remedy=Text("Evaluate the exported model before you use it.", "使用导出的模型之前，请先进行评估。"),
+        alert=Alerting.ONCE,
+    )
+    TRAINER_WARNING = Entry(
+        "TrainerWarning",
+        Severity.WARNING,
+        Text(
+            "The trainer recently sent a warning, such as for a skipped snapshot.",
+            "训练器近期发出了警告，例如跳过了快照。",
+        ),
+        effect=Text("Training continues.", "训练继续。"),
+        remedy=Text("If this recurs, read the log.", "如果反复出现，请查看日志。"),
+        command=_ALL_LOGS,
+        alert=Alerting.ON_REQUEST,
+    )
     SPEC_IGNORED = Entry(
         "SpecIgnored",
         Severity.WARNING,

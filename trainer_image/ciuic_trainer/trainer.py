@@ -335,7 +335,7 @@ class Trainer:
         if self.training.epochs is not None:
             self.log.info(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
             if self.env.rank == 0 and (warning := describe_short_run(self.training)):
-                self._warn("WarmupTooLong", warning)
+                self._warn(WarningReason.WARMUP_TOO_LONG, warning)
 
     def _setup_model(self) -> None:
         model = self.training.model
@@ -513,7 +513,7 @@ class Trainer:
             message = f"The held-out loss was lowest at step {state.best_eval_step}, which has no checkpoint."
             if state.best_eval_step is None:
                 message = "No evaluation had a finite loss."
-            self._warn("BestCheckpointMissing", f"{message} Step {step} is exported instead.")
+            self._warn(WarningReason.BEST_CHECKPOINT_MISSING, f"{message} Step {step} is exported instead.")
         return step
 
     def _advance(self, cursor: int, batch_size: int) -> None:
@@ -619,10 +619,10 @@ class Trainer:
             self.log.info(
                 f"profiling is skipped: training.profile.fromStep is {profile.from_step}, but step {step} is already complete"
             )
-        for message in self.precision.warnings:
-            self._warn(WarningReason.PRECISION_UNAVAILABLE, message)
-        for message in self.kernels.warnings:
-            self._warn("KernelUnavailable", message)
+        if self.precision.warnings:  # The agent keeps one message for each reason.
+            self._warn(WarningReason.PRECISION_UNAVAILABLE, " ".join(self.precision.warnings))
+        if self.kernels.warnings:
+            self._warn(WarningReason.KERNEL_UNAVAILABLE, " ".join(self.kernels.warnings))
         for note in self.training.deepspeed_config().notes:
             self.log.info(f"DeepSpeed configuration: {note}")
 

@@ -303,7 +303,7 @@ class RestoreWait(Message, frozen=True, kw_only=True):
 
 
 class WarningReason(enum.StrEnum):
-    """The warnings from ranks that appear in `status.warnings`. Warnings with other reasons are only logged."""
+    """The warnings from ranks that have their own entry in `status.warnings`. All others appear as TrainerWarning."""
 
     STEP_SKIPPED = "StepSkipped"
     LEARNING_RATE_LOWERED = "LearningRateLowered"
@@ -312,6 +312,9 @@ class WarningReason(enum.StrEnum):
     SNAPSHOT_MEMORY_LOW = "SnapshotMemoryLow"
     RECORDS_SKIPPED = "RecordsSkipped"
     DIVERGING = "Diverging"
+    WARMUP_TOO_LONG = "WarmupTooLong"
+    KERNEL_UNAVAILABLE = "KernelUnavailable"
+    BEST_CHECKPOINT_MISSING = "BestCheckpointMissing"
 
 
 class RankWarning(Message, frozen=True, kw_only=True):

@@ -14,8 +14,7 @@ NoProgress, `waits` sets WaitOverdue, `startup` sets SettingsChanged and RunNotC
 NothingToTrain and ExitedWithoutTraining, and `unmanaged` sets Unmanaged.
 """
 
-import math
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Set
 from dataclasses import replace
 from functools import partial
 
@@ -25,7 +24,7 @@ from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, State
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.messages import WarningReason
+from ciuic_api.wire.messages import RankWarning, WarningReason
 from ciuic_operator.diagnosis.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
 from ciuic_operator.diagnosis.heartbeats import (
     RECONNECT_GRACE_SECONDS,
@@ -60,6 +59,8 @@ from .checkpoint_risks import (
 from .transport import check_transport
 
 GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
+LASTING_WARNINGS = sorted({*WarningReason} - GUARD_WARNINGS - {WarningReason.DIVERGING})
+MAX_REASON_CHARACTERS = 64
 REPLICATION_LAG_SECONDS = 60
 RECENT_STEPS = 128
 """A skipped step is reported for this many steps, which matches the window of the trainer's loss guards."""
@@ -231,33 +232,49 @@ def _check_gpus(world: World, status: JobStatus) -> Notice | None:
     return first._replace(cause=join_sentences(first.cause, *notes), findings=tuple(faults)[:MAX_FINDINGS])
 
 
-def _check_trainer_warnings(world: World, reasons: Collection[str], max_age_steps: float = math.inf) -> Notice | None:
-    """Report the warnings with the given reasons that rank 0 has sent in the current attempt."""
-    leader = world.get_leader_report(world.job.status.attempt)
-    if leader is None or not leader.warnings or not world.job.status.ranks_started:
-        return None
-    current_step = max((rank.step for rank in leader.ranks), default=0)
-    recent = [warning for warning in leader.warnings if current_step - warning.step <= max_age_steps]
-    cause = join_sentences(*(warning.message for warning in recent if warning.reason in reasons))
+def _list_recent_warnings(world: World, reasons: Set[str]) -> list[RankWarning]:
+    warnings = [warning for reason, warning in world.rank_warnings.items() if reason in reasons]
+    if not warnings:
+        return []
+    current_step = max((rank.step for rank in world.attempt_reports[0].ranks), default=0)
+    return [warning for warning in warnings if current_step - warning.step <= RECENT_STEPS]
+
+
+def _check_recent_warnings(world: World, reasons: Set[str]) -> Notice | None:
+    cause = join_sentences(*(warning.message for warning in _list_recent_warnings(world, reasons)))
     return Notice(cause) if cause else None
 
 
+def _check_other_warnings(world: World, status: JobStatus) -> Detection:
+    """Report all other reasons under one name, so that none is lost and a rank cannot raise a warning of the operator."""
+    recent = _list_recent_warnings(world, world.rank_warnings.keys() - set(WarningReason))[:MAX_FINDINGS]
+    if not recent:
+        return KEEP if world.job.status.state in TERMINAL else None
+    findings = tuple(warning.reason[:MAX_REASON_CHARACTERS] for warning in recent)
+    before = find_warning(status, Reason.TRAINER_WARNING)
+    if before is not None and before.findings == findings:
+        return KEEP  # A warning can repeat at every step.
+    return Notice(join_sentences(*(warning.message for warning in recent)), findings=findings)
+
+
 def _check_skipped_steps(world: World, status: JobStatus) -> Notice | None:
-    return _check_trainer_warnings(world, GUARD_WARNINGS, RECENT_STEPS)
+    return _check_recent_warnings(world, GUARD_WARNINGS)
 
 
 def _check_divergence(world: World, status: JobStatus) -> Detection:
     if world.job.spec.command is not None:
         return divergence.check_script(world, status)
-    return _check_trainer_warnings(world, {WarningReason.DIVERGING}, RECENT_STEPS)
+    return _check_recent_warnings(world, {WarningReason.DIVERGING})
 
 
-def _check_startup_warning(reason: WarningReason, world: World, status: JobStatus) -> Detection:
-    """Report a warning that the trainer sends when it starts. It is kept across a restart until training resumes."""
-    notice = _check_trainer_warnings(world, {reason})
-    if notice is not None:
-        return notice
-    is_known = status.state in (State.RUNNING, *TERMINAL) and 0 in world.reports
+def _check_lasting_warning(reason: WarningReason, world: World, status: JobStatus) -> Detection:
+    """Report a warning that the trainer sends once. It is kept until another attempt trains without it."""
+    if reason in world.rank_warnings:
+        return Notice(join_sentences(world.rank_warnings[reason].message))
+    before = world.job.status
+    if before.success is not None or before.state in TERMINAL:
+        return KEEP
+    is_known = status.state in (State.RUNNING, State.COMPLETE) and len(world.attempt_reports) == world.job.nodes
     return None if is_known else KEEP
 
 
@@ -405,10 +422,8 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.SPARE_NOT_READY: spares.check_spares,
     Reason.DIVERGING: _check_divergence,
     Reason.STEPS_SKIPPED: _check_skipped_steps,
-    Reason.PRECISION_UNAVAILABLE: partial(_check_startup_warning, WarningReason.PRECISION_UNAVAILABLE),
-    Reason.RECORDS_TOO_LONG: partial(_check_startup_warning, WarningReason.RECORDS_TOO_LONG),
-    Reason.SNAPSHOT_MEMORY_LOW: partial(_check_startup_warning, WarningReason.SNAPSHOT_MEMORY_LOW),
-    Reason.RECORDS_SKIPPED: partial(_check_startup_warning, WarningReason.RECORDS_SKIPPED),
+    **{Reason(reason): partial(_check_lasting_warning, reason) for reason in LASTING_WARNINGS},
+    Reason.TRAINER_WARNING: _check_other_warnings,
     Reason.STAGE_SIZE_MISMATCH: _check_stage_size,
     Reason.CODE_CHANGED: _check_script,
     Reason.SLOW_RANK: _check_straggler,

@@ -8,7 +8,15 @@ import pytest
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, Revision
-from ciuic_api.wire.messages import Diagnostics, EntryScript, Metrics, PeerHealth, RankWarning, UploadState
+from ciuic_api.wire.messages import (
+    Diagnostics,
+    EntryScript,
+    Metrics,
+    PeerHealth,
+    RankWarning,
+    UploadState,
+    WarningReason,
+)
 from ciuic_operator import planner
 from ciuic_operator.model.plan import EmitEvent, Plan
 from ciuic_operator.model.status import update_status
@@ -198,6 +206,28 @@ def test_guard_warnings_last_128_steps(reason: str) -> None:
     later = plan_with_warnings(again.status, warning, step=17 + 129, skipped=1)
     assert get_cause(later, "StepsSkipped") is None and emitted(later) == []
     assert later.status.skipped_steps == 1, "the counter is not reset"
+
+
+@pytest.mark.parametrize("reason", [*WarningReason, "AddedLater", "GpuFault"])
+def test_every_warning_of_any_pod_reaches_the_status(reason: str) -> None:
+    sent = RankWarning(reason=reason, message="Something is wrong.", step=17)
+    reports = {0: training_report(0, step=17), 1: training_report(1, step=17, warnings=(sent,))}
+    (shown,) = planner.plan(world(job(status()), PODS, reports)).status.warnings
+    assert shown.cause == sent.message and shown.reason != "GpuFault"
+
+
+def test_repeated_trainer_warning_has_one_event_and_expires() -> None:
+    first = plan_with_warnings(status(), RankWarning(reason="Busy", message="Step 17.", step=17))
+    repeated = RankWarning(reason="Busy", message="Step 18.", step=18)
+    assert len(emitted(first)) == 1 and not emitted(plan_with_warnings(first.status, repeated, step=18))
+    assert not plan_with_warnings(first.status, repeated, step=200).status.warnings
+
+
+@pytest.mark.parametrize("reason", ["WarmupTooLong", "RecordsTooLong", "RecordsSkipped", "BestCheckpointMissing"])
+def test_warning_about_the_result_stays_on_a_complete_job(reason: str) -> None:
+    complete = plan_with_warnings(status(state=State.COMPLETE), RankWarning(reason=reason, message="Look.")).status
+    assert get_cause(plan_with_warnings(complete), reason) == "Look."
+    assert get_cause(planner.plan(world(job(complete), (), {})), reason) == "Look."
 
 
 def test_precision_warning_lasts_until_an_attempt_trains_without_it() -> None:
