@@ -1230,6 +1230,15 @@ class Reason(enum.StrEnum):
         command=_EDIT,
         alert=Alerting.UNTIL_RESOLVED,
     )
+    UNKNOWN_LABEL = Entry(
+        "UnknownLabel",
+        Severity.WARNING,
+        Text("A label of the job seems to be misspelled.", "任务的某个标签可能有拼写错误。"),
+        effect=Text("The job runs as if it were not set.", "任务运行时将忽略该标签。"),
+        remedy=Text("Correct or remove the label.", "请修正或删除该标签。"),
+        command=_EDIT,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
     UNKNOWN_FIELD = Entry(
         "UnknownField",
         Severity.WARNING,

@@ -1,5 +1,7 @@
 """Checks of a job spec that the CRD schema cannot express. The operator and the CLI apply the same checks."""
 
+import difflib
+import functools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
@@ -7,6 +9,7 @@ from typing import Any
 
 from ciuic_api import GROUP
 from ciuic_api.launchers import MPI_CAUSE, MPI_LAUNCHERS, MPI_REMEDY, find_launcher
+from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG
 from ciuic_api.schedulers import ANNOTATION_PREFIXES, LABEL_DOMAINS
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.pod.rdma import find_rdma_errors
@@ -72,6 +75,19 @@ def find_size_error(raw_spec: Any) -> str | None:
     if bytes_by_field.total() > MAX_SPEC_BYTES:
         largest, size = bytes_by_field.most_common(1)[0]
         return f"{largest} has {size // 1024} KiB, and the whole spec can have at most {MAX_SPEC_BYTES // 1024} KiB; {_SIZE_REMEDY}"
+    return None
+
+
+@functools.lru_cache(maxsize=1024)
+def describe_unknown_label(key: str) -> str | None:
+    """Return a warning if a job's label seems to be meant for the operator, which does not read it."""
+    known = (LABEL_WATCHDOG, ANNOTATION_CHECKPOINT_PATH)
+    if key in known:
+        return None
+    if similar := difflib.get_close_matches(key.lower(), known, n=1, cutoff=0.85):
+        return f"The label {key} has no effect. Replace it with {similar[0]}."
+    if key.startswith(f"{GROUP}/"):
+        return f"The label {key} has no effect. The operator reads only {' and '.join(known)}."
     return None
 
 

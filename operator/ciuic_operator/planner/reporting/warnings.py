@@ -21,6 +21,7 @@ from functools import partial
 from ciuic.protocol.records import AdapterState
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import WARNINGS, Reason
+from ciuic_api.spec.validation import describe_unknown_label
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, State
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.resume import ResumeOutcome
@@ -173,6 +174,13 @@ def _check_unknown_fields(world: World, status: JobStatus) -> Notice | None:
         return None
     fields = ", ".join(f"spec.{field}" for field in world.job.unknown_fields[:MAX_FINDINGS])
     return Notice(f"This version of the operator does not know {fields}.")
+
+
+def _check_labels(world: World, status: JobStatus) -> Notice | None:
+    for key in world.job.labels:
+        if message := describe_unknown_label(key):
+            return Notice(message)
+    return None
 
 
 def _check_log_rules(world: World, status: JobStatus) -> Notice | None:
@@ -397,6 +405,7 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.INVALID_SPEC: check_spec,
     Reason.SPEC_IGNORED: _check_ignored_spec,
     Reason.UNKNOWN_FIELD: _check_unknown_fields,
+    Reason.UNKNOWN_LABEL: _check_labels,
     Reason.UNKNOWN_RECEIVER: _check_receivers,
     Reason.OPERATOR_MISMATCH: _check_operator,
     Reason.NAMESPACE_THROTTLED: _check_throttling,

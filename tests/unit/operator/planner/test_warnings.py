@@ -340,3 +340,12 @@ def test_changed_entry_script_is_reported_until_the_spec_is_edited() -> None:
         get_warning_text(observe(update_status(changed, revision=Revision(generation=9)), "b", "b"), "CodeChanged")
         == ""
     )
+
+
+@pytest.mark.parametrize("key", ["ciuic.io/watch-dog", "ciuic.com/watchdog", "cuiic.io/watchdog", "ciuic.io/restarts"])
+def test_misspelled_label_is_reported_until_it_is_corrected(key: str) -> None:
+    plan = planner.plan(world(replace(job(JobStatus()), labels={key: "true"}), (), {}))
+    text = get_warning_text(plan.status, "UnknownLabel")
+    assert key in text and "ciuic.io/watchdog" in text
+    labels = dict.fromkeys(("ciuic.io/watchdog", "acme.io/watchdog", "ciuic.com/team"), "true")
+    assert not planner.plan(world(replace(job(plan.status), labels=labels), (), {})).status.warnings
