@@ -95,7 +95,7 @@ monitoring:
     labels: {}
     annotations: {}
 
-# Alert receivers. Jobs refer to them by name, for example with spec.alerts: [{receiver: oncall}].
+# Alert receivers. A job with the watchdog alerts all that its namespace may use, unless it selects some in spec.alerts.
 # docs/alerts.md has an example of each type.
 alerts:
   receivers: []

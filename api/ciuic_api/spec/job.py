@@ -270,7 +270,8 @@ class JobSpec(Schema):
     scheduling: Scheduling = Scheduling()
     run_policy: RunPolicy = RunPolicy()
     alerts: Annotated[tuple[AlertRoute, ...] | None, Field(max_length=8)] = None
-    """The receivers that get alerts about this job."""
+    """The receivers that get alerts about this job. With the watchdog, it defaults to all receivers that the namespace may
+    use. An empty list turns alerts off."""
     pod_template: Annotated[dict[str, Any] | None, Field(json_schema_extra=POD_TEMPLATE_SCHEMA)] = None
 
     @property

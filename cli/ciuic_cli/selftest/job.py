@@ -49,6 +49,7 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
     spec |= {
         "training": {"steps": 10**6, "eval": {"everySteps": 0}, "learningRate": {"peak": 0.002}},
         "checkpoint": store | {"memory": {"everySteps": snapshot_steps}},
+        "alerts": [],  # Its failures are deliberate.
         "preflight": {"benchmark": True, "maxReplacements": 0},
         "watchdog": {
             "timeouts": dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds"), HANG_TIMEOUT_SECONDS),

@@ -386,6 +386,13 @@ class TestDispatcher:
             async with asyncio.timeout(60):
                 await dispatcher.flush(0.2)
 
+    @pytest.mark.parametrize(("watchdog", "routes", "count"), [(True, None, 1), (True, [], 0), (False, None, 0)])
+    async def test_watchdog_alone_sends_alerts(
+        self, alerts_dir: Path, watchdog: bool, routes: list[str] | None, count: int
+    ) -> None:
+        jobs = (replace(builders.job(status, alerts=routes), watchdog=watchdog) for status in (JobStatus(), failing(1)))
+        assert len(self.kinds(await self.dispatch(alerts_dir, *jobs))) == count
+
     async def test_restricted_receiver_gets_no_alerts_from_other_namespaces(self, alerts_dir: Path) -> None:
         async with chat_server() as server:
             restricted = make_sender(alerts_dir, ReceiverType.WEBHOOK, server.url)

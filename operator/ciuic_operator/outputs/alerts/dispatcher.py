@@ -13,6 +13,7 @@ from datetime import datetime
 
 import aiohttp
 
+from ciuic_api.spec.alerts import AlertRoute
 from ciuic_operator.model.receivers import ReceiverType
 from ciuic_operator.model.status import is_blocked
 from ciuic_operator.model.world import Job
@@ -27,6 +28,7 @@ log = logging.getLogger(__name__)
 class AlertDispatcher:
     def __init__(self, senders: Iterable[AlertSender], now: Callable[[], datetime]) -> None:
         self._senders = {sender.receiver.name: sender for sender in senders}
+        self._default_routes = tuple(AlertRoute(receiver=name) for name in self._senders)
         self._now = now
         self._observed: dict[str, Job] = {}
         self._resolutions: dict[str, list[tuple[AlertSender, Alert]]] = {}
@@ -57,13 +59,16 @@ class AlertDispatcher:
         self._withdraw(job_uid)
 
     def _route(self, job: Job, alerts: Iterable[Alert]) -> list[tuple[AlertSender, Alert]]:
+        routes = job.spec.alerts
+        if routes is None and job.watchdog:
+            routes = self._default_routes
         routed = []
         try:
             for alert in alerts:
-                for name in {route.receiver for route in job.spec.alerts or () if route.accepts(alert.kind)}:
+                for name in {route.receiver for route in routes or () if route.accepts(alert.kind)}:
                     sender = self._senders.get(name)
                     if sender is None or not sender.receiver.allows(job.namespace):
-                        continue  # The job's UnknownReceiver warning reports this.
+                        continue  # If the job names it, the warning UnknownReceiver reports this.
                     if not alert.quiet or sender.receiver.type is ReceiverType.ALERTMANAGER:
                         routed.append((sender, alert))
         except Exception:  # A bug in alerting must not block the job's recovery.
