@@ -2,6 +2,9 @@
 
 from ciuic.protocol.records import Rollback
 
+LFS_POINTER = b"version https://git-lfs"
+"""A clone without Git LFS has a short text that starts like this in place of each large file."""
+
 
 class TrainerError(Exception):
     """Training failed for a known reason. The message states the problem and the remedy."""
@@ -13,6 +16,11 @@ class ConfigurationError(TrainerError):
 
 class MissingInputError(ConfigurationError):
     """A file of the model or the data does not exist. If the job has trained before, its volume may only be late."""
+
+
+class LfsPointerError(ConfigurationError):
+    def __init__(self, file: str) -> None:
+        super().__init__(f"{file} is only a Git LFS pointer; install git-lfs and run `git lfs pull` in the repository")
 
 
 class ResourceError(ConfigurationError):

@@ -39,8 +39,8 @@ class AlertRoute(Schema):
         checked(
             "self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')",
             "alerts[].receiver may contain only lowercase letters, digits and dashes; use a name from the chart's"
-            " alerts.receivers, for example oncall",
-            max_length=RECEIVER_NAME_MAX,
+            " alerts.receivers, for example oncall. A webhook URL belongs in the Secret of that receiver",
+            max_length=512,  # The API server skips the rule for a longer value, so a URL must fit.
         ),
     ]
     """Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted to other

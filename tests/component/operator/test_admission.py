@@ -188,6 +188,10 @@ REFUSED: dict[str, tuple[Json, str]] = {
         with_metadata(job(), name="n" * 51),
         "metadata.name must not be longer than 50 characters: pod names are derived from it; shorten it",
     ),
+    "a URL as the receiver": (
+        job(alerts=[{"receiver": f"https://qyapi.weixin.qq.com/cgi-bin/webhook/send?key={'0' * 36}"}]),
+        "A webhook URL belongs in the Secret of that receiver",
+    ),
     "watchdog label": (
         with_metadata(job(), labels={"ciuic.io/watchdog": "yes"}),
         'label ciuic.io/watchdog must be "true" or "false", not "yes"; write ciuic.io/watchdog: "true" to turn it on',

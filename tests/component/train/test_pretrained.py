@@ -24,7 +24,7 @@ from ciuic_trainer.export.source_tensors import quantize_fp4
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.hf_names import FileTensor
 from ciuic_trainer.model.pretrained import WeightIndex, read_tensors, unpack_fp4
-from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles
+from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles, read_headers
 from ciuic_trainer.pretrained import hub, shared_download
 from ciuic_trainer.pretrained.model_files import compute_revision
 from ciuic_trainer.pretrained.source import Pretrained, resolve_model
@@ -324,6 +324,12 @@ def test_changed_config_is_detected_on_resume(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text('{"rope_theta": 1}')
     with pytest.raises(ConfigurationError, match="has changed since the checkpoint was written"):
         compute_revision("/model", tmp_path, revision)
+
+
+def test_git_lfs_pointer_is_named(tmp_path: Path) -> None:
+    (tmp_path / "model.safetensors").write_text("version https://git-lfs.github.com/spec/v1\n")
+    with pytest.raises(ConfigurationError, match=r"/model/model\.safetensors is only a Git LFS pointer.*git lfs pull"):
+        list(read_headers(LocalWeightFiles("/model", tmp_path)))
 
 
 def test_download_errors_name_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -245,6 +245,8 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
         ("a.csv", "text,id\na,1\nb,2,3", "a.csv cannot be read: "),
         ("a.csv", "text,id\na,b,1\nc,2", "a.csv cannot be read: "),
         ("a.csv", "text\n问题".encode("gbk"), "a.csv is not UTF-8 text"),
+        ("a.xlsx", b"PK\x03\x04\xff", "a.xlsx is a spreadsheet, which is not supported; save it as CSV"),
+        ("a.parquet", "version https://git-lfs.github.com/spec/v1\n", "a.parquet is only a Git LFS pointer"),
         ("a.txt", "", "a.txt has no records for training"),
         ("a.txt", b"fine\n\xff\xfe", "a.txt line 2 is not UTF-8 text"),
         ("a.jsonl", '{"text": "\\ud800"}', "a.jsonl line 1 contains invalid Unicode"),

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from ciuic_trainer.errors import ConfigurationError, MissingInputError
+from ciuic_trainer.errors import LFS_POINTER, ConfigurationError, LfsPointerError, MissingInputError
 from ciuic_trainer.storage import ObjectRange, RemoteFolder
 
 FIELD = "training.model.pretrained"
@@ -49,7 +49,8 @@ class LocalWeightFiles:
         self._mapped: dict[str, memoryview] = {}
         if missing := [file for file in self.names if not (directory / file).is_file()]:
             raise MissingInputError(
-                f"{FIELD}: {name} has no {missing[0]}; use a complete copy of the model with safetensors weights"
+                f"{FIELD}: {name} has no {missing[0]}; use a complete copy of the model with safetensors weights. To"
+                " convert .bin weights, load the model with transformers and call save_pretrained"
             )
 
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
@@ -88,10 +89,11 @@ def split_batches(pieces: Sequence[ObjectRange], limit_bytes: int) -> Iterator[l
 def read_headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]]:
     """Yield the name, data offset in bytes and parsed header of each safetensors file."""
     names = files.names
-    lengths = [
-        int.from_bytes(data, "little") for data in files.read([ObjectRange(name, 0, LENGTH_BYTES) for name in names])
-    ]
-    ends = [LENGTH_BYTES + length for length in lengths]
+    starts = [bytes(data) for data in files.read([ObjectRange(name, 0, LENGTH_BYTES) for name in names])]
+    for name, start in zip(names, starts, strict=True):
+        if start == LFS_POINTER[:LENGTH_BYTES]:
+            raise LfsPointerError(f"{FIELD}: {files.name}/{name}")
+    ends = [LENGTH_BYTES + int.from_bytes(start, "little") for start in starts]
     texts = files.read([ObjectRange(name, LENGTH_BYTES, end) for name, end in zip(names, ends, strict=True)])
     for name, end, text in zip(names, ends, texts, strict=True):
         yield name, end, json.loads(bytes(text))

@@ -55,7 +55,9 @@ def find_local_files(path: str) -> list[RawFile]:
             files = [Path(path)]
         stats = {name: Path(name).stat() for name in sorted(str(file) for file in files if not file.is_dir())}
     except OSError as error:
-        raise ConfigurationError(f"{error.filename} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(
+            f"{error.filename} cannot be read: {error.strerror}; correct the path, or mount the volume that has it"
+        ) from error
     found = [
         RawFile(name, stat.st_size, str(stat.st_mtime_ns), partial(_open_local, name), Path(name))
         for name, stat in stats.items()

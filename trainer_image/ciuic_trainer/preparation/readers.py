@@ -10,7 +10,7 @@ import json
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow
 
 from ciuic_trainer.data.dataset import Tokens
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import LFS_POINTER, ConfigurationError, LfsPointerError
 
 from .conversation import InvalidRecordError
 from .raw_files import JSON_SUFFIXES, TABLE_SUFFIXES, TEXT_SUFFIX, RawFile, split_suffixes
@@ -26,6 +26,8 @@ from .raw_files import JSON_SUFFIXES, TABLE_SUFFIXES, TEXT_SUFFIX, RawFile, spli
 OnRead = Callable[[int], object]
 """Receives the number of stored bytes that were read since the previous call."""
 
+SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods")
+MAX_POINTER_BYTES = 200
 TABLE_BATCH_ROWS = 1024
 COPY_BLOCK_BYTES = 16 * 1024**2
 TOKEN_BLOCK_BYTES = 1024**2
@@ -46,6 +48,12 @@ class Record(NamedTuple):
 def read_records(file: RawFile, document_lines: int, on_read: OnRead) -> Iterator[Record]:
     """Yield a file's records. Plain text becomes a record for every `document_lines` lines. Raises ConfigurationError."""
     suffix, _ = split_suffixes(file.name)
+    if suffix in SPREADSHEET_SUFFIXES:
+        raise ConfigurationError(f"{file.name} is a spreadsheet, which is not supported; save it as CSV in UTF-8")
+    if file.size_bytes < MAX_POINTER_BYTES:
+        with suppress(OSError), file.open() as stored:  # The readers below report an unreadable file.
+            if stored.read(len(LFS_POINTER)) == LFS_POINTER:
+                raise LfsPointerError(file.name)
     if suffix in TABLE_SUFFIXES:
         yield from _read_table(file, on_read)
         return
@@ -221,7 +229,9 @@ def _read_json_lines(lines: Iterable[str], name: str) -> Iterator[Record]:
         try:
             value = json.loads(line)
         except json.JSONDecodeError as error:
-            value = InvalidRecordError(f"is not valid JSON: {error.msg} (column {error.pos + 1}); correct or remove it")
+            value = InvalidRecordError(
+                f"is not valid JSON: {error.msg} (column {error.pos + 1}); write each record as one object on one line"
+            )
         yield Record(f"{name} line {number}", value)
 
 
