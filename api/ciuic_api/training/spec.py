@@ -209,8 +209,8 @@ class Data(Schema):
     """The policy for a raw record that cannot be used. `Fail`, the default, stops the job at the first one. `Skip` leaves
     such records out, and the job reports how many there are."""
     prompt_format: PromptFormat = PromptFormat.CHAT
-    """How raw records with a string `prompt` and `completion` are rendered. `Chat` applies the chat template, if the
-    tokenizer has one. `Plain` joins the two strings and appends the end token, as TRL does."""
+    """How raw records with a string `prompt` and `completion` are rendered. `Chat` applies the chat template, and
+    fails without one. `Plain` joins the two strings and appends the end token, as TRL does."""
     held_out_every: Annotated[
         int, bounded("training.data.heldOutEvery", 0, 10**9, "20 holds out 5%, and 0 holds out nothing")
     ] = 20

@@ -13,6 +13,7 @@ from transformers import AutoTokenizer
 from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.commands import tokenize
 from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK
+from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.preparation.conversation import InvalidRecordError
 from ciuic_trainer.preparation.encoder import Encoder
 from ciuic_trainer.preparation.examples import parse_example
@@ -216,9 +217,15 @@ def test_bos_token_is_added_if_only_the_tokenizer_config_asks_for_it(tmp_path: P
     assert show(tmp_path, {"messages": make_messages("a", "b")}).startswith("<s><user>a")
 
 
+@pytest.mark.parametrize("record", [{"prompt": "a", "completion": "b"}, RECORDS[0]])
+def test_chat_format_without_a_template_is_refused(tmp_path: Path, record: dict[str, Any]) -> None:
+    with pytest.raises(ConfigurationError, match=r"no chat template; set training\.data\.chatTemplate.*Plain"):
+        show(write_tokenizer(tmp_path, None), record)
+
+
 def test_plain_prompts_are_joined_with_their_completions(tmp_path: Path) -> None:
     record = {"prompt": "a", "completion": "b"}
-    assert show(write_tokenizer(tmp_path, None), record) == "<s>a[b</s>]"
+    assert show(write_tokenizer(tmp_path, None), record, prompt_format=PromptFormat.PLAIN) == "<s>a[b</s>]"
     write_tokenizer(tmp_path, get_template("qwen2"))
     assert show(tmp_path, record, prompt_format=PromptFormat.PLAIN) == "<s>a[b</s>]"
 
@@ -226,7 +233,6 @@ def test_plain_prompts_are_joined_with_their_completions(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("template", "message"),
     [
-        (None, "the tokenizer has no chat template"),
         ("{{ raise_exception('no thanks') }}", "is rejected by the chat template: no thanks"),
         ("{% for m in messages %}<{{ m.role }}>{{ m.content }}{% endfor %}", "cannot teach the model to stop"),
     ],

@@ -22,7 +22,7 @@ from ciuic_trainer.data.dataset import (
 from ciuic_trainer.errors import ConfigurationError
 
 from .chat_template import ChatTemplate, Mask, count_common_prefix, require_unicode
-from .conversation import Conversation, InvalidRecordError, parse_conversation
+from .conversation import InvalidRecordError, parse_conversation
 from .examples import Completion, Example, Text
 
 END_TOKEN = "<|endoftext|>"
@@ -103,7 +103,7 @@ class Encoder:
         return zlib.crc32(serialized)
 
     def encode(self, example: Example) -> list[Tokens]:
-        """Return an example's samples, each of shape (tokens,). Raises InvalidRecordError.
+        """Return an example's samples, each of shape (tokens,). Raises InvalidRecordError or ConfigurationError.
 
         Only a conversation can have more than one sample.
         """
@@ -112,32 +112,38 @@ class Encoder:
             if not self.flags_text:
                 return [np.array(ids, dtype=np.uint32)]
             return [_add_flags(ids, np.ones(len(ids), dtype=bool))]
-        samples = self._encode_completion(example) if isinstance(example, Completion) else self._encode_chat(example)
+        if isinstance(example, Completion):
+            samples = self._encode_completion(example)
+        else:
+            chat = self._require_template()
+            samples = chat.encode(example)
         if not all(mask[1:].any() for _, mask in samples):
             raise InvalidRecordError("has no tokens to learn from; check the record and the chat template")
         return [_add_flags(ids, mask) for ids, mask in samples]
 
-    def _encode_chat(self, conversation: Conversation) -> list[tuple[list[int], Mask]]:
-        if self.chat is None:
-            raise InvalidRecordError(
-                "is a conversation, but the tokenizer has no chat template; use the tokenizer of an instruction-tuned model,"
-                " or set training.data.chatTemplate or --chat-template"
+    def _require_template(self) -> ChatTemplate:
+        if self.chat is None:  # No record is at fault, so `onInvalid: Skip` must not apply.
+            raise ConfigurationError(
+                "the records need a chat format, but the tokenizer has no chat template; set training.data.chatTemplate"
+                " (--chat-template) to a Jinja template. To train on prompts and completions without adding role tokens,"
+                " set training.data.promptFormat (--prompt-format) to Plain"
             )
-        return self.chat.encode(conversation)
+        return self.chat
 
     def _encode_completion(self, example: Completion) -> list[tuple[list[int], Mask]]:
         if not example.completion.strip():
             raise InvalidRecordError(
                 "has an empty completion, which would teach the model to say nothing; write it or remove the record"
             )
-        if self.chat is not None and self._prompt_format is PromptFormat.CHAT:
-            header = self.chat.answer_header.strip()
+        if self._prompt_format is PromptFormat.CHAT:
+            chat = self._require_template()
+            header = chat.answer_header.strip()
             if not header or header not in example.prompt:  # Otherwise the template has already been applied.
                 messages = [
                     {"role": "user", "content": example.prompt},
                     {"role": "assistant", "content": example.completion},
                 ]
-                return self.chat.encode(parse_conversation({}, messages))
+                return chat.encode(parse_conversation({}, messages))
         ids = self._encode_document(example.prompt + example.completion)
         return [(ids, np.arange(len(ids)) >= count_common_prefix(self._encode_text(example.prompt), ids))]
 
