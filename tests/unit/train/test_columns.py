@@ -66,3 +66,23 @@ def test_text_and_plain_pairs() -> None:
 def test_unusable_records_are_refused(record: Json, problem: str) -> None:
     with pytest.raises(InvalidRecordError, match=problem):
         parse_example(record)
+
+
+def test_content_parts_of_llamafactory_equal_the_openai_format() -> None:
+    def make_message(role: str, weight: float, **parts: str) -> dict[str, object]:
+        content = [{"type": kind, "value": value} for kind, value in parts.items()]
+        return {"role": role, "content": content, "loss_weight": weight}
+
+    with_parts = [
+        make_message("user", 0.0, text="q"),
+        make_message("assistant", 0.0, reasoning="r", tool_call='{"name": "add"}'),
+        make_message("tool", 0.0, text="2"),
+        make_message("assistant", 1.0, text="a"),
+    ]
+    expected = [
+        {"role": "user", "content": "q"},
+        {"role": "assistant", "reasoning_content": "r", "tool_calls": [{"name": "add"}], "weight": 0},
+        {"role": "tool", "content": "2"},
+        {"role": "assistant", "content": "a"},
+    ]
+    assert parse_example({"messages": with_parts}) == parse_example({"messages": expected})

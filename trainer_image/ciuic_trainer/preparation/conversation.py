@@ -122,12 +122,24 @@ def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, M
     role = fields.pop("role", None)
     if not isinstance(role, str) or role not in ROLES:  # Many templates silently drop such a message.
         raise InvalidRecordError(f"has the role {role!r} in message {number}; use system, user, assistant or tool")
-    # OpenAI's format excludes an answer with `weight: 0`, and ms-swift's with `loss: false`.
-    weight, has_loss = fields.pop("weight", 1), fields.pop("loss", True)
+    # OpenAI's format excludes an answer with `weight: 0`, LLaMA-Factory's with `loss_weight: 0`, and ms-swift's
+    # with `loss: false`.
+    weight, has_loss = fields.pop("weight", fields.pop("loss_weight", 1)), fields.pop("loss", True)
     if weight not in (0, 1):
         raise InvalidRecordError(f"has a message with weight {weight!r}; use 0 or 1")
     calls = _parse_calls(fields.pop("tool_calls", None) or fields.pop("function_call", None) or [], number)
     thoughts = [thought for name in REASONING_FIELDS if (thought := fields.pop(name, None))]
+    if ROLES[role] == ASSISTANT and isinstance(fields.get("content"), list):
+        parts = []
+        for part in fields["content"]:
+            match part:  # These are the content parts of LLaMA-Factory.
+                case {"type": "reasoning", "value": thought}:
+                    thoughts.append(thought)
+                case {"type": "tool_call", "value": call}:
+                    calls += _parse_calls(call, number)
+                case _:
+                    parts.append(part)
+        fields["content"] = parts
     is_data = role in CALL_ROLES or ROLES[role] == TOOL
     if calls or thoughts:
         fields.setdefault("content", "")
@@ -150,14 +162,16 @@ def _parse_content(content: object, number: int, *, is_data: bool) -> str:
         case str():
             return content
         case list() if all(_is_text_part(part) for part in content):
-            return "".join(part["text"] for part in content)
+            return "".join(part.get("text", part.get("value")) for part in content)
         case dict() | list() | int() | float() if is_data:
             return json.dumps(content, ensure_ascii=False)
     raise InvalidRecordError(f"has no text as the content of message {number}; set it to a string")
 
 
 def _is_text_part(part: object) -> bool:
-    return isinstance(part, dict) and part.get("type") == "text" and isinstance(part.get("text"), str)
+    return (
+        isinstance(part, dict) and part.get("type") == "text" and isinstance(part.get("text", part.get("value")), str)
+    )
 
 
 def _extract_reasoning(message: Message, thoughts: list[Any]) -> Message:
