@@ -29,6 +29,7 @@ from ciuic_api.spec.loader import load_documents
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error, limit_metadata
 from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
+from ciuic_api.training.model import Preset
 from ciuic_api.training.spec import Training
 from deepseekjob.cluster.kube import PATHS
 from deepseekjob.errors import ClientError
@@ -67,7 +68,7 @@ MISPLACED_FIELDS = {
     ),
 }
 """The remedies for fields that other kinds of jobs have directly below `spec`."""
-MAIN_FIELDS = {"learningRate": "peak", "checkpoint": "path", "data": "path", "model": "preset"}
+MAIN_FIELDS = {"learningRate": "peak", "checkpoint": "path", "data": "path", "model": "pretrained"}
 """For objects that are often given as a single value, the field that this value belongs in."""
 
 
@@ -261,6 +262,16 @@ def _suggest_remedy(problem: Mapping[str, Any]) -> str | None:
             return "it must be a list; begin each item with a dash"
         case "model_type" if is_scalar and location == ("memory",):
             return "it must be an object; set the memory of the pods in spec.resources.limits.memory"
+        case "model_type" if location[-1] == "model" and value in list(Preset):
+            return f"it must be an object; write {{preset: {value}}}"
+        case "model_type" if is_scalar and location[-1] == "deepspeed":
+            return "it must be an object; put the content of the JSON file here"
+        case "enum" if location[-1] == "preset":
+            return (
+                f"use one of {', '.join(Preset)}; to fine-tune a published model, set training.model.pretrained instead"
+            )
+        case "int_parsing" if location[-1] == "parameters":
+            return "write a number such as 7620000000, or remove it"
         case "model_type" if is_scalar and location[-1] in MAIN_FIELDS and not isinstance(value, bool):
             return f"it must be an object; write {{{MAIN_FIELDS[location[-1]]}: {value}}}"
         case "model_type":
@@ -286,6 +297,8 @@ def _split_arguments(text: object) -> list[str]:
 
 def _format_unknown_field(location: tuple[int | str, ...]) -> str:
     problem, parent, name = f"{_format_path(location)} is an unknown field", location[:-1], str(location[-1])
+    if location[-2:] == ("lora", "r"):
+        return f"{problem}; did you mean rank?"
     if not parent and name in MISPLACED_FIELDS:
         return f"{problem}; {MISPLACED_FIELDS[name]}"
     if close := difflib.get_close_matches(name, _find_fields(parent), n=1, cutoff=0.8):
