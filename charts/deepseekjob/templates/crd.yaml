@@ -871,7 +871,7 @@ spec:
                       promptFormat:
                         type: string
                         description: How raw records with a string `prompt` and `completion` are rendered. `Chat` applies
-                          the chat template, if the tokenizer has one. `Plain` joins the two strings and appends the end token,
+                          the chat template, and fails without one. `Plain` joins the two strings and appends the end token,
                           as TRL does.
                         default: Chat
                         enum:
@@ -2421,7 +2421,8 @@ spec:
                     - All
               alerts:
                 type: array
-                description: The receivers that get alerts about this job.
+                description: The receivers that get alerts about this job. With the watchdog, it defaults to all receivers
+                  that the namespace may use. An empty list turns alerts off.
                 maxItems: 8
                 items:
                   type: object
@@ -2433,17 +2434,17 @@ spec:
                       type: string
                       description: Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted
                         to other namespaces, it gets no alerts and the job has the warning `UnknownReceiver`.
-                      maxLength: 40
+                      maxLength: 512
                       x-kubernetes-validations:
                       - message: alerts[].receiver may contain only lowercase letters, digits and dashes; use a name from
-                          the chart's alerts.receivers, for example oncall
+                          the chart's alerts.receivers, for example oncall. A webhook URL belongs in the Secret of that receiver
                         rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                     when:
                       type: array
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reasons.md.
                       minItems: 1
-                      maxItems: 52
+                      maxItems: 57
                       items:
                         type: string
                         enum:
@@ -2492,7 +2493,12 @@ spec:
                         - SnapshotMemoryLow
                         - RecordsTooLong
                         - RecordsSkipped
+                        - WarmupTooLong
+                        - KernelUnavailable
+                        - BestCheckpointMissing
+                        - TrainerWarning
                         - SpecIgnored
+                        - UnknownLabel
                         - UnknownField
                         - Unmanaged
                         - UnknownReceiver
@@ -3120,7 +3126,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 46
+                maxItems: 51
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.
@@ -3464,6 +3470,13 @@ spec:
                         maxItems: 128
                         items:
                           type: string
+                  hasEarlyEdit:
+                    type: boolean
+                    description: Whether an edit from before the first checkpoint is not applied yet. It can still be corrected
+                      or undone.
+                  supersededAttempt:
+                    type: integer
+                    description: The last attempt before an edit has made the job start over. Later attempts have higher numbers.
                   stop:
                     type: object
                     description: A planned interruption, for which the job is saving its progress. Absent if there is none.
@@ -4205,476 +4218,537 @@ spec:
         - rule: has(self.spec.training) == has(oldSelf.spec.training)
           message: training cannot be added or removed; delete the job and apply another
           fieldPath: .spec
-        - rule: '(!has(self.spec.training) ? [] : has(self.spec.training.data.sources) ? self.spec.training.data.sources.map(s,
-            s.path) : [self.spec.training.data.path]) == (!has(oldSelf.spec.training) ? [] : has(oldSelf.spec.training.data.sources)
-            ? oldSelf.spec.training.data.sources.map(s, s.path) : [oldSelf.spec.training.data.path])'
-          message: training.data cannot be changed; delete the job and apply it again with another checkpoint.run, unless
-            the same data has only moved
+        - rule: (has(self.spec.className) == has(oldSelf.spec.className) && (!has(self.spec.className) || self.spec.className
+            == oldSelf.spec.className)) || oldSelf.?status.?internal.?classError.hasValue()
+          message: className cannot be changed after the job has its class; delete the job and apply it again (it resumes
+            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
-        - rule: '!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
+        - rule: '((!has(self.spec.training) ? [] : has(self.spec.training.data.sources) ? self.spec.training.data.sources.map(s,
+            s.path) : [self.spec.training.data.path]) == (!has(oldSelf.spec.training) ? [] : has(oldSelf.spec.training.data.sources)
+            ? oldSelf.spec.training.data.sources.map(s, s.path) : [oldSelf.spec.training.data.path])) || oldSelf.?status.?state.orValue('''')
+            != ''Complete'' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue() && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue()
+            || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))'
+          message: training.data cannot be changed after the job has saved a checkpoint or completed; delete the job and apply
+            it again with another checkpoint.run, unless the same data has only moved
+          fieldPath: .spec
+        - rule: (!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
             || self.spec.training.data.sources.map(s, has(s.subset)) == oldSelf.spec.training.data.sources.map(s, has(s.subset))
             && self.spec.training.data.sources.map(s, has(s.subset), s.subset) == oldSelf.spec.training.data.sources.map(s,
-            has(s.subset), s.subset)'
-          message: training.data.sources[].subset cannot be changed; delete the job and apply it again with another checkpoint.run
+            has(s.subset), s.subset)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.sources[].subset cannot be changed after the job has saved a checkpoint or completed; delete
+            the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: '!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
+        - rule: (!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
             || self.spec.training.data.sources.map(s, has(s.split)) == oldSelf.spec.training.data.sources.map(s, has(s.split))
             && self.spec.training.data.sources.map(s, has(s.split), s.split) == oldSelf.spec.training.data.sources.map(s,
-            has(s.split), s.split)'
-          message: training.data.sources[].split cannot be changed; delete the job and apply it again with another checkpoint.run
+            has(s.split), s.split)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.sources[].split cannot be changed after the job has saved a checkpoint or completed; delete
+            the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: '!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
+        - rule: (!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
             || self.spec.training.data.sources.map(s, has(s.revision)) == oldSelf.spec.training.data.sources.map(s, has(s.revision))
             && self.spec.training.data.sources.map(s, has(s.revision), s.revision) == oldSelf.spec.training.data.sources.map(s,
-            has(s.revision), s.revision)'
-          message: training.data.sources[].revision cannot be changed; delete the job and apply it again with another checkpoint.run
+            has(s.revision), s.revision)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.sources[].revision cannot be changed after the job has saved a checkpoint or completed;
+            delete the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data,
+            sequence length and seed'
           fieldPath: .spec
-        - rule: '!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
+        - rule: (!(has(self.spec.training) && has(self.spec.training.data.sources) && has(oldSelf.spec.training) && has(oldSelf.spec.training.data.sources))
             || self.spec.training.data.sources.map(s, has(s.columns)) == oldSelf.spec.training.data.sources.map(s, has(s.columns))
             && self.spec.training.data.sources.map(s, has(s.columns), s.columns) == oldSelf.spec.training.data.sources.map(s,
-            has(s.columns), s.columns)'
-          message: training.data.sources[].columns cannot be changed; delete the job and apply it again with another checkpoint.run
+            has(s.columns), s.columns)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.sources[].columns cannot be changed after the job has saved a checkpoint or completed; delete
+            the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.className) == has(oldSelf.spec.className) && (!has(self.spec.className) || self.spec.className
-            == oldSelf.spec.className)) || has(oldSelf.status) && has(oldSelf.status.internal) && has(oldSelf.status.internal.classError)
-          message: className cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with a
-            command and no checkpoint.run, first set that to NAMESPACE/NAME)
+        - rule: ((has(self.spec.training) && has(self.spec.training.model)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.model))
+            && (!(has(self.spec.training) && has(self.spec.training.model)) || self.spec.training.model == oldSelf.spec.training.model))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.model cannot be changed after the job has saved a checkpoint or completed; delete the job and
+            apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence length
+            and seed'
           fieldPath: .spec
-        - rule: has(self.spec.nodes) == has(oldSelf.spec.nodes) && (!has(self.spec.nodes) || self.spec.nodes == oldSelf.spec.nodes)
-          message: nodes cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with a command
-            and no checkpoint.run, first set that to NAMESPACE/NAME)
+        - rule: ((has(self.spec.training) && has(self.spec.training.lora)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora))
+            && (!(has(self.spec.training) && has(self.spec.training.lora)) || self.spec.training.lora == oldSelf.spec.training.lora))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.lora cannot be changed after the job has saved a checkpoint or completed; delete the job and
+            apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence length
+            and seed'
           fieldPath: .spec
-        - rule: has(self.spec.ranksPerNode) == has(oldSelf.spec.ranksPerNode) && (!has(self.spec.ranksPerNode) || self.spec.ranksPerNode
-            == oldSelf.spec.ranksPerNode)
-          message: ranksPerNode cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with
-            a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+        - rule: ((has(self.spec.training) && has(self.spec.training.freeze)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.freeze))
+            && (!(has(self.spec.training) && has(self.spec.training.freeze)) || self.spec.training.freeze == oldSelf.spec.training.freeze))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.freeze cannot be changed after the job has saved a checkpoint or completed; delete the job and
+            apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence length
+            and seed'
           fieldPath: .spec
-        - rule: has(self.spec.accelerator) == has(oldSelf.spec.accelerator) && (!has(self.spec.accelerator) || self.spec.accelerator
-            == oldSelf.spec.accelerator)
-          message: accelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with
-            a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: has(self.spec.customAccelerator) == has(oldSelf.spec.customAccelerator) && (!has(self.spec.customAccelerator)
-            || self.spec.customAccelerator == oldSelf.spec.customAccelerator)
-          message: customAccelerator cannot be changed; delete the job and apply it again (it resumes from its checkpoints;
-            with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.model)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.model))
-            && (!(has(self.spec.training) && has(self.spec.training.model)) || self.spec.training.model == oldSelf.spec.training.model)
-          message: 'training.model cannot be changed; delete the job and apply it again with another checkpoint.run: existing
-            checkpoints require the same model, data, sequence length and seed'
-          fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.lora)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora))
-            && (!(has(self.spec.training) && has(self.spec.training.lora)) || self.spec.training.lora == oldSelf.spec.training.lora)
-          message: 'training.lora cannot be changed; delete the job and apply it again with another checkpoint.run: existing
-            checkpoints require the same model, data, sequence length and seed'
-          fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.freeze)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.freeze))
-            && (!(has(self.spec.training) && has(self.spec.training.freeze)) || self.spec.training.freeze == oldSelf.spec.training.freeze)
-          message: 'training.freeze cannot be changed; delete the job and apply it again with another checkpoint.run: existing
-            checkpoints require the same model, data, sequence length and seed'
-          fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.sequenceLength)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.sequenceLength))
+        - rule: ((has(self.spec.training) && has(self.spec.training.sequenceLength)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.sequenceLength))
             && (!(has(self.spec.training) && has(self.spec.training.sequenceLength)) || self.spec.training.sequenceLength
-            == oldSelf.spec.training.sequenceLength)
-          message: 'training.sequenceLength cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            == oldSelf.spec.training.sequenceLength)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.sequenceLength cannot be changed after the job has saved a checkpoint or completed; delete the
+            job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.seed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.seed))
-            && (!(has(self.spec.training) && has(self.spec.training.seed)) || self.spec.training.seed == oldSelf.spec.training.seed)
-          message: 'training.seed cannot be changed; delete the job and apply it again with another checkpoint.run: existing
-            checkpoints require the same model, data, sequence length and seed'
+        - rule: ((has(self.spec.training) && has(self.spec.training.seed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.seed))
+            && (!(has(self.spec.training) && has(self.spec.training.seed)) || self.spec.training.seed == oldSelf.spec.training.seed))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.seed cannot be changed after the job has saved a checkpoint or completed; delete the job and
+            apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence length
+            and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.tokenizer)) == (has(oldSelf.spec.training)
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.tokenizer)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.tokenizer)) && (!(has(self.spec.training)
             && has(self.spec.training.data) && has(self.spec.training.data.tokenizer)) || self.spec.training.data.tokenizer
-            == oldSelf.spec.training.data.tokenizer)
-          message: 'training.data.tokenizer cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            == oldSelf.spec.training.data.tokenizer)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.tokenizer cannot be changed after the job has saved a checkpoint or completed; delete the
+            job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.chatTemplate)) ==
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.chatTemplate)) ==
             (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.chatTemplate))
             && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.chatTemplate)) ||
-            self.spec.training.data.chatTemplate == oldSelf.spec.training.data.chatTemplate)
-          message: 'training.data.chatTemplate cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            self.spec.training.data.chatTemplate == oldSelf.spec.training.data.chatTemplate)) || oldSelf.?status.?state.orValue('')
+            != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue() && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue()
+            || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.chatTemplate cannot be changed after the job has saved a checkpoint or completed; delete
+            the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.columns)) == (has(oldSelf.spec.training)
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.columns)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.columns)) && (!(has(self.spec.training) &&
-            has(self.spec.training.data) && has(self.spec.training.data.columns)) || self.spec.training.data.columns == oldSelf.spec.training.data.columns)
-          message: 'training.data.columns cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            has(self.spec.training.data) && has(self.spec.training.data.columns)) || self.spec.training.data.columns == oldSelf.spec.training.data.columns))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.columns cannot be changed after the job has saved a checkpoint or completed; delete the
+            job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.onInvalid)) == (has(oldSelf.spec.training)
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.onInvalid)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.onInvalid)) && (!(has(self.spec.training)
             && has(self.spec.training.data) && has(self.spec.training.data.onInvalid)) || self.spec.training.data.onInvalid
-            == oldSelf.spec.training.data.onInvalid)
-          message: 'training.data.onInvalid cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            == oldSelf.spec.training.data.onInvalid)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.onInvalid cannot be changed after the job has saved a checkpoint or completed; delete the
+            job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.promptFormat)) ==
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.promptFormat)) ==
             (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.promptFormat))
             && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.promptFormat)) ||
-            self.spec.training.data.promptFormat == oldSelf.spec.training.data.promptFormat)
-          message: 'training.data.promptFormat cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            self.spec.training.data.promptFormat == oldSelf.spec.training.data.promptFormat)) || oldSelf.?status.?state.orValue('')
+            != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue() && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue()
+            || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.promptFormat cannot be changed after the job has saved a checkpoint or completed; delete
+            the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.heldOutEvery)) ==
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.heldOutEvery)) ==
             (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.heldOutEvery))
             && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.heldOutEvery)) ||
-            self.spec.training.data.heldOutEvery == oldSelf.spec.training.data.heldOutEvery)
-          message: 'training.data.heldOutEvery cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            self.spec.training.data.heldOutEvery == oldSelf.spec.training.data.heldOutEvery)) || oldSelf.?status.?state.orValue('')
+            != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue() && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue()
+            || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.heldOutEvery cannot be changed after the job has saved a checkpoint or completed; delete
+            the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.subset)) == (has(oldSelf.spec.training)
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.subset)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.subset)) && (!(has(self.spec.training) &&
-            has(self.spec.training.data) && has(self.spec.training.data.subset)) || self.spec.training.data.subset == oldSelf.spec.training.data.subset)
-          message: 'training.data.subset cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            has(self.spec.training.data) && has(self.spec.training.data.subset)) || self.spec.training.data.subset == oldSelf.spec.training.data.subset))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.subset cannot be changed after the job has saved a checkpoint or completed; delete the job
+            and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence length
+            and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.split)) == (has(oldSelf.spec.training)
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.split)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.split)) && (!(has(self.spec.training) &&
-            has(self.spec.training.data) && has(self.spec.training.data.split)) || self.spec.training.data.split == oldSelf.spec.training.data.split)
-          message: 'training.data.split cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            has(self.spec.training.data) && has(self.spec.training.data.split)) || self.spec.training.data.split == oldSelf.spec.training.data.split))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.split cannot be changed after the job has saved a checkpoint or completed; delete the job
+            and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence length
+            and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.revision)) == (has(oldSelf.spec.training)
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.revision)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.revision)) && (!(has(self.spec.training)
             && has(self.spec.training.data) && has(self.spec.training.data.revision)) || self.spec.training.data.revision
-            == oldSelf.spec.training.data.revision)
-          message: 'training.data.revision cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            == oldSelf.spec.training.data.revision)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.revision cannot be changed after the job has saved a checkpoint or completed; delete the
+            job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))
             == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.overlongRecords))
             && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))
-            || self.spec.training.data.overlongRecords == oldSelf.spec.training.data.overlongRecords)
-          message: 'training.data.overlongRecords cannot be changed; delete the job and apply it again with another checkpoint.run:
-            existing checkpoints require the same model, data, sequence length and seed'
+            || self.spec.training.data.overlongRecords == oldSelf.spec.training.data.overlongRecords)) || oldSelf.?status.?state.orValue('')
+            != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue() && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue()
+            || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.overlongRecords cannot be changed after the job has saved a checkpoint or completed; delete
+            the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
           fieldPath: .spec
-        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path)
-          message: checkpoint.path cannot be changed; delete the job and apply it again (it resumes from checkpoints at the
-            new location, or starts at step 0)
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.path))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.path)) || self.spec.checkpoint.path == oldSelf.spec.checkpoint.path))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: checkpoint.path cannot be changed after the job has saved a checkpoint or completed; delete the job and
+            apply it again (it resumes from checkpoints at the new location, or starts at step 0)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.run))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) || self.spec.checkpoint.run == oldSelf.spec.checkpoint.run))
-            || has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state == 'Failed' && has(oldSelf.status.reason)
-            && oldSelf.status.reason == 'RunHasOtherSettings'
-          message: checkpoint.run cannot be changed; delete the job and apply it again (it resumes from checkpoints at the
-            new location, or starts at step 0)
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: checkpoint.run cannot be changed after the job has saved a checkpoint or completed; delete the job and
+            apply it again (it resumes from checkpoints at the new location, or starts at step 0)
           fieldPath: .spec
-        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.directory))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) || self.spec.checkpoint.directory == oldSelf.spec.checkpoint.directory)
-          message: checkpoint.directory cannot be changed; delete the job and apply it again (it resumes from its checkpoints;
-            with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.directory))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) || self.spec.checkpoint.directory == oldSelf.spec.checkpoint.directory))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: checkpoint.directory cannot be changed after the job has saved a checkpoint or completed; delete the job
+            and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
-        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3)
-          message: checkpoint.s3 cannot be changed; delete the job and apply it again (it resumes from its checkpoints; with
-            a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
+            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: checkpoint.s3 cannot be changed after the job has saved a checkpoint or completed; delete the job and apply
+            it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          fieldPath: .spec
+        - rule: (has(self.spec.nodes) == has(oldSelf.spec.nodes) && (!has(self.spec.nodes) || self.spec.nodes == oldSelf.spec.nodes))
+            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+            && (oldSelf.?status.?state.orValue('') in ['Failed', 'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))
+          message: nodes cannot be changed while the ranks run, or after the job has saved a checkpoint or completed; delete
+            the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that
+            to NAMESPACE/NAME)
+          fieldPath: .spec
+        - rule: (has(self.spec.ranksPerNode) == has(oldSelf.spec.ranksPerNode) && (!has(self.spec.ranksPerNode) || self.spec.ranksPerNode
+            == oldSelf.spec.ranksPerNode)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+            && (oldSelf.?status.?state.orValue('') in ['Failed', 'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))
+          message: ranksPerNode cannot be changed while the ranks run, or after the job has saved a checkpoint or completed;
+            delete the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first
+            set that to NAMESPACE/NAME)
+          fieldPath: .spec
+        - rule: (has(self.spec.accelerator) == has(oldSelf.spec.accelerator) && (!has(self.spec.accelerator) || self.spec.accelerator
+            == oldSelf.spec.accelerator)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+            && (oldSelf.?status.?state.orValue('') in ['Failed', 'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))
+          message: accelerator cannot be changed while the ranks run, or after the job has saved a checkpoint or completed;
+            delete the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first
+            set that to NAMESPACE/NAME)
+          fieldPath: .spec
+        - rule: (has(self.spec.customAccelerator) == has(oldSelf.spec.customAccelerator) && (!has(self.spec.customAccelerator)
+            || self.spec.customAccelerator == oldSelf.spec.customAccelerator)) || oldSelf.?status.?state.orValue('') != 'Complete'
+            && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue() && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue()
+            || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false)) && (oldSelf.?status.?state.orValue('') in ['Failed',
+            'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))
+          message: customAccelerator cannot be changed while the ranks run, or after the job has saved a checkpoint or completed;
+            delete the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first
+            set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.elastic) && has(self.spec.elastic.minNodes)) == (has(oldSelf.spec.elastic) && has(oldSelf.spec.elastic.minNodes))
             && (!(has(self.spec.elastic) && has(self.spec.elastic.minNodes)) || self.spec.elastic.minNodes == oldSelf.spec.elastic.minNodes))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: elastic.minNodes cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.code) == has(oldSelf.spec.code) && (!has(self.spec.code) || self.spec.code == oldSelf.spec.code))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: code cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.datasets) == has(oldSelf.spec.datasets) && (!has(self.spec.datasets) || self.spec.datasets
-            == oldSelf.spec.datasets)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            == oldSelf.spec.datasets)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: datasets cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.packageIndex) == has(oldSelf.spec.packageIndex) && (!has(self.spec.packageIndex) || self.spec.packageIndex
-            == oldSelf.spec.packageIndex)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
-            'Complete'
+            == oldSelf.spec.packageIndex)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: packageIndex cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.env) == has(oldSelf.spec.env) && (!has(self.spec.env) || self.spec.env == oldSelf.spec.env))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: env cannot be changed after the job has completed; delete the job and apply it again (it resumes from its
             checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.resources) == has(oldSelf.spec.resources) && (!has(self.spec.resources) || self.spec.resources
-            == oldSelf.spec.resources)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            == oldSelf.spec.resources)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: resources cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.disabledAdapters) == has(oldSelf.spec.disabledAdapters) && (!has(self.spec.disabledAdapters)
-            || self.spec.disabledAdapters == oldSelf.spec.disabledAdapters)) || !has(oldSelf.status) || !has(oldSelf.status.state)
-            || oldSelf.status.state != 'Complete'
+            || self.spec.disabledAdapters == oldSelf.spec.disabledAdapters)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: disabledAdapters cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: image cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.podTemplate) == has(oldSelf.spec.podTemplate) && (!has(self.spec.podTemplate) || self.spec.podTemplate
-            == oldSelf.spec.podTemplate)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
-            'Complete'
+            == oldSelf.spec.podTemplate)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: podTemplate cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: command cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: args cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.launchMode) == has(oldSelf.spec.launchMode) && (!has(self.spec.launchMode) || self.spec.launchMode
-            == oldSelf.spec.launchMode)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
-            'Complete'
+            == oldSelf.spec.launchMode)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: launchMode cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.prefork) == has(oldSelf.spec.prefork) && (!has(self.spec.prefork) || self.spec.prefork == oldSelf.spec.prefork))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: prefork cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.startupHook) == has(oldSelf.spec.startupHook) && (!has(self.spec.startupHook) || self.spec.startupHook
-            == oldSelf.spec.startupHook)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state !=
-            'Complete'
+            == oldSelf.spec.startupHook)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: startupHook cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.network) == has(oldSelf.spec.network) && (!has(self.spec.network) || self.spec.network == oldSelf.spec.network))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: network cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.memory) == has(oldSelf.spec.memory) && (!has(self.spec.memory) || self.spec.memory == oldSelf.spec.memory))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: memory cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.cache) == has(oldSelf.spec.cache) && (!has(self.spec.cache) || self.spec.cache == oldSelf.spec.cache))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: cache cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.everySteps))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) || self.spec.checkpoint.everySteps ==
-            oldSelf.spec.checkpoint.everySteps)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            oldSelf.spec.checkpoint.everySteps)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.everySteps cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.transferConcurrency)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency))
-            || self.spec.checkpoint.transferConcurrency == oldSelf.spec.checkpoint.transferConcurrency)) || !has(oldSelf.status)
-            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || self.spec.checkpoint.transferConcurrency == oldSelf.spec.checkpoint.transferConcurrency)) || oldSelf.?status.?state.orValue('')
+            != 'Complete'
           message: checkpoint.transferConcurrency cannot be changed after the job has completed; delete the job and apply
             it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.secretName))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) || self.spec.checkpoint.secretName ==
-            oldSelf.spec.checkpoint.secretName)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            oldSelf.spec.checkpoint.secretName)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.secretName cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.memory))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) || self.spec.checkpoint.memory == oldSelf.spec.checkpoint.memory))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.memory cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.pattern))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) || self.spec.checkpoint.pattern == oldSelf.spec.checkpoint.pattern))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.pattern cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.exclude)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.exclude))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.exclude)) || self.spec.checkpoint.exclude == oldSelf.spec.checkpoint.exclude))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.exclude cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.completionMarker)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.completionMarker)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.completionMarker))
-            || self.spec.checkpoint.completionMarker == oldSelf.spec.checkpoint.completionMarker)) || !has(oldSelf.status)
-            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || self.spec.checkpoint.completionMarker == oldSelf.spec.checkpoint.completionMarker)) || oldSelf.?status.?state.orValue('')
+            != 'Complete'
           message: checkpoint.completionMarker cannot be changed after the job has completed; delete the job and apply it
             again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.resumeArgs)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.resumeArgs))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.resumeArgs)) || self.spec.checkpoint.resumeArgs ==
-            oldSelf.spec.checkpoint.resumeArgs)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            oldSelf.spec.checkpoint.resumeArgs)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.resumeArgs cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.automaticSaves)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.automaticSaves)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.automaticSaves))
-            || self.spec.checkpoint.automaticSaves == oldSelf.spec.checkpoint.automaticSaves)) || !has(oldSelf.status) ||
-            !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || self.spec.checkpoint.automaticSaves == oldSelf.spec.checkpoint.automaticSaves)) || oldSelf.?status.?state.orValue('')
+            != 'Complete'
           message: checkpoint.automaticSaves cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.steps)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.steps))
             && (!(has(self.spec.training) && has(self.spec.training.steps)) || self.spec.training.steps == oldSelf.spec.training.steps))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.steps cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.epochs)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.epochs))
             && (!(has(self.spec.training) && has(self.spec.training.epochs)) || self.spec.training.epochs == oldSelf.spec.training.epochs))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.epochs cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.data)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data))
             && (!(has(self.spec.training) && has(self.spec.training.data)) || self.spec.training.data == oldSelf.spec.training.data))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
-          message: training.data cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+            || oldSelf.?status.?state.orValue('') != 'Complete'
+          message: training.data cannot be changed after the job has completed; delete the job and apply it again with another
+            checkpoint.run, unless the same data has only moved
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.microBatchSize)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.microBatchSize))
             && (!(has(self.spec.training) && has(self.spec.training.microBatchSize)) || self.spec.training.microBatchSize
-            == oldSelf.spec.training.microBatchSize)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            == oldSelf.spec.training.microBatchSize)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.microBatchSize cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.activationCheckpointing)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.activationCheckpointing)) && (!(has(self.spec.training) && has(self.spec.training.activationCheckpointing))
-            || self.spec.training.activationCheckpointing == oldSelf.spec.training.activationCheckpointing)) || !has(oldSelf.status)
-            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || self.spec.training.activationCheckpointing == oldSelf.spec.training.activationCheckpointing)) || oldSelf.?status.?state.orValue('')
+            != 'Complete'
           message: training.activationCheckpointing cannot be changed after the job has completed; delete the job and apply
             it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.documentMasking)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.documentMasking))
             && (!(has(self.spec.training) && has(self.spec.training.documentMasking)) || self.spec.training.documentMasking
-            == oldSelf.spec.training.documentMasking)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            == oldSelf.spec.training.documentMasking)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.documentMasking cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.rankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.rankWeights))
             && (!(has(self.spec.training) && has(self.spec.training.rankWeights)) || self.spec.training.rankWeights == oldSelf.spec.training.rankWeights))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.rankWeights cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.accumulation)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.accumulation))
             && (!(has(self.spec.training) && has(self.spec.training.accumulation)) || self.spec.training.accumulation == oldSelf.spec.training.accumulation))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.accumulation cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.precision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.precision))
             && (!(has(self.spec.training) && has(self.spec.training.precision)) || self.spec.training.precision == oldSelf.spec.training.precision))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.precision cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.linearPrecision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.linearPrecision))
             && (!(has(self.spec.training) && has(self.spec.training.linearPrecision)) || self.spec.training.linearPrecision
-            == oldSelf.spec.training.linearPrecision)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            == oldSelf.spec.training.linearPrecision)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.linearPrecision cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.learningRate)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.learningRate))
             && (!(has(self.spec.training) && has(self.spec.training.learningRate)) || self.spec.training.learningRate == oldSelf.spec.training.learningRate))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.learningRate cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.weightDecay)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.weightDecay))
             && (!(has(self.spec.training) && has(self.spec.training.weightDecay)) || self.spec.training.weightDecay == oldSelf.spec.training.weightDecay))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.weightDecay cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.adam)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.adam))
             && (!(has(self.spec.training) && has(self.spec.training.adam)) || self.spec.training.adam == oldSelf.spec.training.adam))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.adam cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.gradientClipping)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.gradientClipping))
             && (!(has(self.spec.training) && has(self.spec.training.gradientClipping)) || self.spec.training.gradientClipping
-            == oldSelf.spec.training.gradientClipping)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            == oldSelf.spec.training.gradientClipping)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.gradientClipping cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.auxLossCoefficient)) == (has(oldSelf.spec.training) &&
             has(oldSelf.spec.training.auxLossCoefficient)) && (!(has(self.spec.training) && has(self.spec.training.auxLossCoefficient))
-            || self.spec.training.auxLossCoefficient == oldSelf.spec.training.auxLossCoefficient)) || !has(oldSelf.status)
-            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || self.spec.training.auxLossCoefficient == oldSelf.spec.training.auxLossCoefficient)) || oldSelf.?status.?state.orValue('')
+            != 'Complete'
           message: training.auxLossCoefficient cannot be changed after the job has completed; delete the job and apply it
             again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.expertParallel)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.expertParallel))
             && (!(has(self.spec.training) && has(self.spec.training.expertParallel)) || self.spec.training.expertParallel
-            == oldSelf.spec.training.expertParallel)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            == oldSelf.spec.training.expertParallel)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.expertParallel cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.guards)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.guards))
             && (!(has(self.spec.training) && has(self.spec.training.guards)) || self.spec.training.guards == oldSelf.spec.training.guards))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.guards cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deterministic)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deterministic))
             && (!(has(self.spec.training) && has(self.spec.training.deterministic)) || self.spec.training.deterministic ==
-            oldSelf.spec.training.deterministic)) || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state
-            != 'Complete'
+            oldSelf.spec.training.deterministic)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.deterministic cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.eval)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.eval))
             && (!(has(self.spec.training) && has(self.spec.training.eval)) || self.spec.training.eval == oldSelf.spec.training.eval))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.eval cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.checkpointEveryEpochs)) == (has(oldSelf.spec.training)
             && has(oldSelf.spec.training.checkpointEveryEpochs)) && (!(has(self.spec.training) && has(self.spec.training.checkpointEveryEpochs))
-            || self.spec.training.checkpointEveryEpochs == oldSelf.spec.training.checkpointEveryEpochs)) || !has(oldSelf.status)
-            || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || self.spec.training.checkpointEveryEpochs == oldSelf.spec.training.checkpointEveryEpochs)) || oldSelf.?status.?state.orValue('')
+            != 'Complete'
           message: training.checkpointEveryEpochs cannot be changed after the job has completed; delete the job and apply
             it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.export)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.export))
             && (!(has(self.spec.training) && has(self.spec.training.export)) || self.spec.training.export == oldSelf.spec.training.export))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.export cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.profile)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.profile))
             && (!(has(self.spec.training) && has(self.spec.training.profile)) || self.spec.training.profile == oldSelf.spec.training.profile))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.profile cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.trackers)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.trackers))
             && (!(has(self.spec.training) && has(self.spec.training.trackers)) || self.spec.training.trackers == oldSelf.spec.training.trackers))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.trackers cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.deepspeed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deepspeed))
             && (!(has(self.spec.training) && has(self.spec.training.deepspeed)) || self.spec.training.deepspeed == oldSelf.spec.training.deepspeed))
-            || !has(oldSelf.status) || !has(oldSelf.status.state) || oldSelf.status.state != 'Complete'
+            || oldSelf.?status.?state.orValue('') != 'Complete'
           message: training.deepspeed cannot be changed after the job has completed; delete the job and apply it again (it
             resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
