@@ -62,7 +62,8 @@ def test_each_label_is_trained_once_within_the_limits(
         build_sample_order(split.sizes, 0, Mixture()),
         Packer(split, tuple(sizes), shares_rows, has_fixed_shape),
     )
-    layout, labels = packer.arrange(order, len(lengths), len(lengths)), []
+    layout = packer.arrange(order, len(lengths), len(lengths))
+    labels: list[tuple[int, int]] = []
     widths = [part.width for part in layout.list_micro_batches(0)]
     assert len(widths) <= -(-len(lengths) // sum(sizes)), "packing never adds a pass"
     for rank, size in enumerate(sizes):
