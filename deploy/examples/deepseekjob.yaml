@@ -1,89 +1,35 @@
-# Trains a 16B mixture-of-experts model with the sizes of DeepSeek-V2-Lite on 8 nodes with 8 GPUs each.
-#
-#   kubectl apply -f deploy/examples/deepseekjob.yaml
-#   kubectl deepseek status deepseek-moe-16b --watch
-#
-# Every field is described in docs/api.md.
+# Fine-tunes all weights of DeepSeek-R1-Distill-Qwen-1.5B on one node with 1 GPU of 24 GB and 64 GiB of memory.
+# Set your bucket and its Secret, and run `kubectl apply -f` on this file. See docs/guides/recipes.md.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:
-  name: deepseek-moe-16b
+  name: r1-distill
   labels:
-    # Resume from the latest checkpoint when a rank crashes, a pod is deleted or a node fails.
-    # Without this label (or a spec.watchdog block) only crashes and lost pods cause a restart.
     ciuic.io/watchdog: "true"
+    ciuic.io/checkpoint-path: "s3://my-bucket/deepseek-ckpts"
 spec:
-  nodes: 8 # training pods
-  ranksPerNode: 8 # processes per pod, one per GPU: the world size is 64
-  accelerator: nvidia # requests nvidia.com/gpu and uses NCCL
-  # image: registry.example.com/ml/deepseek-train:0.1.0 # defaults to the chart value trainerImage
-
+  nodes: 1
+  ranksPerNode: 1 # one rank for each GPU
+  accelerator: nvidia
   training:
-    steps: 100000
     model:
-      preset: DeepSeek-V2-Lite # you can override any size, for example numHiddenLayers: 12
-      scoringFunc: sigmoid # DeepSeek-V3 routing, which balances the experts with a bias
+      pretrained: deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B # or modelscope://deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B
     data:
-      path: s3://my-bucket/tokens # created by `ciuic-tokenize`, or raw data; see docs/data.md
+      path: FreedomIntelligence/medical-o1-reasoning-SFT # or modelscope://FreedomIntelligence/medical-o1-reasoning-SFT
+      subset: en # or zh
+      columns: {prompt: Question, reasoning: Complex_CoT, response: Response}
+    epochs: 3
     sequenceLength: 4096
-    microBatchSize: 4
-    accumulation:
-      steps: 16 # 64 ranks x 4 samples x 16 micro-steps x 4096 tokens = 16.8M tokens per step
-    precision: bf16
-    learningRate:
-      peak: 4.2e-4
-      warmupSteps: 2000
-      minRatio: 0.1
-    weightDecay: 0.1
-    gradientClipping: 1.0
-    seed: 42
-    eval:
-      everySteps: 500
-      batches: 16
-
+    microBatchSize: 1
+    accumulation: {steps: 4} # 4 records per step
+    learningRate: {peak: 5.0e-5, warmupRatio: 0.05}
+    deepspeed:
+      zero_optimization: {stage: 3, offload_optimizer: {device: cpu}}
+    export: {} # kubectl deepseek download r1-distill model
   checkpoint:
-    path: s3://my-bucket/deepseek-ckpts
-    run: research/deepseek-moe-16b # a new job with the same run resumes from this job's checkpoints
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
-    memory:
-      everySteps: 10 # in-memory snapshots for fast restarts: 66 GiB per pod for this model
-    everySteps: 200 # checkpoints are uploaded to S3 in the background
-    keep:
-      last: 5
-      everySteps: 20000 # permanently keep one checkpoint per 20,000 steps
-
-  network:
-    interface: ib0 # the node's interface for NCCL and Gloo
-    rdma:
-      mode: HostNetwork # exposes the node's ib0; see docs/network.md for the other modes
-      resourceName: rdma/hca_shared_devices_a # from the RDMA shared device plugin
-      require: true # never train over TCP
-
-  memory:
-    shm: 64Gi # NCCL's and the data loader's shared memory
-    transparentHugePages: Never # overrides the node's setting for the training processes
-
-  cache: # mounted at /cache; a HostPath cache outlives the pod
-    medium: HostPath
-    path: /mnt/nvme0/deepseek
-
-  runPolicy:
-    startupDeadlineSeconds: 3600 # fail if the pods are not ready within an hour
-
-  # Send alerts to a receiver from the chart value alerts.receivers. See docs/alerts.md.
-  # alerts:
-  #   - receiver: oncall
-  #     when: [Restarting, Recovered, Failed]
-
+    everySteps: 500
+    memory: {everySteps: 250}
+  cache: {} # local disk for the model and the data
   resources:
-    requests:
-      cpu: "64"
-      memory: 256Gi
-    limits:
-      memory: 384Gi # the operator adds the memory for snapshots to this limit
-  podTemplate: # merged into the pods that the operator builds
-    spec:
-      tolerations:
-        - key: nvidia.com/gpu
-          operator: Exists
-          effect: NoSchedule
+    limits: {memory: 54Gi} # snapshots use what training leaves, or else the disk

@@ -107,8 +107,8 @@ def test_label_example_uses_the_articles_labels() -> None:
     }
 
 
-def test_main_example_matches_the_article_configuration() -> None:
-    spec = example("deepseekjob.yaml")
+def test_pretraining_example_matches_the_article_configuration() -> None:
+    spec = example("pretrain.yaml")
     assert (spec.nodes, spec.ranks_per_node, spec.image) == (8, 8, None)
     assert spec.network.interface == "ib0" and spec.network.rdma.mode is RdmaMode.HOST_NETWORK
     assert spec.memory.transparent_huge_pages is HugePages.NEVER

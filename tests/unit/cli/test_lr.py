@@ -18,7 +18,7 @@ from ciuic_cli.views.lr_chart import build_chart, render_terminal
 from deepseekjob.errors import ClientError
 from tests.support import ROOT
 
-EXAMPLE = ROOT / "deploy/examples/deepseekjob.yaml"
+EXAMPLE = ROOT / "deploy/examples/pretrain.yaml"
 
 
 def training(**rate: Any) -> Training:

@@ -1,0 +1,37 @@
+# Fine-tunes all weights of DeepSeek-V2-Lite-Chat on one node with 8 GPUs of 80 GB and 512 GiB of memory.
+# Set your bucket and its Secret, and run `kubectl apply -f` on this file. See docs/guides/recipes.md.
+apiVersion: ciuic.io/v1alpha1
+kind: DeepSeekJob
+metadata:
+  name: v2-lite
+  labels:
+    ciuic.io/watchdog: "true"
+    ciuic.io/checkpoint-path: "s3://my-bucket/deepseek-ckpts"
+spec:
+  nodes: 1
+  ranksPerNode: 8 # one rank for each GPU
+  accelerator: nvidia
+  training:
+    model:
+      pretrained: deepseek-ai/DeepSeek-V2-Lite-Chat # or modelscope://deepseek-ai/DeepSeek-V2-Lite-Chat
+    data:
+      path: FreedomIntelligence/medical-o1-reasoning-SFT # or modelscope://FreedomIntelligence/medical-o1-reasoning-SFT
+      subset: en # or zh
+      columns: {prompt: Question, response: Response}
+    epochs: 3
+    sequenceLength: 4096
+    microBatchSize: 1
+    accumulation: {steps: 4} # 32 records per step
+    learningRate: {peak: 1.0e-5, warmupRatio: 0.05}
+    expertParallel: 8 # each GPU computes 8 of the 64 experts
+    export: {} # kubectl deepseek download v2-lite model
+  checkpoint:
+    secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+    everySteps: 500
+    memory: {everySteps: 50}
+  memory: {shm: 8Gi}
+  cache: {} # local disk for the model and the data
+  resources:
+    limits: {memory: 448Gi} # snapshots use what training leaves, or else the disk
+  podTemplate:
+    spec: {terminationGracePeriodSeconds: 3600} # time for the last upload if the node is drained
