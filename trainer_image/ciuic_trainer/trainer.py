@@ -474,7 +474,7 @@ class Trainer:
             return
         with progress.phase(Phase.CHECKPOINT):
             # The final checkpoint never waits for another one, and could replace a best one that is not uploaded yet.
-            must_wait = self.training.exports_best() if final else upload
+            must_wait = self.training.exports_best() and (final or self.checkpoints.is_new_best(self.state))
             if must_wait and not stopping:
                 self.checkpoints.wait_for_upload(self.stop_requested)
             self.checkpoints.save(self.state, final=final, stopping=stopping, scheduled=scheduled)

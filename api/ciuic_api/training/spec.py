@@ -277,8 +277,8 @@ class Evaluation(Schema):
     full: bool | None = None
     """If true, each evaluation uses every held-out or validation sample once, instead of a number of batches."""
     save_best: bool | None = None
-    """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. Defaults to true
-    if the best checkpoint is exported, and with `model.pretrained`."""
+    """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. It is skipped if
+    an earlier upload is still running. Defaults to false, unless the best checkpoint is exported."""
     every_steps: Annotated[int, bounded("training.eval.everySteps", 0, 10**9, "0 turns evaluation off")] = 20
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
     batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is the default")] = 4
@@ -336,7 +336,8 @@ class Export(Schema):
     """The output of a job with `lora`. `Merged`, the default, is a complete model with the adapters added to its weights.
     `Adapter` is only the adapters, in the format of the peft library."""
     checkpoint: ExportCheckpoint | None = None
-    """The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint with the lowest evaluation loss."""
+    """The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint with the lowest evaluation loss.
+    With `Best`, training waits for a running upload instead of skipping a better checkpoint."""
     dtype: ExportDtype | None = None
     """The data type of the exported weights. Defaults to that of the pretrained model, or to bf16. `fp8` keeps the
     block format of a pretrained FP8 model, such as DeepSeek-R1."""
@@ -640,7 +641,7 @@ class Training(Schema):
         """Return whether a checkpoint is uploaded whenever the evaluation loss improves."""
         if self.eval.save_best is not None:
             return self.eval.save_best
-        return self.exports_best() or self.model.pretrained is not None
+        return self.exports_best()
 
     def find_checkpoint_error(self, *, uploads: bool) -> str | None:
         """Return an error if a setting needs evaluations, or checkpoints in the store, that the job does not have."""

@@ -46,7 +46,7 @@ def imitate_run(best_steps: set[int], busy_steps: set[int]) -> None:
     patch = pytest.MonkeyPatch()
     patch.setattr(Evaluation, "loss", lambda *_, **__: 1 / get_step() if get_step() in best_steps else 9.0)
     patch.setattr(MemoryTier, "upload_pending", lambda _: get_step() in busy_steps)
-    patch.setattr(manager, "UPLOAD_WAIT_SECONDS", 0)
+    patch.setattr(manager.CheckpointManager, "wait_for_upload", lambda *_: pytest.fail("training has paused"))
 
 
 def list_uploads(attempt: Attempt) -> list[int]:
@@ -55,15 +55,13 @@ def list_uploads(attempt: Attempt) -> list[int]:
 
 
 @pytest.mark.suite("components")
-def test_best_is_saved_by_default_and_displaces_no_upload(
-    context: ForkServerContext, data: Path, tmp_path: Path
-) -> None:
+def test_best_never_waits_and_displaces_no_upload(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     call(context, write_model, tmp_path / "model")
 
     def describe(steps: int) -> dict[str, Any]:
-        return describe_training(tmp_path / "model", data, steps=steps, eval={"everySteps": 1})
+        return describe_training(tmp_path / "model", data, steps=steps, eval={"everySteps": 1, "saveBest": True})
 
-    patch = partial(imitate_run, {1, 5}, {6})
+    patch = partial(imitate_run, {1, 2, 5}, {2, 6})
     with job(context, tmp_path, describe(3), world_size=1, checkpoint_every=6, patch=patch) as running:
         assert list_uploads(running.start(1)) == [1, 3]
     with job(context, tmp_path, describe(8), world_size=1, checkpoint_every=6, patch=patch) as running:

@@ -19,10 +19,10 @@ def test_warmup_ratio_is_converted_to_steps(ratio: float | None, expected: int) 
     assert training.with_steps(100).learning_rate.warmup_steps == expected
 
 
-def test_only_fine_tuning_saves_the_best_checkpoint_by_default() -> None:
-    assert not Training.model_validate({}).saves_best()
-    assert Training.model_validate({"model": {"pretrained": "/m"}}).saves_best()
-    assert not Training.model_validate({"model": {"pretrained": "/m"}, "eval": {"saveBest": False}}).saves_best()
+def test_best_checkpoint_is_saved_only_on_request() -> None:
+    assert not Training.model_validate({"model": {"pretrained": "/m"}}).saves_best()
+    assert Training.model_validate({"eval": {"saveBest": True}}).saves_best()
+    assert Training.model_validate({"export": {"checkpoint": "Best"}}).saves_best()
 
 
 @pytest.mark.parametrize(

@@ -29,8 +29,8 @@ from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import build_rollback
 
 _SIGN = 1 << 63
-UPLOAD_WAIT_SECONDS, EXPORTED_UPLOAD_WAIT_SECONDS = 10.0, 600.0
-"""The best checkpoint waits this long for an earlier upload, or longer if it is to be exported. After that it is skipped."""
+EXPORTED_UPLOAD_WAIT_SECONDS = 600.0
+"""A best checkpoint that is to be exported waits this long for an earlier upload. After that it is skipped."""
 
 
 def require_consistent_ranks(engine: Engine, train: TrainState, training: Training, device: Device) -> None:
@@ -110,13 +110,12 @@ class CheckpointManager:
         return self._env.checkpoint_every_steps > 0 and self._training.saves_best() and has_best_loss(train)
 
     def can_upload_postponed(self) -> bool:
-        """Return whether a scheduled upload had to give way to a best checkpoint, which is uploaded by now."""
+        """Return whether a scheduled upload had to give way to another one, which has finished by now."""
         return self._is_upload_postponed and not self._writer.is_upload_pending()
 
     def wait_for_upload(self, stop_requested: Callable[[], bool]) -> None:
         """Let an earlier upload finish, so that it neither prevents nor is replaced by the next one."""
-        timeout_seconds = EXPORTED_UPLOAD_WAIT_SECONDS if self._training.exports_best() else UPLOAD_WAIT_SECONDS
-        deadline = time.monotonic() + timeout_seconds
+        deadline = time.monotonic() + EXPORTED_UPLOAD_WAIT_SECONDS
         self._writer.wait_for_upload(lambda: time.monotonic() < deadline and not stop_requested())
 
     def load_best(self, best: CheckpointId) -> int:
@@ -137,12 +136,13 @@ class CheckpointManager:
             raise DivergedError(message, build_rollback(train.guard.latest_step, train.consumed_samples, message))
         require_consistent_ranks(self._engine, train, self._training, self._device)
         interval_steps = self._env.checkpoint_every_steps
+        may_postpone = scheduled or self._was_last_upload_unscheduled
         scheduled = scheduled or (interval_steps > 0 and train.step % interval_steps == 0)
         upload = scheduled or self.is_new_best(train)
         pending = self._writer.reserve(train.step, final=final, stopping=stopping, upload=upload)
         if pending is not None and pending.persist:
             self._was_last_upload_unscheduled, self._is_upload_postponed = not scheduled, False
-        elif scheduled and self._was_last_upload_unscheduled:
+        elif scheduled and may_postpone:
             self._is_upload_postponed = True  # Saving the best checkpoint must not lengthen the interval.
         if pending is None:
             return
