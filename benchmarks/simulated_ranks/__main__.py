@@ -23,7 +23,6 @@ HOST_CASES: dict[str, tuple[dict[str, Any], bool]] = {
     "this trainer": ({}, False),
 }
 QWEN_7B = {
-    "parameters": 7_615_616_512,
     "config": {"model_type": "qwen2", "vocab_size": 152064, "hidden_size": 3584, "num_hidden_layers": 28}
     | {"intermediate_size": 18944, "num_attention_heads": 28, "num_key_value_heads": 4},
 }

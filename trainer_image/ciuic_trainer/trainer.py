@@ -77,7 +77,7 @@ from ciuic_trainer.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
 from ciuic_trainer.preparation.job_data import JobData, open_validation_data
-from ciuic_trainer.pretrained.source import open_pretrained, resolve_model
+from ciuic_trainer.pretrained.source import open_pretrained, resolve_model, resolve_new_model
 from ciuic_trainer.rank_setup import join_process_group, measure_available_memory, open_device, seed_everything
 
 from .anomaly_monitor import AnomalyMonitor
@@ -230,7 +230,7 @@ class Trainer:
         """Fetch the pretrained model's configuration and tokenizer, and return `training` with the model's sizes."""
         self.pretrained = None
         if training.model.pretrained is None:
-            return training
+            return resolve_new_model(training)
         saved_revision = restored.pretrained_revision if restored else None
         with progress.phase(Phase.DATA):
             self.pretrained = open_pretrained(training.model, self.env, saved_revision)
@@ -349,11 +349,6 @@ class Trainer:
             self.log.info(f"model: {len(names)} tensors can get no gradient, so they are frozen, such as {names[0]}")
         self.precision = get_effective_precision(precision, module)
         self.parameter_count, self.trainable_count = count_parameters(module)
-        if self.parameter_count > model.dimensions().parameters:
-            raise ConfigurationError(
-                f"training.model.parameters is {model.dimensions().parameters}, but the model has more; set it to"
-                f" {self.parameter_count}"
-            )
         end_token = self.sources[0].manifest.end_token
         if self.training.document_masking:
             document_mask.isolate_documents(module, end_token)

@@ -2,12 +2,12 @@
 
 import enum
 from dataclasses import asdict, dataclass, replace
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, Self
 
 from pydantic import ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer
 from pydantic.alias_generators import to_camel
 
-from ciuic_api.schema import Schema, bounded, cel, checked, rules
+from ciuic_api.schema import Schema, bounded, cel, checked, find_range_errors, rules
 
 
 class ScoringFunc(enum.StrEnum):
@@ -215,6 +215,7 @@ class ModelDimensions(NamedTuple):
     """The approximate number of activation values per token that one layer saves for the backward pass."""
 
 
+MAX_PARAMETERS = 10**13
 _DENSE_ACTIVATION_FACTOR = 17
 """The typical number of saved activations per token in a dense layer, as a multiple of the hidden size."""
 
@@ -253,6 +254,35 @@ class TransformersConfig(Schema):
         experts = self.get_size("n_routed_experts", "num_experts", "num_local_experts")
         return experts * 3 * (self.hidden_size or 0) * self.get_size("moe_intermediate_size", "intermediate_size")
 
+    def count_parameters(self) -> int | None:
+        """Count the parameters of a Llama, Mistral or Qwen model. Returns None for other models, or if a size is not stated."""
+        fields, width = self.model_extra or {}, self.hidden_size
+        heads, shared_heads = self.get_size("num_attention_heads"), self.get_size("num_key_value_heads")
+        if not (self.vocab_size and width and self.num_hidden_layers and heads and shared_heads):
+            return None
+        head = self.get_size("head_dim")
+        mlp = 3 * width * self.get_size("intermediate_size")
+        vectors = 2 * width
+        match self.model_type:
+            case "llama" | "mistral":
+                head = head or width // heads
+            case "qwen2":
+                head = head or width // heads
+                vectors += (heads + 2 * shared_heads) * head
+            case "qwen3":
+                vectors += 2 * head
+            case "qwen3_moe" if self.get_size("moe_intermediate_size"):
+                vectors += 2 * head
+                mlp = self.count_expert_parameters() + width * self.get_size("num_experts", "num_local_experts")
+            case _:
+                return None
+        if not (head and mlp) or fields.get("attention_bias") or fields.get("mlp_bias"):
+            return None
+        layer = 2 * width * head * (heads + shared_heads) + mlp + vectors
+        embeddings = 1 if fields.get("tie_word_embeddings") else 2
+        parameters = self.num_hidden_layers * layer + embeddings * self.vocab_size * width + width
+        return parameters if parameters <= MAX_PARAMETERS else None
+
     @model_serializer(mode="wrap")
     def _with_nulls(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Serialize the config with its null values, because `q_lora_rank: null`, for example, differs from the default
@@ -276,8 +306,8 @@ _HAS_PRESET_FIELDS = " || ".join(f"has(self.{to_camel(name)})" for name in ("pre
 REQUIRED_CONFIG_FIELDS = ("model_type", "vocab_size", "hidden_size", "num_hidden_layers")
 """The fields that `config` must have unless they come from a pretrained model."""
 CONFIG_INCOMPLETE = (
-    "training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers, and training.model.parameters"
-    " must be set; add them, or set training.model.pretrained"
+    "training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers;"
+    " add them, or set training.model.pretrained"
 )
 MODELSCOPE_SCHEME = "modelscope://"
 HUB_ID_PATTERN = "[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?"
@@ -287,13 +317,9 @@ _RULES = (
         "training.model.config describes the whole model; remove preset and the size fields, or remove config",
     ),
     cel(
-        "!has(self.config) || has(self.pretrained) || has(self.parameters) && "
+        "!has(self.config) || has(self.pretrained) || "
         + " && ".join(f"has(self.config.{name})" for name in REQUIRED_CONFIG_FIELDS),
         CONFIG_INCOMPLETE,
-    ),
-    cel(
-        "!has(self.parameters) || has(self.config) || has(self.pretrained)",
-        "training.model.parameters has no effect without config or pretrained; remove it",
     ),
     cel(
         "!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith('/')"
@@ -400,19 +426,6 @@ class Model(Schema):
     applies to routers that have such a bias, as in DeepSeek-V3 and later. Defaults to 0.001 when training from scratch. A
     pretrained model keeps its published bias by default."""
     config: TransformersConfig | None = None
-    parameters: Annotated[
-        int | None, bounded("training.model.parameters", 1, 10**13, "the trainer's first log line has the exact number")
-    ] = None
-    """The number of model parameters, or a slight overestimate. It sizes the memory for snapshots. It is required to train a
-    `config` from scratch. With `pretrained` it is optional: without it, a memory request or limit in podTemplate must include
-    the snapshots. If there is neither, the request is estimated from a size in the model ID, such as 8B."""
-    trainable_parameters: Annotated[
-        int | None,
-        bounded("training.model.trainableParameters", 1, 10**13, "the trainer's log has the exact number"),
-    ] = None
-    """The number of parameters that are trained with `training.lora` or `training.freeze`, or a slight overestimate. It sizes
-    the memory for snapshots. Without it, the size of adapters is estimated, and frozen parameters count as trained."""
-
     pretrained: Annotated[
         str | None,
         checked(
@@ -437,6 +450,34 @@ class Model(Schema):
     """If true, Python files that come with the pretrained model may run in the training pods. They are needed only if
     transformers does not implement the model or its tokenizer. Review the code and set `revision` first."""
 
+    _parameters: int | None = None
+    _trainable_parameters: int | None = None
+
+    def with_counts(self, parameters: int, trainable: int | None = None) -> Self:
+        """Return a copy with the numbers of parameters that were counted in the built model. They are not part of the spec."""
+        counted = self.model_copy()
+        counted._parameters, counted._trainable_parameters = parameters, trainable
+        return counted
+
+    @property
+    def trainable_parameters(self) -> int | None:
+        return self._trainable_parameters
+
+    def with_stored_config(self, stored: dict[str, Any]) -> "Model":
+        """Return a model with the sizes in a config.json, for estimates. Raises ValueError if they are missing or invalid."""
+        fields: dict[str, Any] = {"config": stored}
+        for scoring, model_type in MODEL_TYPES.items():
+            if stored.get("model_type") == model_type:
+                fields = {"preset": Preset.DEEPSEEK_V3, "q_lora_rank": 0, "n_group": 1, "topk_group": 1}
+                fields |= {name: stored[name] for name in SIZES if stored.get(name) is not None}
+                fields["scoring_func"] = scoring
+                if missing := set(SIZES) - fields.keys():
+                    raise ValueError(f"config.json has no {min(missing)}")
+        model = Model.model_validate(fields | {"pretrained": self.pretrained})
+        if errors := list(find_range_errors(model)):
+            raise ValueError(errors[0])
+        return model
+
     def get_bias_update_rate(self) -> float:
         if self.bias_update_rate is not None:
             return self.bias_update_rate
@@ -447,14 +488,10 @@ class Model(Schema):
         return any(getattr(self, name) is not None for name in ("preset", *SIZES))
 
     def is_described(self) -> bool:
-        """Return whether the spec determines the dimensions. Otherwise, only the pretrained model's config.json does."""
+        """Return whether the dimensions are known. Otherwise, only the trainer finds them out."""
         if self.config is None:
             return self.pretrained is None or self.preset is not None
-        return self.parameters is not None and all(getattr(self.config, name) for name in REQUIRED_CONFIG_FIELDS)
-
-    def count_parameters(self) -> int | None:
-        """Return an upper bound for the number of parameters, or None if only the pretrained model determines it."""
-        return self.dimensions().parameters if self.is_described() else self.parameters
+        return bool(self._parameters or self.config.count_parameters())
 
     def architecture(self) -> Architecture:
         """Return the preset's architecture with the user's overrides applied. This is only meaningful if `config` is not
@@ -470,15 +507,16 @@ class Model(Schema):
     def dimensions(self, expert_parallel: int = 1) -> ModelDimensions:
         """Return the model dimensions for memory estimates, with the experts split across `expert_parallel` ranks.
 
-        The result is only meaningful if `is_described` is true.
+        The numbers of parameters are only meaningful if `is_described` is true.
         """
         config = self.config
         if config is None:
             return self.architecture().dimensions(expert_parallel)
-        if not (self.parameters and config.vocab_size and config.hidden_size and config.num_hidden_layers):
+        if not (config.vocab_size and config.hidden_size and config.num_hidden_layers):
             raise ValueError(CONFIG_INCOMPLETE)
         embeddings = config.vocab_size * config.hidden_size  # Counted once, because the output head may be tied.
-        layer_parameters = max(0, self.parameters - embeddings) // config.num_hidden_layers
+        parameters = self._parameters or config.count_parameters() or embeddings
+        layer_parameters = max(0, parameters - embeddings) // config.num_hidden_layers
         if expert_parallel > 1 and (experts := config.count_expert_parameters()):
             expert_layers = config.num_hidden_layers - config.get_size("first_k_dense_replace")
             others = max(0, layer_parameters - experts * expert_layers // config.num_hidden_layers)
@@ -487,7 +525,7 @@ class Model(Schema):
             vocabulary_size=config.vocab_size,
             hidden_size=config.hidden_size,
             layers=config.num_hidden_layers,
-            parameters=self.parameters,
+            parameters=parameters,
             layer_parameters=layer_parameters,
             largest_weight=max(embeddings, layer_parameters),
             layer_activations=_DENSE_ACTIVATION_FACTOR * config.hidden_size,

@@ -453,10 +453,6 @@ class Training(Schema):
             "training.lora and training.freeze need a model to start from; set training.model.pretrained, or remove them",
         ),
         cel(
-            "has(self.lora) || has(self.freeze) || !has(self.model.trainableParameters)",
-            "training.model.trainableParameters has no effect without training.lora or training.freeze; remove it",
-        ),
-        cel(
             f"!{_EXPORTS_ADAPTER} || !has(self.export.dtype) || self.export.dtype != 'fp8'",
             "training.export.dtype fp8 applies only to complete models; remove it, or set export.format to Merged",
         ),
@@ -495,9 +491,8 @@ class Training(Schema):
             " and optimizer step, for example 16",
         ),
         cel(
-            "(!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) ||"
-            " self.model.parameters <= 100000000) || self.learningRate.peak <= 0.002",
-            "training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million parameters,"
+            "(!has(self.model.preset) || self.model.preset == 'Tiny') || self.learningRate.peak <= 0.002",
+            "training.learningRate.peak must be at most 0.002 with a DeepSeek preset,"
             " and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite",
         ),
         cel(

@@ -34,6 +34,8 @@ from ciuic_api.training.spec import Training
 from deepseekjob.cluster.kube import PATHS
 from deepseekjob.errors import ClientError
 
+from .pretrained import describe_pretrained
+
 Json = dict[str, Any]
 
 JOB_NAME = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
@@ -204,9 +206,10 @@ def describe_memory(job: Json) -> str | None:
     spec = parse_spec(job)
     if spec.training is None or any(find_range_errors(spec)):
         return None
-    if not spec.training.model.is_described():
-        return "enough memory for the pretrained model, which is checked when the job starts"
-    resolved = spec.training.with_deepspeed_overrides(spec.world_size)
+    model = describe_pretrained(spec.training.model)
+    if not model.is_described():
+        return "an unknown amount of memory, because the model's size cannot be determined here; it is checked when the job starts"
+    resolved = spec.training.model_copy(update={"model": model}).with_deepspeed_overrides(spec.world_size)
     if detail := find_model_size_error(resolved, spec.min_world_size):
         raise ClientError(detail)
     estimate = estimate_memory(resolved, spec.min_world_size, cpu=spec.accelerator is Accelerator.CPU)

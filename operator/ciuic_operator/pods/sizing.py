@@ -28,10 +28,9 @@ ASSUMED_BYTES_PER_SECOND = 100 * 10**6
 
 @cache_per_instance
 def _count_trainable_parameters(training: Training) -> int | None:
-    parameters = training.model.count_parameters()
-    if parameters is None:
-        return training.model.trainable_parameters
-    return training.count_trainable_parameters(parameters)
+    if not training.model.is_described():
+        return None
+    return training.count_trainable_parameters(training.model.dimensions().parameters)
 
 
 def shard_bytes(job: Job) -> int:
@@ -119,7 +118,8 @@ def assume_upload_seconds(job: Job) -> int:
     """Return the upload time of one pod's checkpoint at the assumed rate, or 0 if the spec does not reveal its size."""
     size_bytes = shard_bytes(job) * job.spec.ranks_per_node
     if not size_bytes:
-        size_bytes = memory_tier_bytes(job) * job.spec.ranks_per_node // _count_buffers(job)
+        tier_bytes = memory_tier_bytes(job) or estimate_unreserved_bytes(job)
+        size_bytes = tier_bytes * job.spec.ranks_per_node // _count_buffers(job)
     return size_bytes // ASSUMED_BYTES_PER_SECOND
 
 

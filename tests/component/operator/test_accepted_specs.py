@@ -175,7 +175,7 @@ async def test_record_of_an_earlier_revision_is_not_used() -> None:
 
 def test_unknown_spec_fields_are_named_and_free_form_keys_are_kept() -> None:
     config = {"model_type": "llama", "vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1, "own_key": 7}
-    training = {"steps": 1, "next": 1, "model": {"config": config, "parameters": 1000}}
+    training = {"steps": 1, "next": 1, "model": {"config": config}}
     body = job_body(training=training, command=None, alerts=[{"receiver": "a", "next": 1}], next=False)
     job = parse(body).job
     assert set(job.unknown_fields) == {"training.next", "alerts.0.next", "next"} and "next" in body["spec"]

@@ -45,8 +45,6 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
             {"model": {"firstKDenseReplace": 4}},
             "training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace",
         ),
-        ({"model": {"config": LLAMA}}, "and training.model.parameters must be set; add them"),
-        ({"model": {"parameters": 9}}, "training.model.parameters has no effect without config or pretrained"),
         (
             {"model": {"pretrained": "/model", "revision": "main"}},
             "revision applies only if pretrained is a Hugging Face",
@@ -54,15 +52,15 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
         ({"model": {"trustRemoteCode": True}}, "trustRemoteCode has no effect without pretrained"),
         ({"model": {"pretrained": "/model"}, "export": {"path": "/model"}}, "would overwrite model.pretrained"),
         (
-            {"model": {"config": LLAMA, "parameters": 9, "numHiddenLayers": 4}},
+            {"model": {"config": LLAMA, "numHiddenLayers": 4}},
             "config describes the whole model; remove preset",
         ),
         (
-            {"model": {"config": {"model_type": "llama"}, "parameters": 9}},
+            {"model": {"config": {"model_type": "llama"}}},
             "training.model.config needs model_type, vocab_size",
         ),
         (
-            {"model": {"config": LLAMA, "parameters": 9}, "auxLossCoefficient": 0.1},
+            {"model": {"config": LLAMA}, "auxLossCoefficient": 0.1},
             "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3",
         ),
         ({"expertParallel": 3}, "training.expertParallel must divide the routed experts of a DeepSeek preset"),
@@ -152,7 +150,6 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
             {"model": {"pretrained": "https://example.com/deepseek-ai/DeepSeek-V2-Lite"}},
             "training.model.pretrained must be a Hugging Face model ID",
         ),
-        ({"model": {"config": LLAMA, "parameters": 10**9}}, "its default is for the tiny model; set a lower value"),
     ],
 )
 def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
@@ -223,7 +220,7 @@ def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: 
             "learningRate": {"peak": 2e-4},
             "profile": {"fromStep": 9},
         },
-        {"model": {"config": LLAMA, "parameters": 9}, "data": {"sources": [{"path": "/opt/ciuic/data/kjv"}]}},
+        {"model": {"config": LLAMA}, "data": {"sources": [{"path": "/opt/ciuic/data/kjv"}]}},
         {"model": {"scoringFunc": "softmax"}, "auxLossCoefficient": 0.003},
         {"learningRate": {"reduceOnPlateau": {}}},
         {"accumulation": {"mode": "ByStep"}},

@@ -63,7 +63,7 @@ def measure_saved_bytes(settings: Training) -> int:
     return sum(storage.nbytes() for storage in storages.values())
 
 
-@pytest.mark.parametrize("model", [{}, {"config": LIKE_QWEN, "parameters": 1_310_000}], ids=["deepseek", "qwen"])
+@pytest.mark.parametrize("model", [{}, {"config": LIKE_QWEN}], ids=["deepseek", "qwen"])
 def test_estimate_covers_what_autograd_saves(context: ForkServerContext, model: dict[str, Any]) -> None:
     sizes = {"steps": 1, "microBatchSize": 1, "sequenceLength": 256, "precision": "bf16"}
     settings = Training.model_validate(sizes | {"model": model, "activationCheckpointing": "never"})

@@ -81,7 +81,7 @@ MASKS_WITHOUT_POSITIONS: dict[str, Any] = {
 def test_model_without_document_isolation_needs_masking_off(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    model = {"config": MASKS_WITHOUT_POSITIONS, "parameters": 250_000}
+    model = {"config": MASKS_WITHOUT_POSITIONS}
     with job(context, tmp_path, training(data, model=model, **SHORT_RUN | {"steps": 1})) as running:
         attempt = running.start(1)
         assert attempt.wait() == (CONFIGURATION_EXIT_CODE, CONFIGURATION_EXIT_CODE), attempt.outputs()

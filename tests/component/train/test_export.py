@@ -68,7 +68,7 @@ def test_tensors_are_stored_as_transformers_stores_them(tmp_path: Path, model_ty
     sizes = {"vocab_size": 16, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 4}
     experts = {"moe_intermediate_size": 8, "num_experts": 12, "num_local_experts": 12, "num_key_value_heads": 2}
     fields = {"model_type": model_type, **sizes, **experts, "intermediate_size": 8}
-    model = Model.model_validate({"config": fields, "parameters": 9999})
+    model = Model.model_validate({"config": fields})
     built = AutoModelForCausalLM.from_config(build_transformers_config(model, 16))
     write_model(
         LocalFolder(tmp_path), describe_model(model, 16, None, ExportDtype.FP32), as_weights(built.state_dict()), {}
@@ -118,9 +118,9 @@ def test_pretrained_model_is_read_from_the_manifest(tmp_path: Path) -> None:
         "num_hidden_layers": 1,
         "num_attention_heads": 2,
     }
-    model = {"config": config, "parameters": 99999, "pretrained": str(tmp_path)}
+    model = {"config": config, "pretrained": str(tmp_path)}
     training = Training.model_validate({"steps": 9, "sequenceLength": 32, "model": model})
-    build_transformers_config(Model.model_validate({"config": config, "parameters": 9}), 32).save_pretrained(tmp_path)
+    build_transformers_config(Model.model_validate({"config": config}), 32).save_pretrained(tmp_path)
     manifest = Manifest(
         checkpoint=CheckpointId(9, 1), world_size=1, compatibility_key=build_compatibility_key(training), shards=()
     )
@@ -228,7 +228,7 @@ def test_transformers_4_computes_the_same_logits(tmp_path: Path, data: Path) -> 
             "head_dim": 4,
             "moe_intermediate_size": 8,
         }
-        models[name] = Model.model_validate({"config": config, "parameters": 10**6})
+        models[name] = Model.model_validate({"config": config})
     for name, model in models.items():
         built = AutoModelForCausalLM.from_config(build_transformers_config(model, 16)).eval()
         description = describe_model(model, 16, None, ExportDtype.FP32)

@@ -38,7 +38,7 @@ def compare_gradients(config: dict[str, Any] | None, kernel: str) -> float | str
     from ciuic_trainer.model.document_mask import isolate_documents
 
     with_varlen_attention()
-    fields = {"config": SIZES | config, "parameters": 1} if config else {}
+    fields = {"config": SIZES | config} if config else {}
     model = build_model(build_transformers_config(Model.model_validate(fields), 64))
     torch.manual_seed(0)
     for parameter in model.parameters():
@@ -186,7 +186,7 @@ def test_fused_adamw_is_checked_on_accelerators(context: ForkServerContext) -> N
 @pytest.mark.suite("components")
 def test_kernels_train_under_zero_and_resume_exactly(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """The baseline has a faulty attention kernel, so it falls back to the reference implementations."""
-    model = {"config": SIZES | {"model_type": "llama", "tie_word_embeddings": True}, "parameters": 60_000}
+    model = {"config": SIZES | {"model_type": "llama", "tie_word_embeddings": True}}
     release_weights = {"zero_optimization": {"stage3_max_reuse_distance": 0}}
     changes = {"steps": 3, "accumulation": {"steps": 2}, "eval": {"everySteps": 3, "batches": 1}}
     fields = training(data, model=model, precision="bf16", deepspeed=release_weights, **SHORT_RUN | changes)

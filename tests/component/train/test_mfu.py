@@ -26,7 +26,7 @@ def test_peak_throughput_of_v2_lite_on_8_gpus() -> None:
 
 
 def test_mfu_is_omitted_if_flops_are_unknown() -> None:
-    other = Training.model_validate({"steps": 1, "model": {"config": LLAMA, "parameters": 999}})
+    other = Training.model_validate({"steps": 1, "model": {"config": LLAMA}})
     assert tokens_per_second_at_peak(other, 989e12, 8) is None
     usage = UsageMeter(LITE, torch.bfloat16, Device(torch.device("cpu"), torch.cpu, "gloo"), 8)
     assert usage.peak_flops is None and list(usage.measure_step(1000.0)) == ["memory_bytes"]

@@ -29,11 +29,10 @@ SIZES = {
 MODELS: dict[str, dict[str, Any]] = {
     "softmax": {"scoringFunc": "softmax"},
     "softmax as in V2-Lite": LIKE_V2_LITE,
-    "llama": {"parameters": 250_000, "config": {"model_type": "llama", "tie_word_embeddings": True, **SIZES}},
-    "gemma3": {"parameters": 250_000, "config": {"model_type": "gemma3_text", **SIZES}},
-    "gpt2": {"parameters": 250_000, "config": {"model_type": "gpt2", **SIZES}},
+    "llama": {"config": {"model_type": "llama", "tie_word_embeddings": True, **SIZES}},
+    "gemma3": {"config": {"model_type": "gemma3_text", **SIZES}},
+    "gpt2": {"config": {"model_type": "gpt2", **SIZES}},
     "qwen3_moe": {
-        "parameters": 1_000_000,
         "config": {"model_type": "qwen3_moe", "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
         | SIZES,
     },
@@ -84,7 +83,7 @@ def inspect_weight_loading(directory: Path) -> None:
         pytest.param("directory", MODELS["softmax"], marks=MORE),
         pytest.param(
             "directory",
-            {"parameters": 10**6, "config": {"model_type": "mixtral", "num_local_experts": 4, **SIZES}},
+            {"config": {"model_type": "mixtral", "num_local_experts": 4, **SIZES}},
             marks=MORE,
         ),
         pytest.param("directory", MODELS["llama"], marks=MORE),

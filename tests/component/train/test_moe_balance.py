@@ -97,7 +97,7 @@ def test_builtin_auxiliary_loss_of_other_models_is_used() -> None:
     experts = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 8, "num_key_value_heads": 2}
     options = {"output_router_logits": True, "router_aux_loss_coef": 0.5}
     config = {"model_type": "qwen3_moe", **sizes, **experts, **options}
-    training = Training.model_validate({"steps": 1, "model": {"config": config, "parameters": 99999}})
+    training = Training.model_validate({"steps": 1, "model": {"config": config}})
     model = build_model(build_transformers_config(training.model, TOKENS))
     for parameter in model.parameters():
         torch.nn.init.normal_(parameter, std=0.1)

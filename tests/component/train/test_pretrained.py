@@ -285,7 +285,6 @@ def test_expert_parallelism_shrinks_the_gathered_layer_of_any_model(tmp_path: Pa
 @pytest.mark.parametrize(
     ("stored", "model", "fields", "message"),
     [
-        ({}, {"parameters": 9}, {}, r"training.model.parameters is 9, but .* set it to \d+ or remove it"),
         ({}, {"hiddenSize": 64}, {}, "hidden_size is 16 in .* and 64 in training.model; remove it"),
         ({}, {}, {"expertParallel": 2}, "expertParallel is 2, but .* llama, which has no experts"),
         ({}, {}, {"auxLossCoefficient": 0.1}, "auxLossCoefficient applies only to deepseek_v2 and deepseek_v3"),

@@ -15,6 +15,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from ciuic_api.training.model import Model, Preset
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.build import build_transformers_config
+from tests.component.train import published_configs
 from tests.component.train.jobs import LIKE_V2_LITE
 
 
@@ -59,7 +60,7 @@ def test_flops_match_the_pytorch_counter(fields: dict[str, object]) -> None:
 def test_integers_are_converted_for_float_fields(model_type: str, name: str) -> None:
     """The API server serializes 0.0 as 0."""
     sizes = {"vocab_size": 64, "hidden_size": 32, "num_hidden_layers": 1}
-    model = Model.model_validate({"config": {"model_type": model_type, **sizes, name: 0}, "parameters": 9999})
+    model = Model.model_validate({"config": {"model_type": model_type, **sizes, name: 0}})
     assert isinstance(getattr(build_transformers_config(model, 64), name), float)
 
 
@@ -81,12 +82,12 @@ def test_integers_are_converted_for_float_fields(model_type: str, name: str) -> 
 def test_invalid_config_is_rejected(config: dict[str, object], error_text: str) -> None:
     fields = {"vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1, **config}
     with pytest.raises(ConfigurationError, match=error_text):
-        build_transformers_config(Model.model_validate({"config": fields, "parameters": 9}), 64)
+        build_transformers_config(Model.model_validate({"config": fields}), 64)
 
 
 def test_a_model_without_positions_takes_samples_of_any_length() -> None:
     fields = {"model_type": "jamba", "vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1}
-    model = Model.model_validate({"config": {**fields, "max_position_embeddings": 32}, "parameters": 9})
+    model = Model.model_validate({"config": {**fields, "max_position_embeddings": 32}})
     assert build_transformers_config(model, 64).max_position_embeddings == 32
 
 
@@ -117,7 +118,7 @@ def override_pretrained(directory: Path, model_type: str, overrides: dict[str, A
         (directory / "config.json").write_text(json.dumps(stored))
     else:
         AutoConfig.for_model(**stored).save_pretrained(directory)
-    model = Model.model_validate({"config": sizes | overrides, "parameters": 9, "pretrained": str(directory)})
+    model = Model.model_validate({"config": sizes | overrides, "pretrained": str(directory)})
     return build_transformers_config(model, 64, directory)
 
 
@@ -170,3 +171,17 @@ def test_routing_must_match_the_pretrained_model(tmp_path: Path) -> None:
     model = Model.model_validate(LIKE_V2_LITE | {"scoringFunc": "sigmoid", "pretrained": str(tmp_path)})
     with pytest.raises(ConfigurationError, match=r"training.model.scoringFunc is sigmoid, .* has deepseek_v2"):
         build_transformers_config(model, 64, tmp_path)
+
+
+def test_parameters_that_are_counted_from_a_config_match_the_built_model() -> None:
+    counted = set()
+    for name, published in published_configs.SUPPORTED.items():
+        stored = {"routed_scaling_factor": 1.0} | published
+        if stored["model_type"] == "qwen3_moe":
+            stored |= {"head_dim": 8, "tie_word_embeddings": True}
+        model = Model(pretrained="/model").with_stored_config(stored)
+        if model.is_described():
+            built = published_configs.build_model(stored)
+            assert model.dimensions().parameters == sum(weight.numel() for weight in built.parameters()), name
+            counted.add(stored["model_type"])
+    assert counted == {"deepseek_v2", "deepseek_v3", "llama", "qwen2", "qwen3", "qwen3_moe"}

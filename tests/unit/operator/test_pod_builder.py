@@ -179,7 +179,7 @@ def test_memory_tier_is_added_to_the_limit() -> None:
     assert limit == 2 * 1024**3 + memory_tier_bytes(job())
 
 
-@pytest.mark.parametrize(("model", "limited"), [({}, False), ({"parameters": 10**9}, True)])
+@pytest.mark.parametrize(("model", "limited"), [({}, False), ({"preset": "DeepSeek-V2-Lite"}, True)])
 def test_memory_tier_of_a_pretrained_model_has_a_limit_if_its_size_is_known(
     model: dict[str, Any], limited: bool
 ) -> None:
@@ -214,7 +214,11 @@ def test_small_memory_tier_is_rejected_only_if_the_disk_is_too_small_as_well() -
 
 
 def test_memory_tier_follows_the_trainable_parameters() -> None:
-    training = {"steps": 1, "model": {"pretrained": "org/model", "parameters": 8 * 10**9}, "data": {"path": "/data"}}
+    training = {
+        "steps": 1,
+        "model": {"pretrained": "org/model", "preset": "DeepSeek-V2-Lite"},
+        "data": {"path": "/data"},
+    }
     assert memory_tier_bytes(job(training=training | {"lora": {}})) < memory_tier_bytes(job(training=training)) // 20
 
 

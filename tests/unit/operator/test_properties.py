@@ -100,7 +100,7 @@ def test_any_spec_is_handled(fields: Json, annotations: Json, scenario: str) -> 
     assume(fields.get("accelerator") != "custom" or "customAccelerator" in fields)  # A CEL rule requires this.
     model = fields.get("training", {}).get("model", {})
     if "config" in model and "pretrained" not in model:  # Another one requires this.
-        assume("parameters" in model and model["config"].keys() >= set(REQUIRED_CONFIG_FIELDS))
+        assume(model["config"].keys() >= set(REQUIRED_CONFIG_FIELDS))
     job_body = body({"annotations": annotations}, **({"checkpoint": {"path": PATH}} | fields))
     process_new_job(job_body)
 

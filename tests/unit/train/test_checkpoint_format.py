@@ -31,7 +31,7 @@ def test_golden_key_matches_the_job() -> None:
 
 def test_key_of_a_pretrained_transformers_model_is_stable() -> None:
     config = {"model_type": "llama", "vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1, "head_dim": None}
-    spec = training_spec() | {"model": {"config": config, "parameters": 9, "pretrained": "/model"}}
+    spec = training_spec() | {"model": {"config": config, "pretrained": "/model"}}
     assert json.loads(build_compatibility_key(Training.model_validate(spec)))["model"] == {
         "config": config,
         "pretrained": "/model",

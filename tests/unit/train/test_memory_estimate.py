@@ -13,6 +13,7 @@ from ciuic_api.training.memory_estimate import (
     find_model_size_error,
     resolve_auto_sizes,
 )
+from ciuic_api.training.model import Model
 from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
 
@@ -58,7 +59,8 @@ def test_long_samples_need_a_mask_without_varlen_attention(
 @pytest.mark.parametrize("ranks", [8, 64])
 def test_7b_model_with_32k_tokens_fits_80_gb(ranks: int) -> None:
     config = {"model_type": "qwen2", "vocab_size": 152064, "hidden_size": 3584, "num_hidden_layers": 28}
-    fields = training(model={"config": config, "parameters": 7_615_616_512}, sequenceLength=32768, microBatchSize=1)
+    config |= {"intermediate_size": 18944, "num_attention_heads": 28, "num_key_value_heads": 4}
+    fields = training(model={"config": config}, sequenceLength=32768, microBatchSize=1)
     assert find_memory_error(fields, ranks, make_budget(50)) is None
 
 
@@ -178,6 +180,7 @@ def test_auto_micro_batch_size_fits_the_memory(gibibytes: int, batch_size: int) 
 
 
 LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_hidden_layers": 32}
+LLAMA |= {"intermediate_size": 11008, "num_attention_heads": 32, "num_key_value_heads": 32}
 
 
 @pytest.mark.parametrize(
@@ -188,9 +191,9 @@ LLAMA = {"model_type": "llama", "vocab_size": 32000, "hidden_size": 4096, "num_h
         ({"preset": "DeepSeek-V2-Lite"}, 10**6, 1, 512),
         ({"preset": "DeepSeek-V2-Lite"}, 3000, 80, 2048),
         ({"preset": "DeepSeek-V2-Lite"}, 300, 80, 256),
-        ({"config": LLAMA | {"max_position_embeddings": 32768}, "parameters": 7 * 10**9}, 10**6, 24, 16384),
-        ({"config": LLAMA | {"max_position_embeddings": 1000}, "parameters": 7 * 10**9}, 10**6, 80, 512),
-        ({"config": LLAMA, "parameters": 7 * 10**9}, 10**6, 80, 4096),
+        ({"config": LLAMA | {"max_position_embeddings": 32768}}, 10**6, 24, 16384),
+        ({"config": LLAMA | {"max_position_embeddings": 1000}}, 10**6, 80, 512),
+        ({"config": LLAMA}, 10**6, 80, 4096),
     ],
 )
 def test_auto_sequence_length_is_the_longest_that_fits(
@@ -202,7 +205,8 @@ def test_auto_sequence_length_is_the_longest_that_fits(
 
 
 def build_32b(**fields: Any) -> Training:
-    model = {"config": LLAMA | {"hidden_size": 5120, "num_hidden_layers": 64}, "parameters": 32_760_000_000}
+    config = LLAMA | {"hidden_size": 5120, "num_hidden_layers": 64}
+    model = Model.model_validate({"config": config}).with_counts(32_760_000_000)
     offload = {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}
     return training(model=model, microBatchSize=1, deepspeed=offload, **fields)
 

@@ -18,6 +18,7 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, SIZES, Model, TransformersConfig
 from ciuic_api.training.spec import Training
 from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.parts import find_experts
 from ciuic_trainer.model.pretrained import BlockSize
 from ciuic_trainer.model.pretrained_config import load_pretrained_config, read_stored_config
@@ -95,7 +96,7 @@ def _open_from_hub(model: Model, model_id: str, env: RankEnv, saved_revision: st
 
 
 MAX_PEAK_LEARNING_RATE, LARGE_MODEL_PARAMETERS = 0.002, 100_000_000
-"""The API server applies the same limit to models whose size is in the spec."""
+"""The API server applies the same limit to the DeepSeek presets."""
 
 
 def resolve_model(training: Training, pretrained: Pretrained) -> Training:
@@ -109,28 +110,26 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
     with torch.device("meta"):
         built = AutoModelForCausalLM.from_config(deepcopy(config))
     parameters = sum(weight.numel() for weight in built.parameters())
-    if spec.parameters is not None and spec.parameters < parameters:
-        raise ConfigurationError(
-            f"training.model.parameters is {spec.parameters}, but {spec.pretrained} has more; set it to {parameters} or"
-            " remove it"
-        )
     model = _describe_deepseek(spec, config, parameters) or _describe_other(spec, config, parameters)
     _check_settings(training, model, built)
     updates: dict[str, Any] = {"model": model}
     if training.lora or training.freeze:
-        updates["model"] = model.model_copy(update={"trainable_parameters": _count_trainable(training, built)})
+        updates["model"] = model.with_counts(parameters, plan_trainable_parameters(built, training))
     if training.aux_loss_coefficient is None and spec.preset is None and config.model_type in MODEL_TYPES.values():
         updates["aux_loss_coefficient"] = getattr(config, "aux_loss_alpha", None)
     return training.model_copy(update=updates)
 
 
-def _count_trainable(training: Training, built: Any) -> int:
-    count, stated = plan_trainable_parameters(built, training), training.model.trainable_parameters
-    if stated is not None and stated < count:
-        raise ConfigurationError(
-            f"training.model.trainableParameters is {stated}, but the job trains more; set it to {count} or remove it"
-        )
-    return count
+def resolve_new_model(training: Training) -> Training:
+    """Return `training` with the parameters of a model that is trained from scratch counted. Raises ConfigurationError."""
+    if training.model.config is None:
+        return training
+    length = 1 if training.sequence_length == "auto" else training.get_sequence_length()
+    with torch.device("meta"):
+        built = AutoModelForCausalLM.from_config(build_transformers_config(training.model, length))
+    model = training.model.with_counts(sum(weight.numel() for weight in built.parameters()))
+    _check_learning_rate(training, model)
+    return training.model_copy(update={"model": model})
 
 
 def _describe_deepseek(spec: Model, config: Any, parameters: int) -> Model | None:
@@ -140,7 +139,7 @@ def _describe_deepseek(spec: Model, config: Any, parameters: int) -> Model | Non
         return None
     sizes = {name: getattr(config, name, None) for name in SIZES}
     sizes |= {name: sizes[name] or default for name, default in (("q_lora_rank", 0), ("n_group", 1), ("topk_group", 1))}
-    model = spec.model_copy(update=sizes | {"scoring_func": scoring, "config": None, "parameters": None})
+    model = spec.model_copy(update=sizes | {"scoring_func": scoring, "config": None})
     if model.architecture().parameters() != parameters:
         return None
     return model
@@ -149,7 +148,7 @@ def _describe_deepseek(spec: Model, config: Any, parameters: int) -> Model | Non
 def _describe_other(spec: Model, config: Any, parameters: int) -> Model:
     aliased = {name: getattr(config, name, None) for name in (*REQUIRED_CONFIG_FIELDS, *config.attribute_map)}
     fields = TransformersConfig.model_validate(config.to_dict() | aliased)
-    return spec.model_copy(update={"config": fields, "parameters": parameters})
+    return spec.model_copy(update={"config": fields}).with_counts(parameters)
 
 
 def _check_settings(training: Training, model: Model, built: Any) -> None:
@@ -172,9 +171,13 @@ def _check_settings(training: Training, model: Model, built: Any) -> None:
                 f"training.expertParallel is {size}, which does not divide the {experts} routed experts of"
                 f" {model.pretrained}; change it"
             )
+    _check_learning_rate(training, model)
+
+
+def _check_learning_rate(training: Training, model: Model) -> None:
     peak = training.learning_rate.peak
     if peak > MAX_PEAK_LEARNING_RATE and model.dimensions().parameters > LARGE_MODEL_PARAMETERS:
         raise ConfigurationError(
-            f"training.learningRate.peak is {peak:g}, which would destroy the weights of {model.pretrained}; set it to at"
+            f"training.learningRate.peak is {peak:g}, which would destroy the weights of a model of this size; set it to at"
             f" most {MAX_PEAK_LEARNING_RATE}, for example to 1e-5"
         )

@@ -38,7 +38,7 @@ def test_null_is_a_value_in_config_json() -> None:
 
     def with_config(**given: object) -> dict[str, object]:
         config = {"model_type": "mistral", "vocab_size": 256, "hidden_size": 8, "num_hidden_layers": 1, **given}
-        return {"config": config, "parameters": 9999}
+        return {"config": config}
 
     written, left_out = with_config(sliding_window=None), with_config()
     sent = Training.model_validate({"steps": 1, "model": written}).to_json()

@@ -72,7 +72,7 @@ def node_selector_terms(count: int) -> Json:
         (pod_spec(hostname="x" * 40_000) | {"nodes": 4096}, "4096 nodes can have at most 32 KiB"),
         (model(config=LLAMA | {"x": json.loads("[" * 40 + "]" * 40)}), "spec.training is nested more than 32"),
         (model(preset="DeepSeek-V2-Lite"), "training.data is required"),
-        (model(config=LLAMA, parameters=9), "training.data is required"),
+        (model(config=LLAMA), "training.data is required"),
         (model(pretrained="/models/mine"), "training.data is required"),
         (
             export_to("/models/new", emptyDir={}),
