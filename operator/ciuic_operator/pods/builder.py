@@ -33,7 +33,7 @@ from ciuic_operator.model.world import Job
 
 from . import sizing
 from .agent import DISK_VOLUME, SHM_PATH, SHM_VOLUME, Platform, build_agent_config, build_store_config, inject_agent
-from .default_requests import add_default_requests
+from .default_requests import MAX_MEMORY_BYTES_PER_RANK, add_default_requests
 from .security import add_output_volume, add_scratch_volume
 
 TOKEN_SECONDS = 3600
@@ -352,16 +352,22 @@ def _reserve_memory_tier(job: Job, pod: PodBody) -> None:
     tier_bytes = sizing.memory_tier_bytes(job)
     if not tier_bytes:
         return
+    is_estimate = job.spec.checkpoint is None or job.spec.checkpoint.memory.size_limit is None
+
+    def add_tier(stated_bytes: int) -> str:
+        room_bytes = max(0, MAX_MEMORY_BYTES_PER_RANK * job.spec.ranks_per_node - stated_bytes)
+        return str(stated_bytes + (min(tier_bytes, room_bytes) if is_estimate else tier_bytes))
+
     trainer = _get_trainer_container(pod)
     for owner in (trainer, pod["spec"]):
         for kind in ("requests", "limits"):
             amounts = owner.get("resources", {}).get(kind, {})
             if "memory" in amounts:
-                amounts["memory"] = str(quantity_bytes(str(amounts["memory"])) + tier_bytes)
+                amounts["memory"] = add_tier(quantity_bytes(str(amounts["memory"])))
     must_request = tier_bytes >= SMALL_TIER_BYTES or job.quota_scheduler is not None
     # If there is a limit, Kubernetes uses it as the default request, and it already includes the tier.
     if must_request and "memory" not in trainer["resources"].get("limits", {}):
-        trainer["resources"].setdefault("requests", {}).setdefault("memory", str(tier_bytes))
+        trainer["resources"].setdefault("requests", {}).setdefault("memory", add_tier(0))
 
 
 # ---- Fields that only the operator sets

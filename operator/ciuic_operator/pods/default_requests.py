@@ -16,8 +16,8 @@ ANNOTATION = "ciuic.io/default-requests"
 """This annotation lists the resources whose requests the operator has estimated."""
 CPUS_PER_DEVICE = 2
 """A rank keeps its main thread and a communication thread busy. More would not fit on cloud nodes with 4 CPUs per GPU."""
-MAX_SNAPSHOT_BYTES_PER_RANK = 60 * 2**30
-"""A larger request might fit on no node, although the trainer can use fewer buffers or the disk. This fits 8 GPUs and 512 GiB."""
+MAX_MEMORY_BYTES_PER_RANK = 48 * 2**30
+"""An estimate never raises a pod's memory above this, because the trainer can do with less. This fits nodes with 64 GB per GPU."""
 
 _SIZE_IN_NAME = re.compile(r"[-_](\d{1,3}(?:\.\d{1,2})?)([bm])(?![a-z0-9])")
 _NOT_OF_THAT_SIZE = re.compile(r"tiny-|random|test|dummy|draft|eagle")
@@ -46,7 +46,7 @@ def add_default_requests(job: Job, pod: PodBody, trainer: dict[str, Any], snapsh
     if job.claims.has_accelerators or job.spec.vendor.resource in resources.get("limits", {}):
         defaults["cpu"] = str(CPUS_PER_DEVICE * job.spec.ranks_per_node)
     if snapshot_bytes:
-        defaults["memory"] = str(min(snapshot_bytes, MAX_SNAPSHOT_BYTES_PER_RANK * job.spec.ranks_per_node))
+        defaults["memory"] = str(min(snapshot_bytes, MAX_MEMORY_BYTES_PER_RANK * job.spec.ranks_per_node))
     for owner in (trainer, pod["spec"]):
         for kind in ("requests", "limits"):
             for name in owner.get("resources", {}).get(kind, {}):

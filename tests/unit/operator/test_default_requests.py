@@ -107,3 +107,11 @@ def test_numa_binding_is_for_nvidia_gpus_and_can_be_turned_off(changes: dict[str
     (trainer,) = build_rank_pod(make_job(**changes), 0, 0, PLATFORM)["spec"]["containers"]
     (text,) = [entry["value"] for entry in trainer["env"] if entry["name"] == agent_config.ENV]
     assert agent_config.decode(text).numa_binding is expected
+
+
+@pytest.mark.parametrize(("stated", "expected_gib"), [(None, 384), ("64Gi", 384), ("450Gi", 450)])
+def test_the_memory_that_is_added_for_a_known_model_is_capped(stated: str | None, expected_gib: int) -> None:
+    """Three snapshots have 527 GiB."""
+    resources = {"requests": {"memory": stated}} if stated else None
+    subject = make_job(resources, training={"steps": 10, "model": {"preset": "DeepSeek-V2-Lite"}})
+    assert int(build_requests(subject)["memory"]) == expected_gib * 2**30
