@@ -109,6 +109,8 @@ class Runtime:
                 self._reap_ranks(now)
                 exit_code = self._reconcile(now)
                 if exit_code is not None:
+                    if self.pod.config.has_cache_disk and (exit_code == 0 or self.pod.is_terminating):
+                        await asyncio.to_thread(self.pod.launcher.free_snapshot_disk)  # It outlives the pod.
                     return exit_code
                 self.runner.collect_diagnostics()
                 if self._reporter.poll_urgent_change():

@@ -6,13 +6,12 @@ A vendor's PyTorch plugin is imported only when the job uses that vendor.
 import importlib
 import os
 import random
-import shutil
 import sys
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 import numpy as np
+import psutil
 import torch
 import torch.distributed
 import torch.utils.deterministic
@@ -20,47 +19,41 @@ import torch.utils.deterministic
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import cgroup_memory, numa
 from ciuic.system.cgroup_cpu import count_usable_cpus
-from ciuic_api.training.memory_estimate import MemoryBudget
-from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES, SnapshotSpace
+from ciuic_api.training.memory_estimate import MemoryBudget, estimate_file_bytes
+from ciuic_api.training.snapshot_layout import SnapshotSpace
+from ciuic_api.training.spec import Training
+from ciuic_store.snapshots.disk import measure_disk_room
 from ciuic_trainer.engine.device import Device, find_vendor
 from ciuic_trainer.errors import ResourceError
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90 minutes."""
-DISK_MARGIN_FRACTION = 0.2
-"""Snapshots leave this share of the disk free. The kubelet evicts pods when less than 15% of the node's disk is free."""
+NODE_MEMORY_FRACTION = 0.9
+"""Snapshots fill the node's memory only up to this share, so that the kubelet does not evict a pod that has no limit."""
 
 
-def measure_available_memory(device: Device, env: RankEnv) -> MemoryBudget:
+def measure_available_memory(device: Device, env: RankEnv, training: Training) -> MemoryBudget:
     """Return the host, device and disk bytes available per rank, as the minimum over all ranks. All ranks must call this."""
     host = cgroup_memory.measure_capacity_bytes(env.memory_limit_bytes) // env.local_world_size
-    disk = _measure_snapshot_disk(env) // env.local_world_size
+    safe = min(host, int(NODE_MEMORY_FRACTION * psutil.virtual_memory().total) // env.local_world_size)
+    file_bytes = estimate_file_bytes(training, env.world_size) * env.local_world_size
+    disk = measure_disk_room(env.snapshot_disk_dir, env.disk_limit_bytes, file_bytes) // env.local_world_size
     device_bytes = host if device.is_cpu else device.module.mem_get_info()[1]
-    minimum_bytes = torch.tensor([host, device_bytes, disk], device=device.torch)
+    minimum_bytes = torch.tensor([host, safe, device_bytes, disk], device=device.torch)
     torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
-    on_host, on_device, on_disk = minimum_bytes.tolist()
+    on_host, safe, on_device, on_disk = minimum_bytes.tolist()
     snapshots = None
     if env.checkpoint_every_steps or env.memory_every_steps:
         volume_bytes = env.memory_tier_bytes // env.local_world_size if env.memory_tier_bytes else None
-        snapshots = SnapshotSpace(has_peer=env.memory_peers > 0, volume_bytes=volume_bytes, disk_bytes=on_disk)
+        snapshots = SnapshotSpace(
+            has_peer=env.memory_peers > 0, volume_bytes=volume_bytes, disk_bytes=on_disk, margin_bytes=on_host - safe
+        )
     return MemoryBudget(
         host=on_host,
         device=None if device.is_cpu else on_device,
         dense_mask=not device.has_varlen_attention,
         snapshots=snapshots,
     )
-
-
-def _measure_snapshot_disk(env: RankEnv) -> int:
-    """Return the bytes of disk that the pod's snapshots can use, including those that they use already."""
-    if env.snapshot_disk_dir is None:
-        return 0
-    usage = shutil.disk_usage(env.snapshot_disk_dir.parent)
-    room_bytes = max(0, usage.free - int(DISK_MARGIN_FRACTION * usage.total))
-    for path in env.snapshot_disk_dir.glob("*"):
-        with suppress(FileNotFoundError):
-            room_bytes += path.stat().st_blocks * 512 + SHARD_OVERHEAD_BYTES  # The estimate of a shard includes this.
-    return min(room_bytes, env.disk_limit_bytes or room_bytes)
 
 
 DETERMINISTIC_ENV = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "HCCL_DETERMINISTIC": "true"}

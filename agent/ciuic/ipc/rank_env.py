@@ -45,7 +45,7 @@ class RankEnv:
     memory_limit_bytes: int = 0
     """The memory limit of the whole pod, which the container's cgroup does not show, or 0 if there is none."""
     disk_limit_bytes: int = 0
-    """The container's ephemeral-storage limit, or 0 if there is none."""
+    """The ephemeral-storage limit that applies to `snapshot_disk_dir`, or 0 if there is none."""
     snapshot_disk_dir: Path | None = None
     """The directory for the built-in trainer's snapshots if memory is short, or None if the pod has no disk volume."""
     training_file: Path | None = None

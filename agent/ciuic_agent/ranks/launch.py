@@ -30,12 +30,13 @@ from ciuic_agent.ranks import shell
 from ciuic_agent.ranks.caches import LibraryCaches
 from ciuic_api.names import SPARE
 from ciuic_api.training.snapshot_layout import MIN_BUFFERS, SnapshotSpace, choose_snapshot_layout
-from ciuic_api.wire.agent_config import DISK_PATH, REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
+from ciuic_api.wire.agent_config import CACHE_ENV, DISK_PATH, REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
 from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
 from ciuic_store.buffer_tier import BufferTier
+from ciuic_store.snapshots.disk import claim_directory, delete_unclaimed
 from ciuic_store.snapshots.memory_tier import REPLICAS, delete_tiers
 
 logger = logging.getLogger(__name__)
@@ -133,10 +134,35 @@ class Launcher:
             self.nodes = int(self._nodes_file.readlink().name)
         scratch_dir.mkdir(parents=True, exist_ok=True)
         self._snapshot_disk_dir: Path | None = None
-        if config.training is not None and self.disk_dir.is_dir():
+        self._snapshot_limit_bytes = config.disk_limit_bytes
+        if config.training is not None:
+            self._open_snapshot_disk()
+
+    def _open_snapshot_disk(self) -> None:
+        """Choose the disk for snapshots that do not fit in memory, and delete what can no longer be restored from it."""
+        config = self._config
+        if self.disk_dir.is_dir():
             self._snapshot_disk_dir = self.disk_dir / "snapshots"
-            if not any(memory_dir.rglob("buffer-*")):  # A reboot empties only the memory volume.
-                shutil.rmtree(self._snapshot_disk_dir, ignore_errors=True)
+        if config.has_cache_disk and (cache := self._environ.get(CACHE_ENV)):
+            # The path may be a network mount, on which another node's locks are not visible.
+            node = self._environ.get("CIUIC_NODE_NAME", "node")
+            own = Path(cache, f"ciuic-snapshots-{os.getuid()}", node, f"{config.job_uid}-{config.incarnation}")
+            try:
+                claim_directory(own)
+                delete_unclaimed(own.parent)
+                self._snapshot_disk_dir, self._snapshot_limit_bytes = own / "snapshots", 0
+            except OSError as error:
+                logger.warning("snapshots cannot use spec.cache: %s", error)
+        for path in self.memory_dir.rglob("buffer-*"):
+            if not path.exists():  # Another pod has deleted the link's target while this container was down.
+                path.unlink()
+        if not any(self.memory_dir.rglob("buffer-*")):  # A reboot empties only the memory volume.
+            self.free_snapshot_disk()
+
+    def free_snapshot_disk(self) -> None:
+        """Delete the snapshots on disk. This blocks."""
+        if self._snapshot_disk_dir is not None:
+            shutil.rmtree(self._snapshot_disk_dir, ignore_errors=True)
 
     @property
     def address(self) -> str:
@@ -351,7 +377,7 @@ class Launcher:
                 memory_tier_bytes=config.memory_tier_bytes,
                 memory_peers=config.memory_peers,
                 memory_limit_bytes=config.memory_limit_bytes,
-                disk_limit_bytes=config.disk_limit_bytes,
+                disk_limit_bytes=self._snapshot_limit_bytes,
                 snapshot_disk_dir=self._snapshot_disk_dir,
                 training_file=training_file,
                 restore=directive.restore.checkpoint if directive.restore else None,

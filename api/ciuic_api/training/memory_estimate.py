@@ -142,7 +142,8 @@ class MemoryBudget:
         return self.snapshots is None or self.place_snapshots(needed) is not None
 
     def _count_free_bytes(self, needed: Estimate) -> int:
-        return max(0, self.host - self.sum_host_bytes(needed))
+        margin_bytes = self.snapshots.margin_bytes if self.snapshots else 0
+        return max(0, self.host - margin_bytes - self.sum_host_bytes(needed))
 
     def describe_exceeded_limits(self, needed: Estimate) -> str:
         """Describe the memory limits that training alone exceeds. Return an empty string if it fits.
@@ -219,6 +220,14 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
         host_overhead=0 if cpu else host_overhead,
         shard=estimate_shard_bytes(trainable, world_size),
     )
+
+
+def estimate_file_bytes(training: "Training", world_size: int) -> int:
+    """Estimate the disk space per rank for offloaded state and for 16-bit weights from a hub."""
+    size_bytes = estimate_memory(training, world_size, cpu=False).on_disk
+    if training.model.pretrained is not None and not training.model.pretrained.startswith(("/", "s3://")):
+        size_bytes += 2 * training.model.dimensions().parameters // world_size
+    return size_bytes
 
 
 def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:

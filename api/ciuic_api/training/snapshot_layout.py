@@ -39,6 +39,8 @@ class SnapshotSpace:
     volume_bytes: int | None = None
     """The rank's share of `checkpoint.memory.sizeLimit`."""
     disk_bytes: int | None = None
+    margin_bytes: int = 0
+    """The host memory that training may use, but that snapshots leave to the node."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -146,6 +146,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The path of /dev/shm if it is the operator's volume and no sidecar mounts it. Only then does a restart clean it."""
     cache_bytes: int = 0
     """The size limit of the cache volume. With 0, only the disk size limits it."""
+    has_cache_disk: bool = False
+    """Whether the cache volume is a host directory or an ephemeral claim, which the kubelet's limits do not cover."""
     interface: str | None = None
     disable_transparent_huge_pages: bool = False
     numa_binding: bool = False

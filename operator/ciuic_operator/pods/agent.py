@@ -144,6 +144,9 @@ def build_agent_config(
             requirements=spec.code.requirements,
             working_directory=names.WORKSPACE_PATH,
         )
+    for volume in pod_spec["volumes"]:
+        if spec.cache is not None and volume["name"] == "cache" and volume.keys() & {"hostPath", "ephemeral"}:
+            config = replace(config, has_cache_disk=True)
     if spec.cache is not None and spec.cache.size:
         config = replace(config, cache_bytes=quantity_bytes(spec.cache.size))
     if spec.checkpoint is not None:

@@ -162,11 +162,16 @@ def test_resize_frees_old_snapshots_and_survives_a_container_restart(tmp_path: P
     assert (env.rank, env.world_size, env.min_world_size, env.full_world_size) == (2, 4, 2, 6)
 
 
+@pytest.fixture(autouse=True)
+def no_disk_margin(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ciuic_store.snapshots.disk.DISK_MARGIN_FRACTION", 0.0)
+
+
 def create_trainer_launcher(directory: Path, **fields: Any) -> Launcher:
     for name in ("memory", "disk"):
         (directory / name).mkdir(exist_ok=True)
     config = agent_config(nodes=2, min_nodes=1, training={}, **fields)
-    return Launcher(config, {}, directory / "memory", directory / "scratch")
+    return Launcher(config, {"CIUIC_CACHE_DIR": str(directory / "cache")}, directory / "memory", directory / "scratch")
 
 
 def download(tier: MemoryTier) -> None:
@@ -211,3 +216,18 @@ def test_interrupted_move_keeps_the_snapshot_and_leaves_no_extra_file(tmp_path: 
     tier.move_to_disk(disk)
     open_verified(tier, CheckpointId(1, 1))[0].close()
     assert len(list(disk.iterdir())) == 2
+
+
+def test_snapshots_use_the_cache_disk_and_only_those_of_dead_pods_are_deleted(tmp_path: Path) -> None:
+    fields = {"memory_tier_bytes": 1, "disk_limit_bytes": 1, "has_cache_disk": True}
+    launcher = create_trainer_launcher(tmp_path, **fields)
+    tier = launcher.get_tiers(0)[0]
+    download(tier)
+    file = tier.list_buffer_files()[0].resolve()
+    assert file.is_relative_to(tmp_path / "cache")
+    (dead := file.parents[2] / "dead-pod").mkdir()
+    create_trainer_launcher(tmp_path, incarnation=99, **fields)
+    assert file.exists() and not dead.exists()
+    launcher.free_snapshot_disk()
+    assert not file.exists()
+    download(create_trainer_launcher(tmp_path, **fields).get_tiers(0)[0])

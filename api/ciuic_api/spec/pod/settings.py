@@ -120,7 +120,7 @@ class Cache(Schema):
     """A local disk cache, mounted at /cache and exported as CIUIC_CACHE_DIR. Token shards from S3 are stored in its
     ciuic-tokens directory, which jobs on the same node can share. The least recently used shards are evicted to stay
     below `size` and below 90% disk usage. Without `size`, it also holds the caches of Hugging Face, Triton and Inductor,
-    unless you or the image have placed them."""
+    unless you or the image have placed them. A HostPath cache also holds the trainer's snapshots if memory is short."""
 
     model_config = with_rules(
         cel(

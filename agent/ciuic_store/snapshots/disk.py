@@ -1,0 +1,49 @@
+"""The directory that holds a pod's snapshot buffers if they do not fit in memory."""
+
+import fcntl
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES
+
+DISK_MARGIN_FRACTION = 0.2
+"""Snapshots leave this share of the disk free. The kubelet evicts pods when less than 15% of the node's disk is free."""
+
+
+def measure_disk_room(directory: Path | None, limit_bytes: int, reserved_bytes: int = 0) -> int:
+    """Return the bytes that the pod's snapshots can use, including those that they use already.
+
+    `limit_bytes` is 0 if only the disk limits them. `reserved_bytes` are for files that the job may still write.
+    """
+    if directory is None:
+        return 0
+    usage = shutil.disk_usage(directory.parent)
+    room_bytes = max(0, usage.free - int(DISK_MARGIN_FRACTION * usage.total) - reserved_bytes)
+    for path in directory.glob("*"):
+        with suppress(FileNotFoundError):
+            room_bytes += path.stat().st_blocks * 512 + SHARD_OVERHEAD_BYTES  # The estimate of a shard includes this.
+    if limit_bytes:
+        return min(room_bytes, max(0, limit_bytes - reserved_bytes))
+    return room_bytes
+
+
+def claim_directory(directory: Path) -> int:
+    """Create a pod's directory on a disk that outlives pods, and return the descriptor that locks it. Raises OSError."""
+    directory.mkdir(0o700, parents=True, exist_ok=True)
+    descriptor = os.open(directory, os.O_RDONLY)
+    fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    return descriptor
+
+
+def delete_unclaimed(parent: Path) -> None:
+    """Delete the directories that killed pods have left behind."""
+    for directory in parent.iterdir():
+        with suppress(OSError):
+            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(directory)
+            finally:
+                os.close(descriptor)
