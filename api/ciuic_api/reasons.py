@@ -290,14 +290,6 @@ class Reason(enum.StrEnum):
         alert=Alerting.UNTIL_RESOLVED,
         blocks=True,
     )
-    MEMORY_TIER_TOO_SMALL = Entry(
-        "MemoryTierTooSmall",
-        Severity.CRITICAL,
-        Text("The snapshots fit neither in the memory tier nor on the disk.", "内存层和磁盘都不足以保存快照。"),
-        remedy=Text("Raise or remove checkpoint.memory.sizeLimit.", "请调大或删除 checkpoint.memory.sizeLimit。"),
-        command=_APPLY,
-        blocks=True,
-    )
     SCHEDULER_UNAVAILABLE = Entry(
         "SchedulerUnavailable",
         Severity.CRITICAL,
@@ -1154,8 +1146,8 @@ class Reason(enum.StrEnum):
         Severity.WARNING,
         Text("The pods have too little memory for three snapshots.", "Pod 的内存不足以保存三份快照。"),
         effect=Text(
-            "The job keeps two, or keeps them on disk, which is slower.",
-            "任务只保留两份快照，或将快照保存在磁盘上（速度较慢）。",
+            "The job keeps two, keeps them on disk, or pauses to write each checkpoint to the store.",
+            "任务只保留两份快照、将快照保存在磁盘上，或暂停训练以将检查点直接写入存储。",
         ),
         remedy=Text(
             "If snapshots are too slow or often skipped, give the pods more memory.",

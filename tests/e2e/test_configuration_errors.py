@@ -49,20 +49,6 @@ def test_configuration_error_is_reported(case: str, apply: Apply, run_name: str)
     assert_no_restart_loop(job)
 
 
-def test_memory_tier_that_is_too_small_is_reported(apply: Apply, run_name: str) -> None:
-    job = apply(
-        tiny(
-            "tiny",
-            run_name,
-            checkpoint={"memory": {"sizeLimit": "1Mi"}},
-            resources={"limits": {"ephemeral-storage": "1Mi"}},
-        )
-    )
-    message = job.wait_reason("MemoryTierTooSmall")["message"]
-    assert "sizeLimit" in message and "1 MiB" in message, message
-    assert_no_restart_loop(job)
-
-
 def test_out_of_memory_is_reported(apply: Apply, run_name: str) -> None:
     little = {"resources": {"requests": {"memory": "300Mi"}, "limits": {"memory": "300Mi"}}}
     template = {"spec": {"containers": [{"name": "trainer", **little}]}}

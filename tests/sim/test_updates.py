@@ -79,24 +79,18 @@ def test_invalid_edit_neither_stops_training_nor_reaches_a_pod() -> None:
 @pytest.mark.parametrize("interruption", ["lost pod", "suspension"])
 def test_edit_that_is_invalid_outside_the_pod_template_is_never_applied(interruption: str) -> None:
     cluster = start_training(spare_nodes=0, upload_seconds=1)
-    checkpoint = cluster.spec.to_json()["checkpoint"]
-    cluster.edit(
-        image="wrong",
-        checkpoint=checkpoint | {"memory": {"sizeLimit": "1Mi"}},
-        resources={"limits": {"ephemeral-storage": "1Mi"}},
-    )
+    training = cluster.spec.to_json()["training"]
+    cluster.edit(image="wrong", training=training | {"model": {"preset": "DeepSeek-V3"}})
     if interruption == "lost pod":
         delete_pod(cluster, 1)
     else:
         cluster.suspended = True
         wait_until(cluster, lambda: cluster.status.state is State.SUSPENDED)
         cluster.suspended = False
-    wait_until(
-        cluster, lambda: cluster.status.reason == Reason.MEMORY_TIER_TOO_SMALL or "wrong" in list_images(cluster)
-    )
+    wait_until(cluster, lambda: cluster.status.reason == Reason.INVALID_SPEC or "wrong" in list_images(cluster))
     advance_clock(cluster, 5)
     assert "wrong" not in cluster.pod_images.values()
-    cluster.edit(image="new", checkpoint=checkpoint, resources=None)
+    cluster.edit(image="new", training=training)
     wait_for_image(cluster, "new")
 
 

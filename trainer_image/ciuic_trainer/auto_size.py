@@ -35,9 +35,13 @@ def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEn
     return training
 
 
-def move_snapshots_to_disk(env: RankEnv, layout: SnapshotLayout) -> None:
-    """Move this rank's buffers and its share of the pod's replicas to the disk, before training needs their memory."""
-    assert env.snapshot_disk_dir is not None
+def free_snapshot_memory(env: RankEnv, layout: SnapshotLayout) -> None:
+    """Move or delete this rank's buffers and its share of the pod's replicas, before training needs their memory."""
     replicas = sorted(env.memory_tier_dir.with_name(REPLICAS).glob("rank-*"))[env.local_rank :: env.local_world_size]
     for directory, buffers in {env.memory_tier_dir: layout.buffers, **dict.fromkeys(replicas, REPLICA_BUFFERS)}.items():
-        MemoryTier(directory, env.rank, env.world_size, buffers).move_to_disk(env.snapshot_disk_dir, progress.heartbeat)
+        tier = MemoryTier(directory, env.rank, env.world_size, buffers)
+        if layout.is_on_disk:
+            assert env.snapshot_disk_dir is not None
+            tier.move_to_disk(env.snapshot_disk_dir, progress.heartbeat)
+        else:
+            tier.bypass()

@@ -81,7 +81,7 @@ from ciuic_trainer.pretrained.source import open_pretrained, resolve_model, reso
 from ciuic_trainer.rank_setup import join_process_group, measure_available_memory, open_device, seed_everything
 
 from .anomaly_monitor import AnomalyMonitor
-from .auto_size import fit_to_memory, move_snapshots_to_disk
+from .auto_size import fit_to_memory, free_snapshot_memory
 from .device_speed import measure_rank_speeds
 from .engine_builder import build_engine
 from .kernels.selection import enable_kernels
@@ -268,9 +268,9 @@ class Trainer:
         )
         if env.rank == 0 and (shortage := budget.describe_snapshot_shortage(needed)):
             self._warn(WarningReason.SNAPSHOT_MEMORY_LOW, shortage)
-        if layout.is_on_disk:
+        if not layout.memory_bytes:
             with progress.phase(Phase.RESTORE):
-                move_snapshots_to_disk(env, layout)
+                free_snapshot_memory(env, layout)
                 torch.distributed.barrier()  # The other ranks of the pod may still be freeing memory.
 
     def _setup_data(self) -> None:

@@ -51,7 +51,7 @@ class RankEnv:
     training_file: Path | None = None
     """The JSON file with `spec.training`, including defaults, or None for a custom script."""
     restore: CheckpointId | None = None
-    """The checkpoint to restore, which is already in the memory tier, or None to start at step 0."""
+    """The checkpoint to restore, which is in the memory tier unless that is bypassed, or None to start at step 0."""
     skips: tuple[Skip, ...] = ()
     """The ranges of training samples to skip, in addition to those recorded in the checkpoint."""
     rolls_back: bool = True
@@ -65,6 +65,7 @@ class RankEnv:
     compatibility_key: str = ""
     job: str = ""
     """The job's identity in the form `<namespace>/<name>`."""
+    job_uid: str = ""
     grace_seconds: int = 30
     """After SIGTERM, the rank has this long to write a final checkpoint and exit with STOPPED_EXIT_CODE."""
 

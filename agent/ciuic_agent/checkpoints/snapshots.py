@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
-from ciuic_agent.checkpoints.source import CheckpointSource, Upload, finishing_upload
+from ciuic_agent.checkpoints.source import CheckpointSource, Upload, UploadContext, finishing_upload
 from ciuic_agent.peers.parts import PartReader
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Listener, Tier
@@ -19,7 +19,7 @@ from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.snapshots.memory_tier import MemoryTierFull, SnapshotNotFoundError
+from ciuic_store.snapshots.memory_tier import Mark, MemoryTierFull, SnapshotNotFoundError
 from ciuic_store.tiers import Shard, Tiers, list_missing
 
 logger = logging.getLogger(__name__)
@@ -60,6 +60,8 @@ class SnapshotSource(CheckpointSource):
             peer = parts if directive.restore.tier == Tier.PEER else None
             fetch_checkpoint(tiers, checkpoint, self._repository, is_needed, peer)
         for rank in missing:
+            if tiers[rank].is_bypassed():
+                continue
             pinned, _ = tiers[rank].pin(checkpoint)
             with pinned:
                 pinned.record_verdict(directive.attempt, is_intact=True)
@@ -73,9 +75,28 @@ class SnapshotSource(CheckpointSource):
         with self._verification:
             run_concurrently(verify, self._get_buffers().values())
 
-    def upload(self, upload: Upload, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]) -> None:
+    def follow(self, context: UploadContext) -> set[CheckpointId]:
+        return super().follow(context) | {upload.checkpoint for upload in self._list_marks(Mark.QUEUED)}
+
+    def list_pending(self) -> list[Upload]:
+        """A shard that its rank has uploaded is pending until its commit is queued."""
+        unqueued = self._list_marks(Mark.UPLOADED) - self._list_marks(Mark.QUEUED)
+        return sorted([*super().list_pending(), *unqueued], reverse=True)
+
+    def _list_marks(self, mark: Mark) -> set[Upload]:
+        marked = set()
+        for number, tier in self._upload_tiers.items():
+            if isinstance(tier, BufferTier) and (checkpoint := tier.read_mark(mark)) is not None:
+                marked.add(Upload(checkpoint, number))
+        return marked
+
+    def upload(self, upload: Upload, put_shard: Callable[[Shard | None], None], is_needed: Callable[[], bool]) -> None:
         tier = self._upload_tiers.get(upload.number)
         if not isinstance(tier, BufferTier):  # The job was resized.
+            return
+        if tier.read_mark(Mark.UPLOADED) == upload.checkpoint:
+            put_shard(None)
+            tier.write_mark(Mark.QUEUED, upload.checkpoint)
             return
         with (
             suppress(SnapshotNotFoundError),  # The snapshot was overwritten.
@@ -94,9 +115,10 @@ def fetch_checkpoint(
 ) -> None:
     """Load the shards that the memory tiers lack from a peer's replica or else from the store.
 
-    These shards are verified during the transfer. Shards that are already in memory are not read.
+    These shards are verified during the transfer. Shards that are already in memory are not read. A tier that has no room
+    for its shard is bypassed.
 
-    Raises BuffersBusyError during a conflicting upload, MemoryTierFull if the volume is too small, and the
+    Raises BuffersBusyError during a conflicting upload, MemoryTierFull if there is neither room nor a store, and the
     peer's or store's error if the checkpoint is corrupt or unavailable. The transfer is aborted once `is_needed` returns False.
     """
 
@@ -122,9 +144,15 @@ def fetch_checkpoint(
             raise
         logger.info("rank %s: fetched checkpoint %s from the store", rank, checkpoint)
 
-    try:
-        run_concurrently(fetch, list_missing(tiers, checkpoint))
-    except OSError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            raise
-        raise MemoryTierFull(f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit") from error
+    def fetch_or_bypass(rank: int) -> None:
+        try:
+            fetch(rank)
+        except (MemoryTierFull, OSError) as error:
+            if isinstance(error, OSError) and error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            if repository is None:
+                raise MemoryTierFull(f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit") from error
+            logger.info("rank %s: reads checkpoint %s from the store itself: %s", rank, checkpoint, error)
+            tiers[rank].bypass()
+
+    run_concurrently(fetch_or_bypass, list_missing(tiers, checkpoint))

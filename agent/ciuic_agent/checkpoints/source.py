@@ -227,8 +227,10 @@ class CheckpointSource(ABC):
     # --- Uploads: blocking methods ---
 
     @abstractmethod
-    def upload(self, upload: Upload, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]) -> None:
+    def upload(self, upload: Upload, put_shard: Callable[[Shard | None], None], is_needed: Callable[[], bool]) -> None:
         """Pass the shard of a pending upload to `put_shard`, unless it has just vanished. It is protected from the job meanwhile.
+
+        None stands for a shard that is already in the store.
 
         The upload stops being pending if this ends normally, with TransferCanceledError, or with an error in the
         data, which is raised as SourceDamagedError. After any other exception, it can be retried.

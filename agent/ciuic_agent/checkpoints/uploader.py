@@ -382,8 +382,11 @@ class Uploader:
         """Upload one piece of a checkpoint. Returns its size in bytes, or 0 if it was skipped."""
         checkpoint, started_at, size_bytes = upload.checkpoint, self._clock(), 0
 
-        def put_shard(shard: Shard) -> None:
+        def put_shard(shard: Shard | None) -> None:
             nonlocal size_bytes
+            if shard is None:
+                self._queue_commit(checkpoint, context)
+                return
             self._repository.put_shard(shard.record, shard.body)
             self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
             self._queue_commit(checkpoint, context)

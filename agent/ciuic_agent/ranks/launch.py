@@ -36,8 +36,8 @@ from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
 from ciuic_store.buffer_tier import BufferTier
-from ciuic_store.snapshots.disk import claim_directory, delete_unclaimed
-from ciuic_store.snapshots.memory_tier import REPLICAS, delete_tiers
+from ciuic_store.snapshots.disk import claim_directory, delete_unclaimed, measure_disk_room
+from ciuic_store.snapshots.memory_tier import BYPASSED, REPLICAS, MemoryTierFull, delete_tiers
 
 logger = logging.getLogger(__name__)
 
@@ -218,16 +218,27 @@ class Launcher:
         return TrainerTier(parent / f"rank-{rank:05d}", rank, self)
 
     def find_snapshot_disk(self, shard_bytes: int) -> Path | None:
-        """Return the directory on disk if the trainer's snapshots are there, or if shards of this size cannot be in memory."""
+        """Return the directory on disk if the trainer's snapshots are there, or if shards of this size cannot be in memory.
+
+        Raises MemoryTierFull if they fit nowhere.
+        """
         config = self._config
+        if any(self.memory_dir.glob(f"rank-*/{BYPASSED}")):
+            raise MemoryTierFull("the pod has no room for snapshots")
         if any(path.is_symlink() for path in self.memory_dir.glob("rank-*/buffer-0")):
             return self._snapshot_disk_dir
         layout = choose_snapshot_layout(
             shard_bytes * config.ranks_per_node,
             cgroup_memory.measure_capacity_bytes(config.memory_limit_bytes),
-            SnapshotSpace(has_peer=config.memory_peers > 0, volume_bytes=config.memory_tier_bytes or None),
+            SnapshotSpace(
+                has_peer=config.memory_peers > 0,
+                volume_bytes=config.memory_tier_bytes or None,
+                disk_bytes=measure_disk_room(self._snapshot_disk_dir, self._snapshot_limit_bytes),
+            ),
         )
-        if layout is None or not layout.is_on_disk:
+        if not layout.buffers:
+            raise MemoryTierFull("the pod has no room for snapshots")
+        if not layout.is_on_disk:
             return None
         return self._snapshot_disk_dir
 
@@ -388,6 +399,7 @@ class Launcher:
                 accelerator=config.accelerator,
                 compatibility_key=config.compatibility_key,
                 job=f"{config.namespace}/{config.job}",
+                job_uid=config.job_uid,
                 grace_seconds=config.grace_seconds,
                 dataset_dir=self.scratch_dir / "datasets",
                 store=store,

@@ -13,10 +13,12 @@ result in the buffer's header, and the second waits for that result. A corrupt s
 
 If memory is short, the built-in trainer moves the buffers to the pod's disk. Each is then a symbolic link, so readers and writers
 work as before. The links vanish with the memory volume, so a file that a reboot has left incomplete is never read.
+If the disk is short too, the tier is bypassed: it has no buffers, and its rank reads and writes the store itself.
 """
 
 from __future__ import annotations
 
+import enum
 import errno
 import fcntl
 import mmap
@@ -40,6 +42,7 @@ GROWTH_BYTES = 64 * 1024
 """Buffers are allocated with this much extra space, because the length of a shard's JSON header varies between steps."""
 REPLICAS = "replicas"
 """This directory next to the tiers of a pod's ranks has the tiers for the snapshots of a peer."""
+BYPASSED = "bypassed"
 
 _COPY_BYTES = 16 * 1024**2
 _MAGIC = b"CIUICMT1"
@@ -56,6 +59,15 @@ _VERDICT = struct.Struct("<Q?")
 _COMMITTED = 0x636F6D6D69747465
 _UPLOAD_FINISHED = 0x736574746C656421
 _UPLOAD_REQUESTED = 0x77616E7465642121
+
+
+class Mark(enum.Enum):
+    """A record in a bypassed tier that names a checkpoint. Each has one writer."""
+
+    UPLOADED = "uploaded"
+    """The rank has seen all shards of the checkpoint reach the store."""
+    QUEUED = "queued"
+    """The agent has queued its commit."""
 
 
 class MemoryTierError(Exception):
@@ -206,6 +218,34 @@ class MemoryTier:
 
     def is_on_disk(self) -> bool:
         return self._paths[0].is_symlink()
+
+    def is_bypassed(self) -> bool:
+        return (self._directory / BYPASSED).exists()
+
+    def bypass(self) -> None:
+        """Delete the buffers, and record that the rank must read its shard from the store."""
+        with self._lock_directory():
+            (self._directory / BYPASSED).touch()
+            for path in self._paths:
+                path.resolve().unlink(missing_ok=True)
+                path.unlink(missing_ok=True)
+
+    def end_bypass(self) -> None:
+        (self._directory / BYPASSED).unlink(missing_ok=True)
+
+    def write_mark(self, mark: Mark, checkpoint: CheckpointId) -> None:
+        """The mark is a symbolic link, which needs no page of a full volume."""
+        partial = self._directory / f"{mark.value}.partial"
+        partial.unlink(missing_ok=True)
+        partial.symlink_to(f"{checkpoint.step}-{checkpoint.attempt}")
+        partial.replace(self._directory / mark.value)
+
+    def read_mark(self, mark: Mark) -> CheckpointId | None:
+        try:
+            step, attempt = os.readlink(f"{self._directory}/{mark.value}").split("-")  # noqa: PTH115 - see _paths
+        except FileNotFoundError:
+            return None
+        return CheckpointId(int(step), int(attempt))
 
     def move_to_disk(self, disk_dir: Path, on_progress: Callable[[], None] = lambda: None) -> None:
         """Move the buffers to `disk_dir`, and create the missing ones there. Raises OSError if the disk is full.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -154,3 +154,30 @@ def parse_shard(payload: memoryview) -> Shard:
     if header.total_bytes != payload.nbytes:
         raise ShardFormatError(f"the header describes {header.total_bytes} bytes, the shard has {payload.nbytes}")
     return Shard(header.identity, header.state, header.specs, header.offsets, payload)
+
+
+class ShardCursor:
+    """Reads a shard once from start to end, and holds only one of its chunks at a time. Raises ShardFormatError."""
+
+    def __init__(self, chunks: Iterable[memoryview]) -> None:
+        self._chunks = iter(chunks)
+        prefix = self._take_chunk()
+        while (header := parse_header(prefix)) is None:
+            prefix = memoryview(b"".join((prefix, self._take_chunk())))
+        self.header: ShardHeader = header
+        self._rest = prefix[header.size_bytes :]
+
+    def read(self, size_bytes: int) -> Iterator[memoryview]:
+        """Yield the next bytes of the tensors, which are in the order of `header.specs`."""
+        while size_bytes:
+            while not self._rest.nbytes:
+                self._rest = self._take_chunk()
+            piece, self._rest = self._rest[:size_bytes], self._rest[size_bytes:]
+            size_bytes -= piece.nbytes
+            yield piece
+
+    def _take_chunk(self) -> memoryview:
+        chunk = next(self._chunks, None)
+        if chunk is None:
+            raise ShardFormatError("the shard is truncated")
+        return chunk

@@ -55,7 +55,7 @@ class MemoryTier(Schema):
     crash."""
     size_limit: Quantity | None = None
     """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
-    with `peers`. With less, the built-in trainer keeps 2 snapshots or uses the pod's disk."""
+    with `peers`. With less, the built-in trainer keeps 2 snapshots, uses the disk, or takes none."""
 
 
 class AutomaticSaveMode(enum.StrEnum):

@@ -128,7 +128,7 @@ class MemoryBudget:
         return needed.on_host + needed.host_overhead + (needed.device if self.cpu else 0)
 
     def place_snapshots(self, needed: Estimate) -> SnapshotLayout | None:
-        """Return the best layout next to training, or None if the job takes no snapshots or they fit nowhere."""
+        """Return the best layout next to training, or None if the job takes no snapshots."""
         if self.snapshots is None:
             return None
         return choose_snapshot_layout(needed.shard, self._count_free_bytes(needed), self.snapshots)
@@ -137,9 +137,6 @@ class MemoryBudget:
         if self.snapshots is None:
             return None
         return describe_snapshot_shortage(needed.shard, self._count_free_bytes(needed), self.snapshots)
-
-    def has_room_for_snapshots(self, needed: Estimate) -> bool:
-        return self.snapshots is None or self.place_snapshots(needed) is not None
 
     def _count_free_bytes(self, needed: Estimate) -> int:
         margin_bytes = self.snapshots.margin_bytes if self.snapshots else 0
@@ -408,9 +405,7 @@ def find_memory_error(training: "Training", world_size: int, budget: MemoryBudge
         return message
     needed = budget.estimate(training, world_size)
     if not (exceeded := budget.describe_exceeded_limits(needed)):
-        if budget.has_room_for_snapshots(needed):
-            return None
-        return budget.describe_snapshot_shortage(needed)
+        return None
     remedy = "choose a smaller model, or more ranks with more memory"
     if suggestions := suggest_remedies(training, world_size, budget):
         remedy = f"it would fit with {' or '.join(suggestions)}"
@@ -428,7 +423,7 @@ def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
 
 def _fits(training: "Training", world_size: int, budget: MemoryBudget) -> bool:
     needed = budget.estimate(training, world_size)
-    return not budget.describe_exceeded_limits(needed) and budget.has_room_for_snapshots(needed)
+    return not budget.describe_exceeded_limits(needed)
 
 
 def _partitions_weights(training: "Training") -> bool:

@@ -1,9 +1,10 @@
 """Chooses how many snapshot buffers each rank of the built-in trainer has, and whether they are in memory or on disk.
 
 The first layout that fits is used: three buffers in memory, two in memory, three on disk, or two on disk. One buffer is never
-enough, because a rank that dies while it overwrites its only snapshot would lose it.
+enough, because a rank that dies while it overwrites its only snapshot would lose it. If none fits, there are no buffers, and
+the ranks write their checkpoints to the store themselves.
 
-The operator and `run -f` know the limits in the spec, and the agent knows the size of a shard that it downloads. The trainer
+The agent knows the size of a shard that it downloads. The trainer
 knows everything, and decides before it builds the model. All sizes are bytes per rank.
 """
 
@@ -56,26 +57,28 @@ class SnapshotLayout:
         return 0 if self.is_on_disk else self.size_bytes
 
     def __str__(self) -> str:
+        if not self.buffers:
+            return "no snapshots"
         place = "on disk" if self.is_on_disk else "in memory"
         return f"{self.buffers} snapshot buffers {place} ({format_bytes(self.size_bytes)} per rank)"
 
 
-def choose_snapshot_layout(shard_bytes: int, free_bytes: int | None, space: SnapshotSpace) -> SnapshotLayout | None:
-    """Return the best layout that fits, or None. `free_bytes` is the host memory that training leaves, if it is known."""
+def choose_snapshot_layout(shard_bytes: int, free_bytes: int | None, space: SnapshotSpace) -> SnapshotLayout:
+    """Return the best layout that fits. `free_bytes` is the host memory that training leaves, if it is known."""
     for is_on_disk, limits in ((False, (free_bytes, space.volume_bytes)), (True, (space.disk_bytes,))):
         for buffers in (BUFFERS, MIN_BUFFERS):
             size_bytes = count_buffers(buffers, has_peer=space.has_peer) * shard_bytes
             if all(limit is None or size_bytes <= limit for limit in limits):
                 return SnapshotLayout(buffers=buffers, is_on_disk=is_on_disk, size_bytes=size_bytes)
-    return None
+    return SnapshotLayout(buffers=0, is_on_disk=False, size_bytes=0)
 
 
 def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: SnapshotSpace) -> str | None:
     """Explain why snapshots get less than three buffers in memory and what to do, or return None if they get all three."""
     layout = choose_snapshot_layout(shard_bytes, free_bytes, space)
-    if layout is not None and layout.buffers == BUFFERS and not layout.is_on_disk:
+    if layout.buffers == BUFFERS and not layout.is_on_disk:
         return None
-    wanted_bytes = count_buffers(MIN_BUFFERS if layout is None else BUFFERS, has_peer=space.has_peer) * shard_bytes
+    wanted_bytes = count_buffers(BUFFERS if layout.buffers else MIN_BUFFERS, has_peer=space.has_peer) * shard_bytes
     causes, remedies = [], []
     if free_bytes is not None and free_bytes < wanted_bytes:
         causes.append(f"training leaves {format_bytes(free_bytes)} of host memory")
@@ -83,15 +86,18 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
     if space.volume_bytes is not None and space.volume_bytes < wanted_bytes:
         causes.append(f"checkpoint.memory.sizeLimit allows {format_bytes(space.volume_bytes)}")
         remedies.append("raise checkpoint.memory.sizeLimit")
-    if layout is None:
+    if not layout.buffers:
         causes.append(f"the pod's disk or its ephemeral-storage limit allows {format_bytes(space.disk_bytes or 0)}")
-        remedies.append("give the pods more disk space")
+        remedies.append("give them a larger disk with spec.cache")
     if space.has_peer:
         remedies.append("set checkpoint.memory.peers to 0")
     cause = f"{format_bytes(wanted_bytes)} per rank, but {', and '.join(causes)}"
     remedy = f"{', '.join(remedies)}, or use more pods"
-    if layout is None:
-        return f"snapshots need at least {cause}; {remedy}"
+    if not layout.buffers:
+        return (
+            f"Snapshots need at least {cause}. The job takes {layout}: training pauses while each checkpoint is uploaded, and"
+            f" a restart resumes from the store. To avoid this, {remedy}."
+        )
     effects = []
     if layout.is_on_disk:
         effects.append("pause training for longer, so consider a higher checkpoint.memory.everySteps")

@@ -7,7 +7,6 @@ uses the same functions as the pod builder, so that its deadlines match the pods
 from typing import Any
 
 from ciuic_api.schema import quantity_bytes
-from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.training import snapshot_layout
 from ciuic_api.training.spec import Training
 from ciuic_operator.model.memoization import cache_per_instance
@@ -77,26 +76,6 @@ def memory_peers(job: Job) -> int:
     if checkpoint is None or job.spec.nodes == 1:
         return 0
     return 1 if job.makes_automatic_saves else checkpoint.memory.peers
-
-
-def find_memory_tier_error(job: Job) -> str | None:
-    """Return an error message if the limits in the spec leave room for snapshots neither in memory nor on disk."""
-    if job.pod_error or not shard_bytes(job):
-        return None
-    spec, checkpoint = job.spec, job.spec.checkpoint
-    has_peer, volume_bytes = False, 0
-    if checkpoint is not None:
-        has_peer = checkpoint.memory.peers > 0 and spec.nodes > 1
-        volume_bytes = quantity_bytes(checkpoint.memory.size_limit or "0")
-    disk_bytes = read_limit_bytes(find_trainer_container(spec.effective_template), "ephemeral-storage")
-    space = snapshot_layout.SnapshotSpace(
-        has_peer=has_peer,
-        volume_bytes=volume_bytes // spec.ranks_per_node if volume_bytes else None,
-        disk_bytes=disk_bytes // spec.ranks_per_node or None,
-    )
-    if snapshot_layout.choose_snapshot_layout(shard_bytes(job), None, space) is not None:
-        return None
-    return snapshot_layout.describe_snapshot_shortage(shard_bytes(job), None, space)
 
 
 def read_limit_bytes(owner: dict[str, Any], resource: str) -> int:

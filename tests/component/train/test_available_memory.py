@@ -5,10 +5,17 @@ from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
+
+import pytest
 
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.base import StoreUnreachableError
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.snapshots.memory_tier import Mark
 from tests.support.processes.ranks import job
+from tests.support.processes.s3_server import S3Server
 from tests.support.shards import open_verified
 
 
@@ -32,12 +39,34 @@ def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContex
             memory_limit_bytes=needed.device + needed.shard,
             snapshot_disk_dir=tmp_path / "disk",
         )
-        refused = start(2, patch=partial(with_free_disk, needed.shard))
-        assert refused.wait() != (0,) and "snapshots need at least" in refused.output(0)
-
         later = start(3, patch=partial(with_free_disk, 2**30))
         assert later.wait() == (0,), later.outputs()
         assert "uses 3 snapshot buffers on disk" in later.records("warning")[0]["message"]
         assert [path.resolve().parent.name for path in tier.list_buffer_files()] == ["disk"] * 3
         assert later.losses() == {step: first.losses()[step] for step in (3, 4)}
         open_verified(tier, CheckpointId(4, 3))[0].close()
+
+
+def fail_first_uploads() -> None:
+    """Let the first upload of each checkpoint fail on rank 1."""
+    put_shard, failed = CheckpointRepository.put_shard, set()
+
+    def fail_once(run: CheckpointRepository, record: Any, body: Any) -> None:
+        if record.rank == 1 and record.checkpoint not in failed:
+            failed.add(record.checkpoint)
+            raise StoreUnreachableError("the store is down")
+        put_shard(run, record, body)
+
+    pytest.MonkeyPatch().setattr(CheckpointRepository, "put_shard", fail_once)
+
+
+def test_failed_upload_without_snapshots_is_skipped_unless_it_is_the_last(
+    context: ForkServerContext, data: Path, tmp_path: Path, s3: S3Server
+) -> None:
+    training = {"steps": 3, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
+    with job(context, tmp_path, training, memory_every=1, checkpoint_every=2, patch=fail_first_uploads) as running:
+        attempt = running.start(1, memory_tier_bytes=1024, store=s3.rank_store(), job_uid="uid")
+        assert attempt.wait() == (0, 0), attempt.outputs()
+        assert [record["step"] for record in attempt.records("checkpoint-skipped")] == [2]
+        assert running.tier(0).read_mark(Mark.UPLOADED) == CheckpointId(3, 1)
+        assert len(list(s3.bucket_path.rglob("*3.a1.uid/rank-*.json"))) == 2

@@ -19,7 +19,7 @@ from ciuic_api.wire import agent_config
 from ciuic_operator.model.world import Job
 from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
-from ciuic_operator.pods.sizing import find_memory_tier_error, memory_tier_bytes
+from ciuic_operator.pods.sizing import memory_tier_bytes
 from tests.support.builders import UID, job, status
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -187,7 +187,6 @@ def test_memory_tier_of_a_pretrained_model_has_a_limit_if_its_size_is_known(
     volumes = {volume["name"]: volume for volume in build_rank_pod(fine_tuning, 0, 0, PLATFORM)["spec"]["volumes"]}
     assert ("sizeLimit" in volumes["memory-tier"]["emptyDir"]) is limited
     assert (memory_tier_bytes(fine_tuning) > 3 * 12 * 10**9 // 2) is limited
-    assert find_memory_tier_error(fine_tuning) is None
 
 
 def test_script_gets_volumes_and_limits_for_automatic_saves() -> None:
@@ -206,13 +205,6 @@ def test_script_gets_volumes_and_limits_for_automatic_saves() -> None:
     assert {"/", "/work"} <= set(config.volume_limits) and "/dev/shm" not in config.volume_limits
 
 
-def test_small_memory_tier_is_rejected_only_if_the_disk_is_too_small_as_well() -> None:
-    checkpoint = {"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}}
-    assert find_memory_tier_error(job()) is find_memory_tier_error(job(checkpoint=checkpoint)) is None
-    message = find_memory_tier_error(job(checkpoint=checkpoint, resources={"limits": {"ephemeral-storage": "2Mi"}}))
-    assert "sizeLimit allows 1 MiB, and the pod's disk or its ephemeral-storage limit allows 2 MiB" in (message or "")
-
-
 def test_memory_tier_follows_the_trainable_parameters() -> None:
     training = {
         "steps": 1,
@@ -228,7 +220,6 @@ def test_memory_tier_includes_peer_replicas() -> None:
 
     assert 3 * memory_tier_bytes(with_peers(2)) == 5 * memory_tier_bytes(job())
     assert memory_tier_bytes(with_peers(1)) == memory_tier_bytes(job(nodes=1)), "a single pod has no peer"
-    assert find_memory_tier_error(with_peers(2)) is None
 
 
 def test_merge_does_not_modify_its_inputs() -> None:

@@ -69,7 +69,7 @@ def test_spec_edit_changes_only_the_observed_generation_of_conditions(state: Sta
 @pytest.mark.parametrize("suspend", [False, True])
 def test_invalid_spec_report_follows_the_current_error(suspend: bool) -> None:
     current = JobStatus()
-    for problem in ((Reason.MEMORY_TIER_TOO_SMALL, "a"), (Reason.INVALID_SPEC, "b"), (Reason.INVALID_SPEC, "c")):
+    for problem in ((Reason.POD_CONFIG_ERROR, "a"), (Reason.INVALID_SPEC, "b"), (Reason.INVALID_SPEC, "c")):
         current = planner.plan(world(job(current, problems=(problem,), runPolicy={"suspend": suspend}))).status
         reported = (
             (current.warnings[0].reason, current.warnings[0].cause) if suspend else (current.reason, current.message)

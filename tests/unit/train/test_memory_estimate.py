@@ -226,6 +226,8 @@ def build_pod_budget(host_gib: int, disk_gib: int = 0, **space: Any) -> MemoryBu
         (build_pod_budget(2048, 4096, has_peer=True), "3 snapshot buffers on disk", "peers to 0"),
         (build_pod_budget(1024, 2048), "3 snapshot buffers on disk", "training leaves"),
         (build_pod_budget(1024, 800), "2 snapshot buffers on disk", "training leaves"),
+        (build_pod_budget(1024, 400), "no snapshots", "limit allows 50 GiB"),
+        (build_pod_budget(1800, margin_bytes=22 * GIB), "2 snapshot buffers in memory", "training leaves"),
     ],
 )
 def test_snapshots_take_the_best_layout_that_fits(budget: MemoryBudget, layout: str, cause: str | None) -> None:
@@ -235,12 +237,6 @@ def test_snapshots_take_the_best_layout_that_fits(budget: MemoryBudget, layout: 
     assert str(budget.place_snapshots(needed)).startswith(layout)
     notice = budget.describe_snapshot_shortage(needed)
     assert notice is None if cause is None else cause in (notice or "") and layout in (notice or "")
-
-
-def test_snapshots_that_fit_nowhere_are_refused_even_without_offload() -> None:
-    message = find_memory_error(training(), 64, build_pod_budget(48, 8)) or ""
-    assert message.startswith("snapshots need at least 5.489 GiB per rank, but training leaves 4 GiB of host memory")
-    assert "limit allows 1 GiB; give the pods more memory, give the pods more disk space" in message
 
 
 def test_state_follows_the_trainable_parameters() -> None:

@@ -5,6 +5,8 @@ snapshot, and the agent uploads it. The next snapshot waits for that thread, so 
 
 A snapshot is usable only if every rank has its shard, so the ranks vote before writing. Collectives run on the main thread only,
 which keeps their order the same on all ranks.
+
+If the pods have no room for buffers, the ranks pause and upload their live tensors, and the agent only commits the checkpoint.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
@@ -29,11 +32,18 @@ from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId, RestoreFailure
-from ciuic_store.snapshots.memory_tier import BUFFERS, HEADER_BYTES, MemoryTier, Reservation, ShardCorrupt
-from ciuic_store.snapshots.shard_format import Shard, ShardIdentity, ShardLayout, build_layout, parse_shard
+from ciuic_store.backends.base import StoreError
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.redaction import redact
+from ciuic_store.snapshots.memory_tier import BUFFERS, HEADER_BYTES, Mark, MemoryTier, Reservation, ShardCorrupt
+from ciuic_store.snapshots.shard_format import ShardCursor, ShardIdentity, ShardLayout, build_layout
 from ciuic_trainer.checkpoints.snapshot import Snapshot
-from ciuic_trainer.errors import DamagedError, RestoreError
+from ciuic_trainer.checkpoints.stored import StoredRun
+from ciuic_trainer.errors import DamagedError, ResourceError, RestoreError
+from ciuic_trainer.storage import RETRY_SECONDS
 
+FINAL_UPLOAD_SECONDS = 600.0
+"""Without buffers, the upload of the last checkpoint is retried for this long after its first failure."""
 _POLL_SECONDS = 0.05
 _POPULATE_BYTES = 16 * 1024**2
 _MADV_POPULATE_WRITE = 23
@@ -150,14 +160,34 @@ def verify_restored_shard(env: RankEnv) -> None:
 
     The agent begins the verification before it starts the ranks, so it is often finished by now.
     """
-    if env.restore is None:
+    tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size)
+    if env.restore is None or tier.is_bypassed():
         return
     try:
-        MemoryTier(env.memory_tier_dir, env.rank, env.world_size).verify(env.restore, env.attempt)
+        tier.verify(env.restore, env.attempt)
     except ShardCorrupt as error:
         failure = RestoreFailure(checkpoint=env.restore, message=str(error), is_local_copy=True)
         Sender(env.messages_socket).send(RestoreFailed(env.rank, failure))
         raise RestoreError(f"{error}; the job restarts from another copy or an older checkpoint") from None
+
+
+@contextmanager
+def open_restored_shard(env: RankEnv, checkpoint: CheckpointId) -> Iterator[ShardCursor]:
+    """Open this rank's shard in the memory tier, or in the store if the pod has no room for it.
+
+    Damage that is found inside the context is reported to the agent, so that the next attempt does not restore the same shard.
+    """
+    tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size)
+    try:
+        if tier.is_bypassed():
+            yield StoredRun(env).open_shard(checkpoint)
+        else:
+            with tier.pin(checkpoint)[0] as pinned:
+                yield ShardCursor([pinned.payload()])
+    except (DamagedError, DamagedCheckpointError) as error:
+        failure = RestoreFailure(checkpoint=checkpoint, message=f"rank {env.rank}: {error}")
+        Sender(env.messages_socket).send(RestoreFailed(env.rank, failure))
+        raise DamagedError(str(error)) from error
 
 
 class PendingSnapshot(NamedTuple):
@@ -190,6 +220,7 @@ class SnapshotWriter:
         self._sender = sender
         self._on_skipped = on_skipped
         self._tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size, buffers)
+        self.has_buffers = buffers > 0
         self._mapped = MappedBuffers(self._tier, device)
         self._commit_task = BackgroundTask("commit")
 
@@ -201,37 +232,28 @@ class SnapshotWriter:
         self._prepare_buffers(self._layout(state, 0).total_bytes)
 
     def _prepare_buffers(self, payload_bytes: int) -> None:
-        if self._env.checkpoint_every_steps or self._env.memory_every_steps:
+        if self.has_buffers and (self._env.checkpoint_every_steps or self._env.memory_every_steps):
+            self._tier.end_bypass()
             self._tier.prepare(payload_bytes, self._env.local_world_size)
             self._mapped.start_mapping()
 
     @contextmanager
-    def read(self) -> Iterator[Shard]:
-        """Open this rank's verified shard of the attempt's checkpoint. Afterward, buffers of its size are prepared.
-
-        A DamagedError inside the context is reported to the agent, so that the next attempt does not restore the same shard.
-        """
+    def read(self) -> Iterator[ShardCursor]:
+        """Open this rank's verified shard of the attempt's checkpoint. Afterward, buffers of its size are prepared."""
         checkpoint = self._env.restore
         assert checkpoint is not None
         verify_restored_shard(self._env)
-        pinned, header = self._tier.pin(checkpoint)
-        with pinned:
-            shard = parse_shard(pinned.payload())
+        with open_restored_shard(self._env, checkpoint) as shard:
             expected = ShardIdentity(checkpoint=checkpoint, rank=self._env.rank, world_size=self._env.world_size)
-            if shard.identity != expected:
-                raise RestoreError(f"expected checkpoint shard {expected}, but found {shard.identity}")
-            try:
-                yield shard
-            except DamagedError as error:
-                failure = RestoreFailure(checkpoint=checkpoint, message=f"rank {self._env.rank}: {error}")
-                self._sender.send(RestoreFailed(self._env.rank, failure))
-                raise
-        self._prepare_buffers(header.size_bytes)
+            if shard.header.identity != expected:
+                raise RestoreError(f"expected checkpoint shard {expected}, but found {shard.header.identity}")
+            yield shard
+        self._prepare_buffers(shard.header.total_bytes)
 
     def is_due(self, step: int, *, final: bool) -> bool:
+        memory_every_steps = self._env.memory_every_steps if self.has_buffers else 0
         return any(
-            every and (final or step % every == 0)
-            for every in (self._env.checkpoint_every_steps, self._env.memory_every_steps)
+            every and (final or step % every == 0) for every in (self._env.checkpoint_every_steps, memory_every_steps)
         )
 
     def is_upload_pending(self) -> bool:
@@ -290,6 +312,48 @@ class SnapshotWriter:
         if pending.final:
             self._commit_task.join()
         return shard.total_bytes
+
+    def upload(self, step: int, state: Snapshot, *, final: bool) -> int:
+        """Upload `state` without a buffer, and return its size in bytes. All ranks must call this.
+
+        If any rank fails, all return 0 and training continues. A `final` upload is retried, and then raises ResourceError.
+        """
+        checkpoint, layout = CheckpointId(step, self._env.attempt), self._layout(state, step)
+        problem = self._try_upload(checkpoint, layout, state)
+        deadline = time.monotonic() + FINAL_UPLOAD_SECONDS
+        while problem and final:
+            if not self.all_ranks_agree(time.monotonic() < deadline):
+                raise ResourceError(
+                    f"checkpoint.path: the last checkpoint cannot be uploaded: {problem}; check the store"
+                )
+            progress.heartbeat()
+            time.sleep(RETRY_SECONDS)
+            problem = self._try_upload(checkpoint, layout, state)
+        if problem:
+            self._on_skipped(
+                step, "NoFreeBuffer", f"the checkpoint was skipped because it has no buffer, and {problem}"
+            )
+            return 0
+        self._tier.write_mark(Mark.UPLOADED, checkpoint)
+        self._sender.send(CheckpointWritten(self._env.rank, checkpoint, persist=True))
+        return layout.total_bytes
+
+    def _try_upload(self, checkpoint: CheckpointId, layout: ShardLayout, state: Snapshot) -> str | None:
+        """Wait for the uploads of all ranks, and return the problem if any has failed."""
+        run, parts, problem = StoredRun(self._env), 0, None
+        with ThreadPoolExecutor(1, "upload") as thread:
+            upload = thread.submit(run.upload_shard, checkpoint, layout, state)
+            while not self.all_ranks_agree(not wait([upload], timeout=1).not_done):
+                previous, parts = parts, run.parts_uploaded
+                if not self.all_ranks_agree(parts == previous):  # No rank hangs while any upload advances.
+                    progress.heartbeat()
+        try:
+            upload.result()
+        except StoreError as error:
+            problem = redact(str(error))
+        if self.all_ranks_agree(problem is None):
+            return None
+        return problem or "the upload of another rank has failed"
 
     def all_ranks_agree(self, value: bool) -> bool:
         """Return whether the value is true on every rank. All ranks must call this; a single rank needs no process group."""

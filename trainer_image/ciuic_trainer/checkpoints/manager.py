@@ -16,14 +16,15 @@ from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.manifest import RunMetadata
+from ciuic_store.manifest import DamagedCheckpointError, RunMetadata
+from ciuic_store.selection import ExportError
 from ciuic_trainer.checkpoints.async_writer import SnapshotWriter
-from ciuic_trainer.checkpoints.snapshot import get_persistent_buffers, is_state_finite
+from ciuic_trainer.checkpoints.snapshot import Snapshot, get_persistent_buffers, is_state_finite
 from ciuic_trainer.checkpoints.state import TrainState, restore_snapshot, take_snapshot
-from ciuic_trainer.checkpoints.stored import open_best_shard
+from ciuic_trainer.checkpoints.stored import StoredRun
 from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.engine.device import Device, gather_from_ranks
-from ciuic_trainer.errors import DivergedError, RankMismatchError, RestoreError
+from ciuic_trainer.errors import ConfigurationError, DivergedError, RankMismatchError, ResourceError, RestoreError
 from ciuic_trainer.metrics.evaluate import is_better
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.optim.guards import build_rollback
@@ -96,7 +97,7 @@ class CheckpointManager:
         started = time.monotonic()
         with self._writer.read() as shard:
             train = restore_snapshot(shard, self._engine, self._device, self._run)
-            has_generators = bool(shard.state["rng"])
+            has_generators = bool(shard.header.state["rng"])
         if train.step != checkpoint.step:
             raise RestoreError(f"checkpoint {checkpoint} holds the state of step {train.step}")
         self._log.record("restore", checkpoint=str(checkpoint), milliseconds=_elapsed_milliseconds(started))
@@ -120,8 +121,14 @@ class CheckpointManager:
 
     def load_best(self, best: CheckpointId) -> int:
         """Replace the engine's state with the best checkpoint in the store, and return its step."""
-        with open_best_shard(self._env, best) as shard:
-            return restore_snapshot(shard, self._engine, self._device, self._run).step
+        run = StoredRun(self._env)
+        try:
+            return restore_snapshot(run.open_shard(run.wait_for_best(best)), self._engine, self._device, self._run).step
+        except (DamagedCheckpointError, ConfigurationError, ExportError) as error:
+            raise ResourceError(
+                f"training.export.checkpoint: the best checkpoint, of step {best.step}, cannot be read: {error}; set the field"
+                " to Last, or export another step with `kubectl deepseek checkpoints export`"
+            ) from error
 
     def save(self, train: TrainState, *, final: bool, stopping: bool, scheduled: bool = False) -> None:
         """Check the training state and write a snapshot. See `SnapshotWriter.reserve` for `final` and `stopping`.
@@ -135,6 +142,9 @@ class CheckpointManager:
             message = f"step {train.step}: parameters or Adam moments are not finite, so no checkpoint was written"
             raise DivergedError(message, build_rollback(train.guard.latest_step, train.consumed_samples, message))
         require_consistent_ranks(self._engine, train, self._training, self._device)
+        if not self._writer.has_buffers:
+            self._upload(train, started, final=final)
+            return
         interval_steps = self._env.checkpoint_every_steps
         may_postpone = scheduled or self._was_last_upload_unscheduled
         scheduled = scheduled or (interval_steps > 0 and train.step % interval_steps == 0)
@@ -150,10 +160,22 @@ class CheckpointManager:
             update_best_checkpoint(train, CheckpointId(train.step, self._env.attempt))
         state = take_snapshot(self._engine, train, self._device, self._run)
         size_bytes = self._writer.write(pending, train.step, state)
+        self._log_saved(train.step, state, size_bytes, started, persist=pending.persist)
+
+    def _upload(self, train: TrainState, started: float, *, final: bool) -> None:
+        previous_best = train.best_checkpoint, train.best_checkpoint_loss
+        update_best_checkpoint(train, CheckpointId(train.step, self._env.attempt))
+        state = take_snapshot(self._engine, train, self._device, self._run)
+        if size_bytes := self._writer.upload(train.step, state, final=final):
+            self._log_saved(train.step, state, size_bytes, started, persist=True)
+        else:
+            train.best_checkpoint, train.best_checkpoint_loss = previous_best
+
+    def _log_saved(self, step: int, state: Snapshot, size_bytes: int, started: float, *, persist: bool) -> None:
         self._log.record(
             "checkpoint",
-            step=train.step,
-            persist=pending.persist,
+            step=step,
+            persist=persist,
             bytes=size_bytes,
             milliseconds=_elapsed_milliseconds(started),
             parameters_digest=f"{state.state['digests']['parameters']:016x}",

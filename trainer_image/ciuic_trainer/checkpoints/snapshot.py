@@ -23,7 +23,7 @@ import torch
 
 from ciuic.tensor_digest import Segment, compute_digest
 from ciuic_store.snapshots.resharding import PARTITIONED, Layout, plan_copies
-from ciuic_store.snapshots.shard_format import Shard, TensorSpec
+from ciuic_store.snapshots.shard_format import ShardCursor, ShardHeader, TensorSpec
 from ciuic_trainer.engine.adapter import Engine, full_shape, partition_range, partition_size
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.engine.digest import reduce_digests
@@ -66,24 +66,31 @@ def capture_engine(engine: Engine, device: Device, *, run: dict[str, Any], train
     return Snapshot({**_partitioned_tensors(engine), **get_persistent_buffers(engine), **rng_tensors}, state)
 
 
-def restore_engine(shard: Shard, engine: Engine, device: Device) -> None:
+def restore_engine(shard: ShardCursor, engine: Engine, device: Device) -> None:
     """Load a checkpoint shard into the engine. Raises RestoreError if incompatible or damaged."""
-    state = shard.state
+    state = shard.header.state
     model_buffers = get_persistent_buffers(engine)
     generators = capture_rng_state(device)[0] if state["rng"] else {}  # Resharding drops the RNG state.
     expected = {*_partitioned_names(len(state["layout"])), *model_buffers, *generators}
-    if missing := sorted(expected ^ shard.specs.keys()):
+    if missing := sorted(expected ^ shard.header.specs.keys()):
         raise RestoreError(f"the checkpoint has missing or unexpected tensors: {', '.join(missing[:5])}")
+    others = {}
     with engine.overwrite_master_weights():
-        _restore_partitions(shard, engine)
+        targets = _plan_partitions(shard.header, engine)
+        for name, spec in shard.header.specs.items():
+            if name in targets:
+                for target in targets[name]:
+                    _read_into(shard, target)
+            else:
+                others[name] = b"".join(shard.read(spec.size_bytes))
     for name, buffer in model_buffers.items():
-        buffer.data.copy_(_from_bytes(shard.data(name), buffer.dtype).reshape(buffer.shape))
+        buffer.data.copy_(_from_bytes(others[name], buffer.dtype).reshape(buffer.shape))
     for group in engine.sub_groups():
         group.adam_state["step"].fill_(state["optimizer_step"])
     engine.load_loss_scale_state(state["loss_scale"])
     engine.load_counters(state["engine"])
     if generators:
-        restore_rng_state(shard, device)
+        restore_rng_state(state["rng"], others, device)
     restored, saved = compute_state_digests(engine), state["digests"]
     if reduce_digests(restored, device.torch) != reduce_digests(saved, device.torch):
         if restored == saved:  # Only ranks with a damaged shard report it, so that no healthy node is blamed.
@@ -98,8 +105,8 @@ def is_state_finite(engine: Engine) -> bool:
     return all(math.isfinite(float(tensor.detach().sum())) for tensor in _partitioned_tensors(engine).values())
 
 
-def _restore_partitions(shard: Shard, engine: Engine) -> None:
-    """Load weights and Adam moments, with one copy per flat tensor unless the sub-groups have changed since the save."""
+def _plan_partitions(shard: ShardHeader, engine: Engine) -> dict[str, list[torch.Tensor]]:
+    """Return the slices of the engine that each saved flat tensor fills, in order. There are several if the sub-groups differ."""
     current, saved = _layout(engine), shard.state["layout"]
     shapes, saved_shapes = dict(chain(*current)), dict(chain(*saved))
     if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
@@ -108,11 +115,12 @@ def _restore_partitions(shard: Shard, engine: Engine) -> None:
             f" checkpoint and {shapes.get(differing[0])} in this job, and {len(differing) - 1} more parameters differ"
         )
     tensors = _partitioned_tensors(engine)
+    targets: dict[str, list[torch.Tensor]] = {name: [] for name in _partitioned_names(len(saved))}
     for copy in plan_copies(saved, current, shard.identity.world_size):
         for kind in PARTITIONED:
-            source = _view_floats(shard.data(f"{kind}.{copy.source_group}"))
             target = tensors[f"{kind}.{copy.target_group}"].data
-            target.narrow(0, copy.target_offset, copy.size).copy_(source.narrow(0, copy.source_offset, copy.size))
+            targets[f"{kind}.{copy.source_group}"].append(target.narrow(0, copy.target_offset, copy.size))
+    return targets
 
 
 def _partitioned_tensors(engine: Engine) -> dict[str, torch.Tensor]:
@@ -176,22 +184,25 @@ def capture_rng_state(device: Device) -> tuple[dict[str, torch.Tensor], dict[str
     return tensors, state
 
 
-def restore_rng_state(shard: Shard, device: Device) -> None:
-    version, gauss = shard.state["rng"]["python"]
-    random.setstate((version, tuple(_from_bytes(shard.data("rng.python"), torch.int64).tolist()), gauss))
-    keys = _from_bytes(shard.data("rng.numpy"), torch.int64).tolist()
-    np.random.set_state(("MT19937", keys, *shard.state["rng"]["numpy"]))
-    torch.set_rng_state(_from_bytes(shard.data("rng.torch"), torch.uint8))
+def restore_rng_state(state: dict[str, Any], tensors: dict[str, bytes], device: Device) -> None:
+    version, gauss = state["python"]
+    random.setstate((version, tuple(_from_bytes(tensors["rng.python"], torch.int64).tolist()), gauss))
+    keys = _from_bytes(tensors["rng.numpy"], torch.int64).tolist()
+    np.random.set_state(("MT19937", keys, *state["numpy"]))
+    torch.set_rng_state(_from_bytes(tensors["rng.torch"], torch.uint8))
     if not device.is_cpu:
-        device.module.set_rng_state(_from_bytes(shard.data("rng.device"), torch.uint8))
+        device.module.set_rng_state(_from_bytes(tensors["rng.device"], torch.uint8))
 
 
-def _view_floats(data: memoryview) -> torch.Tensor:
-    """View read-only memory as a flat fp32 tensor, which must not be written."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "The given buffer is not writable")
-        return torch.frombuffer(data, dtype=torch.float32)
+def _read_into(shard: ShardCursor, target: torch.Tensor) -> None:
+    """Fill a flat tensor with the next bytes of a shard."""
+    raw, offset = target.view(torch.uint8), 0
+    for piece in shard.read(len(raw)):
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "The given buffer is not writable")
+            raw[offset : offset + len(piece)].copy_(torch.frombuffer(piece, dtype=torch.uint8))
+        offset += len(piece)
 
 
-def _from_bytes(data: memoryview, dtype: torch.dtype) -> torch.Tensor:
+def _from_bytes(data: bytes, dtype: torch.dtype) -> torch.Tensor:
     return torch.frombuffer(bytearray(data), dtype=dtype)

@@ -8,8 +8,8 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import RunMetadata, Stored, convert_strictly
-from ciuic_store.snapshots.memory_tier import MemoryTier
-from ciuic_store.snapshots.shard_format import Shard, parse_shard
+from ciuic_store.snapshots.shard_format import ShardCursor, ShardHeader
+from ciuic_trainer.checkpoints.async_writer import open_restored_shard
 from ciuic_trainer.checkpoints.snapshot import Snapshot, capture_engine, restore_engine
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import ORDER_VERSION
@@ -61,22 +61,21 @@ def take_snapshot(engine: Engine, train: TrainState, device: Device, run: RunMet
     return capture_engine(engine, device, run=msgspec.to_builtins(run), train=msgspec.to_builtins(train))
 
 
-def restore_snapshot(shard: Shard, engine: Engine, device: Device, run: RunMetadata) -> TrainState:
+def restore_snapshot(shard: ShardCursor, engine: Engine, device: Device, run: RunMetadata) -> TrainState:
     """Load a checkpoint shard into the engine and return the loop state. Raises RestoreError if incompatible or damaged."""
-    _require_compatible(load_section(shard, "run", RunMetadata), run)
-    train = load_section(shard, "train", TrainState)
+    _require_compatible(load_section(shard.header, "run", RunMetadata), run)
+    train = load_section(shard.header, "train", TrainState)
     restore_engine(shard, engine, device)
     return train
 
 
 def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
-    """Read the run's metadata from the header of a checkpoint in the memory tier."""
-    pinned, _ = MemoryTier(env.memory_tier_dir, env.rank, env.world_size).pin(checkpoint)
-    with pinned:
-        return load_section(parse_shard(pinned.payload()), "run", RunMetadata)
+    """Read the run's metadata from the header of the attempt's checkpoint."""
+    with open_restored_shard(env, checkpoint) as shard:
+        return load_section(shard.header, "run", RunMetadata)
 
 
-def load_section(shard: Shard, name: str, struct_type: type[Stored]) -> Stored:
+def load_section(shard: ShardHeader, name: str, struct_type: type[Stored]) -> Stored:
     """Load one section of a shard's JSON state. Raises RestoreError if a field is missing, unknown or invalid."""
     try:
         return convert_strictly(shard.state.get(name), struct_type)

@@ -12,7 +12,6 @@ from ciuic_operator.model.plan import Notice, Plan, make_wait_plan
 from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job, World
-from ciuic_operator.pods.sizing import find_memory_tier_error
 
 
 def reject_invalid_spec(world: World) -> Plan | None:
@@ -57,8 +56,6 @@ def find_spec_problem(job: Job) -> tuple[Reason, str] | None:
         return job.problems[0]
     if (missing_store := find_missing_store_error(job.spec)) is not None:
         return Reason.INVALID_SPEC, missing_store
-    if (too_small := find_memory_tier_error(job)) is not None:
-        return Reason.MEMORY_TIER_TOO_SMALL, too_small
     if job.spec.training is not None:
         training = job.spec.training.with_deepspeed_overrides(job.spec.world_size)
         if (too_large := memory_estimate.find_model_size_error(training, job.spec.min_world_size)) is not None:

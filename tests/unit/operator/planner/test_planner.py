@@ -105,8 +105,7 @@ def needs_built_in_trainer(case: Case) -> bool:
         or (observed.job.status.ranks_started and has_stopping_pod)  # Script ranks do not stop together.
         or any(rank.phase is not Phase.STEP for rank in observed.ranks if rank.exit_code in (None, 0))
         or any(rank.step == 0 for rank in observed.ranks)  # A script counts as training before its first step.
-        or case.reason
-        in (Reason.INVALID_SPEC, Reason.MEMORY_TIER_TOO_SMALL, Reason.CHECKPOINT_INCOMPATIBLE, Reason.COMPLETED)
+        or case.reason in (Reason.INVALID_SPEC, Reason.CHECKPOINT_INCOMPATIBLE, Reason.COMPLETED)
     )
 
 

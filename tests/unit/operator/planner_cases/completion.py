@@ -343,17 +343,6 @@ CASES: tuple[Case, ...] = (
         all_of(no_action, message_contains("checkpoint.path is missing", "s3://")),
     ),
     Case(
-        "a memory tier that does not fit",
-        world(
-            job(
-                checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "1Mi"}},
-                resources={"limits": {"ephemeral-storage": "1Mi"}},
-            )
-        ),
-        Reason.MEMORY_TIER_TOO_SMALL,
-        all_of(no_action, message_contains("1 MiB")),
-    ),
-    Case(
         "the model is too large for a rank",
         world(job(training={"steps": 100, "model": {"preset": "DeepSeek-V3"}})),
         Reason.INVALID_SPEC,

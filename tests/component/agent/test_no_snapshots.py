@@ -1,0 +1,66 @@
+"""Tests a real agent and the built-in trainer in a pod that has no room for a snapshot."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_api.training.memory_estimate import estimate_memory
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.repository import CheckpointRepository
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.test_checkpoints import Job
+from tests.component.agent.test_ranks import has_exited
+from tests.support import corpus
+from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.processes.agents import attempt_link, start_directive
+from tests.support.processes.s3_server import S3Server
+
+pytestmark = pytest.mark.suite("components")
+
+
+@pytest.fixture
+def prefork() -> bool:
+    return True
+
+
+async def test_job_checkpoints_to_the_store_and_resumes_exactly(
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, run: CheckpointRepository, tmp_path: Path
+) -> None:
+    fields = {"steps": 4, "data": {"path": str(corpus.tokens(tmp_path, 257))}, "eval": {"everySteps": 0}}
+    training = Training.model_validate(fields | {"model": {"vocabSize": 16384}})  # A shard has two blocks.
+    needed = estimate_memory(training, 2, cpu=True)
+    settings: dict[str, Any] = {"command": (), "training": training.to_json(), "ranks_per_node": 2}
+    settings |= {"store": s3.config(), "environment": s3.environment(), "checkpoint_every_steps": 2}
+    settings |= {"memory_every_steps": 1, "memory_limit_bytes": 2 * (needed.device + needed.shard // 2)}
+    job = Job(agent_server, new_agent, tmp_path, s3, slots=(0,), agents=(new_agent(0, **settings),))
+
+    async def train(attempt: int, restore: CheckpointId | None) -> Any:
+        (agent,), last = job.agents, CheckpointId(4, attempt)
+        await job.quiesce(attempt)
+        ready = await job.wait_for_report(0, "a rendezvous", lambda report: report.rendezvous)
+        job.lineage += (attempt_link(attempt, attempt - 1 or None, restore),)
+        directive = start_directive(attempt, ready.rendezvous, 0, restore, "store", job.lineage)
+        await agent_server.send_directive(agent.incarnation, directive)
+        report = await job.wait_for_report(
+            0, "the ranks exit", lambda r: r.attempt == attempt and (r.failure or has_exited(r))
+        )
+        assert [rank.exit_code for rank in report.ranks] == [0, 0], agent.log
+        await job.wait_for_report(0, "the commit", lambda report: report.upload.committed == last)
+        assert not list(agent.memory.rglob("buffer-*"))
+        return run.open_reader(run.get_manifest(last)).read_header(1).state["digests"]
+
+    expected = await train(1, None)
+    assert sorted(run.list_checkpoints()) == [CheckpointId(2, 1), CheckpointId(4, 1)]
+    assert "The job takes no snapshots" in job.agents[0].log
+
+    # A new pod has room for the download until training starts. After a restart, its agent no longer tries.
+    job.agents[0].kill()
+    job.agents = (new_agent(1, **settings),)
+    for attempt in (2, 3):
+        assert await train(attempt, CheckpointId(2, 1)) == expected
+    log = job.agents[0].log
+    assert re.findall(r"rank 0: (fetched|reads) checkpoint", log) == ["fetched", "reads"]
+    assert log.count("continues after step 2") == 2
