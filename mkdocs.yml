@@ -44,6 +44,7 @@ nav:
       - Megatron: guides/megatron.md
       - Ray and verl: guides/ray.md
       - Fine-tune a model: guides/fine-tune.md
+      - Recipes for DeepSeek models: guides/recipes.md
       - LoRA: guides/lora.md
       - Use the tricks from the articles: guides/articles.md
       - Find out why a job failed or is slow: guides/diagnose.md
@@ -122,6 +123,7 @@ nav:
       - zh/guides/megatron.md
       - zh/guides/ray.md
       - zh/guides/fine-tune.md
+      - zh/guides/recipes.md
       - zh/guides/lora.md
       - zh/guides/articles.md
       - zh/guides/diagnose.md

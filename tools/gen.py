@@ -5,6 +5,7 @@ charts/deepseekjob/files/*.json         the Grafana dashboard
 api/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can set
 docs/api.md, docs/reasons.md            the reference documentation
 docs/troubleshooting.md                 the table of known errors
+docs/**/guides/recipes.md               the table of memory estimates
 docs/cli.md                             the reference of the kubectl plugin
 docs/python-api.md                      the reference of the Python client, the API for scripts and adapters
 docs/learning-rate.svg                  a plot of the learning rate schedules
@@ -45,6 +46,7 @@ from tools.grafana_dashboard import render_dashboard
 from tools.pod_schema import render_pod_fields
 from tools.python_environment import cache_directory
 from tools.python_reference import render_python_reference
+from tools.recipes import update_table
 
 ROOT = Path(__file__).resolve().parent.parent
 CHART = ROOT / "charts/deepseekjob"
@@ -54,6 +56,7 @@ INSTALL = ROOT / "deploy/install.yaml"
 POD_FIELDS = ROOT / "api/ciuic_api/spec/pod/fields.py"
 DASHBOARD_REASONS = "cli/ciuic_cli/dashboard/static/reasons.json"
 TROUBLESHOOTING = ROOT / "docs/troubleshooting.md"
+RECIPES, CHINESE_RECIPES = ROOT / "docs/guides/recipes.md", ROOT / "docs/zh/guides/recipes.md"
 TABLE_MARK = "<!-- `make gen` writes the rest of this page from api/ciuic_api/signatures.py. -->\n"
 NAMESPACE = "deepseekjob-system"
 
@@ -133,6 +136,8 @@ def outputs(helm: str | None) -> dict[Path, str]:
         ROOT / "docs/python-api.md": render_python_reference(),
         ROOT / "docs/reasons.md": reasons_markdown(),
         TROUBLESHOOTING: TROUBLESHOOTING.read_text().partition(TABLE_MARK)[0] + TABLE_MARK + signatures_markdown(),
+        RECIPES: update_table(RECIPES, is_chinese=False),
+        CHINESE_RECIPES: update_table(CHINESE_RECIPES, is_chinese=True),
         ROOT / "docs/learning-rate.svg": learning_rate_svg(),
         INSTALL: f"{_stamp(install)}{INSTALL_HEAD}{to_yaml(namespace)}---\n{crd}---\n{MARK}{install}",
     }

@@ -11,13 +11,17 @@ import yaml
 from ciuic.protocol.accelerators import VENDORS
 from ciuic_agent.ranks.launch import build_accelerator_variables, expand_command
 from ciuic_api import API_VERSION, KIND, names
+from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.settings import HugePages, RdmaMode
 from ciuic_api.status.job import JobStatus
+from ciuic_api.training.memory_estimate import AUTO_MEMORY_FRACTION, GIB, find_memory_error
 from ciuic_operator.model.world import Job
 from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
+from deepseekjob.manifests.validation import parse_submission
 from tests.support import ROOT
+from tools.recipes import EXAMPLES, RECIPES, Recipe
 
 FILES = sorted((ROOT / "deploy/examples").rglob("*.yaml"))
 DOCUMENTS: list[tuple[str, dict[str, Any]]] = [
@@ -50,8 +54,7 @@ def test_an_example_is_a_valid_job(file: str, document: dict[str, Any]) -> None:
     assert spec.training is None or (spec.checkpoint is not None and spec.checkpoint.path is not None)
 
 
-@pytest.mark.parametrize(("file", "document"), JOBS, ids=[name for name, _ in JOBS])
-def test_pods_can_be_built_from_an_example(file: str, document: dict[str, Any]) -> None:
+def build_pod(document: dict[str, Any]) -> dict[str, Any]:
     job = Job(
         namespace="default",
         name=document["metadata"]["name"],
@@ -62,9 +65,34 @@ def test_pods_can_be_built_from_an_example(file: str, document: dict[str, Any]) 
         status=JobStatus(),
         watchdog=True,
     )
-    pod = build_rank_pod(
+    return build_rank_pod(
         job, 0, 0, Platform(server_url="wss://agent-server:8443/v1/agent", server_ca_pem="", cluster="c")
     )
+
+
+@pytest.mark.parametrize("recipe", RECIPES, ids=lambda recipe: recipe.file)
+def test_recipe_fits_the_node_that_it_states(recipe: Recipe) -> None:
+    text, (training, ranks, budget) = (EXAMPLES / recipe.file).read_text(), recipe.plan()
+    assert re.search(f"{ranks} GPUs? of {recipe.gpu_gb} GB and {recipe.node_gib} GiB", text)
+    assert parse_submission(text, recipe.file).warnings == ()
+    assert recipe.read_job()["metadata"]["labels"].keys() == {names.LABEL_WATCHDOG, names.ANNOTATION_CHECKPOINT_PATH}
+    needed = budget.estimate(training, ranks)
+    assert find_memory_error(training, ranks, budget) is None
+    assert needed.device <= AUTO_MEMORY_FRACTION * recipe.gpu_gb * 10**9
+    resources = build_pod(recipe.read_job())["spec"]["containers"][0]["resources"]
+    requests = resources["limits"] | resources["requests"]
+    assert ranks * budget.sum_host_bytes(needed) <= quantity_bytes(requests["memory"]) <= 0.9 * recipe.node_gib * GIB
+    assert int(requests["nvidia.com/gpu"]) == ranks and int(requests["cpu"]) < 4 * ranks
+
+
+def test_recipes_are_estimated_with_the_published_parameter_counts() -> None:
+    counts = [recipe.plan()[0].model.dimensions().parameters for recipe in RECIPES]
+    assert counts == [1_777_088_000, 7_615_616_512, 32_763_876_352, 15_706_484_224]
+
+
+@pytest.mark.parametrize(("file", "document"), JOBS, ids=[name for name, _ in JOBS])
+def test_pods_can_be_built_from_an_example(file: str, document: dict[str, Any]) -> None:
+    pod = build_pod(document)
     (trainer,) = pod["spec"]["containers"]
     volumes = {volume["name"] for volume in pod["spec"]["volumes"]}
     assert {mount["name"] for mount in trainer["volumeMounts"]} == volumes

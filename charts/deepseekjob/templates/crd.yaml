@@ -225,9 +225,6 @@ spec:
                 - message: training.lora and training.freeze need a model to start from; set training.model.pretrained, or
                     remove them
                   rule: has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)
-                - message: training.model.trainableParameters has no effect without training.lora or training.freeze; remove
-                    it
-                  rule: has(self.lora) || has(self.freeze) || !has(self.model.trainableParameters)
                 - message: training.export.dtype fp8 applies only to complete models; remove it, or set export.format to Merged
                   rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || !has(self.export.dtype)
                     || self.export.dtype != ''fp8'''
@@ -251,10 +248,9 @@ spec:
                     per rank and optimizer step, for example 16
                   rule: type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)
                     || has(self.deepspeed)
-                - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset or more than 100 million
-                    parameters, and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
-                  rule: (!has(self.model.preset) || self.model.preset == 'Tiny') && (!has(self.model.parameters) || self.model.parameters
-                    <= 100000000) || self.learningRate.peak <= 0.002
+                - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset, and its default is for
+                    the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
+                  rule: (!has(self.model.preset) || self.model.preset == 'Tiny') || self.learningRate.peak <= 0.002
                 - message: 'training.data is required for this model: the bundled sample text is only for the Tiny test model;
                     set training.data.path to your data, or for a smoke test set training.data.sources to [{path: /opt/ciuic/data/kjv}]'
                   rule: has(self.data.sources) || self.data.path != '/opt/ciuic/data/kjv' || !(has(self.model.config) || has(self.model.pretrained)
@@ -308,12 +304,10 @@ spec:
                         || has(self.qkRopeHeadDim) || has(self.qkNopeHeadDim) || has(self.vHeadDim) || has(self.intermediateSize)
                         || has(self.moeIntermediateSize) || has(self.nRoutedExperts) || has(self.nSharedExperts) || has(self.numExpertsPerTok)
                         || has(self.nGroup) || has(self.topkGroup) || has(self.scoringFunc) || has(self.routedScalingFactor))'
-                    - message: training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers, and
-                        training.model.parameters must be set; add them, or set training.model.pretrained
-                      rule: '!has(self.config) || has(self.pretrained) || has(self.parameters) && has(self.config.model_type)
-                        && has(self.config.vocab_size) && has(self.config.hidden_size) && has(self.config.num_hidden_layers)'
-                    - message: training.model.parameters has no effect without config or pretrained; remove it
-                      rule: '!has(self.parameters) || has(self.config) || has(self.pretrained)'
+                    - message: training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers; add
+                        them, or set training.model.pretrained
+                      rule: '!has(self.config) || has(self.pretrained) || has(self.config.model_type) && has(self.config.vocab_size)
+                        && has(self.config.hidden_size) && has(self.config.num_hidden_layers)'
                     - message: training.model.revision applies only if pretrained is a Hugging Face or ModelScope model ID;
                         remove it
                       rule: '!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith(''/'') && !self.pretrained.startsWith(''s3://'')'
@@ -538,25 +532,6 @@ spec:
                             x-kubernetes-validations:
                             - message: training.model.config.num_hidden_layers must be from 1 to 512; copy it from config.json
                               rule: self >= 1 && self <= 512
-                      parameters:
-                        type: integer
-                        description: 'The number of model parameters, or a slight overestimate. It sizes the memory for snapshots.
-                          It is required to train a `config` from scratch. With `pretrained` it is optional: without it, a
-                          memory request or limit in podTemplate must include the snapshots. If there is neither, the request
-                          is estimated from a size in the model ID, such as 8B.'
-                        x-kubernetes-validations:
-                        - message: training.model.parameters must be from 1 to 10000000000000; the trainer's first log line
-                            has the exact number
-                          rule: self >= 1 && self <= 10000000000000
-                      trainableParameters:
-                        type: integer
-                        description: The number of parameters that are trained with `training.lora` or `training.freeze`,
-                          or a slight overestimate. It sizes the memory for snapshots. Without it, the size of adapters is
-                          estimated, and frozen parameters count as trained.
-                        x-kubernetes-validations:
-                        - message: training.model.trainableParameters must be from 1 to 10000000000000; the trainer's log
-                            has the exact number
-                          rule: self >= 1 && self <= 10000000000000
                       pretrained:
                         type: string
                         description: 'The model to start from: a Hugging Face model ID, `modelscope://owner/name`, a directory
@@ -1399,7 +1374,8 @@ spec:
                       saveBest:
                         type: boolean
                         description: If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best
-                          one is kept. Defaults to true if the best checkpoint is exported, and with `model.pretrained`.
+                          one is kept. It is skipped if an earlier upload is still running. Defaults to false, unless the
+                          best checkpoint is exported.
                       everySteps:
                         type: integer
                         description: The number of optimizer steps between evaluations. 0 disables evaluation.
@@ -1450,7 +1426,8 @@ spec:
                       checkpoint:
                         type: string
                         description: The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint
-                          with the lowest evaluation loss.
+                          with the lowest evaluation loss. With `Best`, training waits for a running upload instead of skipping
+                          a better checkpoint.
                         enum:
                         - Last
                         - Best
@@ -1862,8 +1839,8 @@ spec:
                       sizeLimit:
                         type: string
                         description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
-                          of 3 snapshots per rank, or 5 with `peers`. With less, the built-in trainer keeps 2 snapshots or
-                          uses the pod's disk.
+                          of 3 snapshots per rank, or 5 with `peers`. With less, the built-in trainer keeps 2 snapshots, uses
+                          the disk, or takes none.
                         pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
                   keep:
@@ -2300,7 +2277,8 @@ spec:
                 description: A local disk cache, mounted at /cache and exported as CIUIC_CACHE_DIR. Token shards from S3 are
                   stored in its ciuic-tokens directory, which jobs on the same node can share. The least recently used shards
                   are evicted to stay below `size` and below 90% disk usage. Without `size`, it also holds the caches of Hugging
-                  Face, Triton and Inductor, unless you or the image have placed them.
+                  Face, Triton and Inductor, unless you or the image have placed them. A HostPath cache also holds the trainer's
+                  snapshots if memory is short.
                 x-kubernetes-validations:
                 - message: cache.path is required with medium HostPath; set it to a directory on the node's local disk
                   rule: self.medium != 'HostPath' || has(self.path)

@@ -26,6 +26,25 @@ def prefork() -> bool:
     return True
 
 
+async def train_to_the_end(
+    job: Job, run: CheckpointRepository, last: CheckpointId, restore: CheckpointId | None
+) -> Any:
+    """Run the attempt that ends with the checkpoint `last`, and return the digests of each rank's state in the store."""
+    (agent,), attempt = job.agents, last.attempt
+    await job.quiesce(attempt)
+    ready = await job.wait_for_report(0, "a rendezvous", lambda report: report.rendezvous)
+    job.lineage += (attempt_link(attempt, attempt - 1 or None, restore),)
+    directive = start_directive(attempt, ready.rendezvous, 0, restore, "store", job.lineage)
+    await job.agent_server.send_directive(agent.incarnation, directive)
+    report = await job.wait_for_report(
+        0, "the ranks exit", lambda r: r.attempt == attempt and (r.failure or has_exited(r))
+    )
+    assert {(rank.exit_code, rank.step) for rank in report.ranks} == {(0, last.step)}, agent.log
+    await job.wait_for_report(0, "the commit", lambda report: report.upload.committed == last)
+    reader = run.open_reader(run.get_manifest(last))
+    return [reader.read_header(rank.rank).state["digests"] for rank in report.ranks]
+
+
 async def test_job_checkpoints_to_the_store_and_resumes_exactly(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
@@ -37,22 +56,7 @@ async def test_job_checkpoints_to_the_store_and_resumes_exactly(
     settings |= {"memory_every_steps": 1, "memory_limit_bytes": 2 * (needed.device + needed.shard // 2)}
     job = Job(agent_server, new_agent, tmp_path, s3, slots=(0,), agents=(new_agent(0, **settings),))
 
-    async def train(attempt: int, restore: CheckpointId | None) -> Any:
-        (agent,), last = job.agents, CheckpointId(4, attempt)
-        await job.quiesce(attempt)
-        ready = await job.wait_for_report(0, "a rendezvous", lambda report: report.rendezvous)
-        job.lineage += (attempt_link(attempt, attempt - 1 or None, restore),)
-        directive = start_directive(attempt, ready.rendezvous, 0, restore, "store", job.lineage)
-        await agent_server.send_directive(agent.incarnation, directive)
-        report = await job.wait_for_report(
-            0, "the ranks exit", lambda r: r.attempt == attempt and (r.failure or has_exited(r))
-        )
-        assert [rank.exit_code for rank in report.ranks] == [0, 0], agent.log
-        await job.wait_for_report(0, "the commit", lambda report: report.upload.committed == last)
-        assert not list(agent.memory.rglob("buffer-*"))
-        return run.open_reader(run.get_manifest(last)).read_header(1).state["digests"]
-
-    expected = await train(1, None)
+    expected = await train_to_the_end(job, run, CheckpointId(4, 1), None)
     assert sorted(run.list_checkpoints()) == [CheckpointId(2, 1), CheckpointId(4, 1)]
     assert "The job takes no snapshots" in job.agents[0].log
 
@@ -60,7 +64,8 @@ async def test_job_checkpoints_to_the_store_and_resumes_exactly(
     job.agents[0].kill()
     job.agents = (new_agent(1, **settings),)
     for attempt in (2, 3):
-        assert await train(attempt, CheckpointId(2, 1)) == expected
+        assert await train_to_the_end(job, run, CheckpointId(4, attempt), CheckpointId(2, 1)) == expected
+        assert not list(job.agents[0].memory.rglob("buffer-*"))
     log = job.agents[0].log
     assert re.findall(r"rank 0: (fetched|reads) checkpoint", log) == ["fetched", "reads"]
     assert log.count("continues after step 2") == 2

@@ -51,13 +51,15 @@ def test_chart_and_examples_apply(server: ApiServer, tmp_path: Path) -> None:
     run_helm(server, "install", "--create-namespace", f"--set=webhook.port={free_ports(1)[0]}")
     wait_for_admission(server)
 
-    # The operator is not running yet. Only the example with the label needs it.
-    files = [f"--filename={file}" for file in copy_examples(tmp_path).iterdir() if file.name != LABEL_EXAMPLE.name]
+    # The operator is not running yet. Only the examples with the label need it.
+    files = [
+        f"--filename={file}" for file in copy_examples(tmp_path).iterdir() if "checkpoint-path" not in file.read_text()
+    ]
     result = server.run("apply", *files)
     assert (result.returncode, result.stderr) == (0, "")
-    assert_documented_jobs_are_accepted(server)
 
     with run_installed_operator(server, tmp_path):
+        assert_documented_jobs_are_accepted(server)
         for namespace, commands in {
             "create": ["create", "apply"],
             "client-side": ["apply", "apply"],
@@ -103,14 +105,14 @@ def copy_examples(tmp_path: Path) -> Path:
 
 
 def assert_documented_jobs_are_accepted(server: ApiServer) -> None:
-    """Dry-run every job sample in the documentation, and the examples in subdirectories."""
+    """Dry-run every job sample in the documentation, the main recipe, and the examples in subdirectories."""
     jobs = [
         {"apiVersion": API_VERSION, "kind": KIND, "spec": complete_spec(sample)}
         | {"metadata": sample.get("metadata", {}) | {"name": f"{Path(page).stem.lower().replace('.', '-')}-{index}"}}
         for index, (page, sample) in enumerate(SAMPLES)
     ]
     jobs = json.loads(json.dumps(jobs).replace('"path": "./', '"path": "/uploaded/'))  # `run -f` replaces local files.
-    files = [f"--filename={file}" for file in EXAMPLES.glob("*/*.yaml")]
+    files = [f"--filename={file}" for file in (EXAMPLES / "deepseekjob.yaml", *EXAMPLES.glob("*/*.yaml"))]
     server.kubectl("create", "namespace", "documentation")
     options = ["--dry-run=server", "--validate=strict", "-n", "documentation", *files, "-f", "-"]
     result = server.run("apply", *options, stdin={"apiVersion": "v1", "kind": "List", "items": jobs})

@@ -56,7 +56,7 @@ class Pod:
             self.source = create_source(config, self.run, storage)
 
     def upload(self, *, is_needed: bool = True) -> None:
-        self.source.upload(UPLOAD, lambda shard: self.run.put_shard(*shard), lambda: is_needed)
+        self.source.upload(UPLOAD, lambda shard: self.run.put_shard(*shard) if shard else None, lambda: is_needed)
 
     def copy(self) -> None:
         PartReader(SAVE, {0: self.tier}, "", lambda: True).copy(0, self.replica)

@@ -1,0 +1,95 @@
+"""Estimates the memory of each recipe on its node, for the table in docs/guides/recipes.md."""
+
+import math
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from ciuic_api.schema import quantity_bytes
+from ciuic_api.training.memory_estimate import GIB, MemoryBudget, resolve_auto_sizes
+from ciuic_api.training.model import PRESETS, Preset
+from ciuic_api.training.snapshot_layout import SnapshotSpace
+from ciuic_api.training.spec import Training
+
+EXAMPLES = Path(__file__).resolve().parent.parent / "deploy/examples"
+START, END = "<!-- `make gen` writes this table. -->\n", "<!-- End of the table. -->\n"
+
+
+def _describe_qwen(*sizes: int) -> dict[str, Any]:
+    names = ("vocab_size", "hidden_size", "intermediate_size", "num_hidden_layers")
+    return {
+        "model_type": "qwen2",
+        **dict(zip((*names, "num_attention_heads", "num_key_value_heads"), sizes, strict=True)),
+    }
+
+
+CONFIGS = {
+    "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B": _describe_qwen(151936, 1536, 8960, 28, 12, 2),
+    "deepseek-ai/DeepSeek-R1-Distill-Qwen-7B": _describe_qwen(152064, 3584, 18944, 28, 28, 4),
+    "deepseek-ai/DeepSeek-R1-Distill-Qwen-32B": _describe_qwen(152064, 5120, 27648, 64, 40, 8),
+    "deepseek-ai/DeepSeek-V2-Lite-Chat": {"model_type": "deepseek_v2", **asdict(PRESETS[Preset.DEEPSEEK_V2_LITE])},
+}
+"""The sizes in the config.json of each published model."""
+
+
+@dataclass(frozen=True)
+class Recipe:
+    file: str
+    gpu_gb: int
+    node_gib: int
+
+    def read_job(self) -> Any:
+        return yaml.safe_load((EXAMPLES / self.file).read_text())
+
+    def plan(self) -> tuple[Training, int, MemoryBudget]:
+        """Return the settings as the trainer resolves them, the number of ranks, and the memory of each rank."""
+        spec = self.read_job()["spec"]
+        ranks, limit_bytes = spec["ranksPerNode"], quantity_bytes(spec["resources"]["limits"]["memory"])
+        budget = MemoryBudget(host=limit_bytes // ranks, device=self.gpu_gb * 10**9, snapshots=SnapshotSpace())
+        training = Training.model_validate(spec["training"]).with_deepspeed_overrides(ranks)
+        model = training.model.with_stored_config(CONFIGS[str(training.model.pretrained)])
+        training = training.model_copy(update={"model": model})
+        return resolve_auto_sizes(training, ranks, budget, training.get_sequence_length()), ranks, budget
+
+
+RECIPES = (
+    Recipe("deepseekjob.yaml", 24, 64),
+    Recipe("recipes/r1-distill-7b.yaml", 80, 512),
+    Recipe("recipes/r1-distill-32b-lora.yaml", 80, 512),
+    Recipe("recipes/v2-lite.yaml", 80, 512),
+)
+
+
+def update_table(page: Path, *, is_chinese: bool) -> str:
+    """Return the text of a page with a current table."""
+    heading = "Recipe | GPUs | Node memory | Estimate per GPU | Estimate on the host | Estimated snapshots"
+    places, root = ("in memory", "on disk"), "../.."
+    if is_chinese:
+        heading = "配方 | GPU | 节点内存 | 每卡显存估算 | 主机内存估算 | 快照估算"
+        places, root = ("存于内存", "存于磁盘"), "../../.."
+    rows = [heading, " | ".join(["---"] * 6)]
+    for recipe in RECIPES:
+        training, ranks, budget = recipe.plan()
+        needed = budget.estimate(training, ranks)
+        layout = budget.place_snapshots(needed)
+        assert layout is not None
+        name = str(training.model.pretrained).removeprefix("deepseek-ai/DeepSeek-")
+        if training.lora:
+            name += ", LoRA"
+        cells = (
+            f"[{name}]({root}/deploy/examples/{recipe.file})",
+            f"{ranks} x {recipe.gpu_gb} GB",
+            f"{recipe.node_gib} GiB",
+            _format_gib(needed.device),
+            _format_gib(ranks * budget.sum_host_bytes(needed)),
+            f"{layout.buffers} x {_format_gib(ranks * needed.shard)} {places[layout.is_on_disk]}",
+        )
+        rows.append(" | ".join(cells))
+    text, table = page.read_text(), "".join(f"| {row} |\n" for row in rows)
+    return f"{text.partition(START)[0]}{START}\n{table}\n{END}{text.partition(END)[2]}"
+
+
+def _format_gib(size_bytes: int) -> str:
+    return f"{math.ceil(size_bytes / GIB)} GiB"
