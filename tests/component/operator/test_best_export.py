@@ -17,8 +17,9 @@ from tests.support.processes.s3_server import S3Server
 
 @pytest.mark.suite("components")
 @pytest.mark.timeout(1200)
+@pytest.mark.parametrize("memory", [{}, {"sizeLimit": "1Ki"}], ids=["with_snapshots", "without_snapshots"])
 async def test_best_checkpoint_is_saved_and_exported(
-    operator: OperatorProcess, job: LiveJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    operator: OperatorProcess, job: LiveJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, memory: dict[str, str]
 ) -> None:
     (tmp_path / "train.txt").write_text("In the beginning was the step, and the step was with the rank.\n" * 200)
     tokenize([tmp_path / "train.txt"], tmp_path / "tokens", Options(held_out_every=0, document_lines=20))
@@ -42,10 +43,15 @@ async def test_best_checkpoint_is_saved_and_exported(
     store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
     try:
         await operator.start()
-        job.apply(training=training, checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store})
+        job.apply(
+            training=training,
+            checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store, "memory": memory},
+        )
         await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         pods.start()
         status = await job.wait_for_status("it completes", 900, state="Complete")
+        assert ("takes no snapshots" in pods.agents["tiny-0-0"].log) is bool(memory)
+        assert status["checkpoints"]["lastCommitted"]["step"] == status["progress"]["step"]
         lines = [line for line in pods.agents["tiny-0-0"].log.splitlines() if '"kind": "eval"' in line]
         losses = {record["step"]: record["loss"] for record in (json.loads(line[line.index("{") :]) for line in lines)}
         best = min(losses.keys() - {0}, key=losses.__getitem__)
