@@ -273,8 +273,6 @@ def _suggest_remedy(problem: Mapping[str, Any]) -> str | None:
             return (
                 f"use one of {', '.join(Preset)}; to fine-tune a published model, set training.model.pretrained instead"
             )
-        case "int_parsing" if location[-1] == "parameters":
-            return "write a number such as 7620000000, or remove it"
         case "model_type" if is_scalar and location[-1] in MAIN_FIELDS and not isinstance(value, bool):
             return f"it must be an object; write {{{MAIN_FIELDS[location[-1]]}: {value}}}"
         case "model_type":

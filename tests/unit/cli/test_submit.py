@@ -108,7 +108,6 @@ def test_secrets_are_separated_from_jobs() -> None:
         (to_yaml(make_job(training={"steps": 9, "learningRate": 0.0001})), "an object; write {peak: 0.0001}"),
         (to_yaml(make_job(training={"steps": 9, "model": "org/a"})), "write {pretrained: org/a}"),
         (to_yaml(make_job(training={"steps": 9, "model": {"preset": "R1"}})), "set training.model.pretrained"),
-        (to_yaml(make_job(training={"steps": 9, "model": {"parameters": "7B"}})), "write a number such as"),
         (to_yaml(make_job(training={"steps": 9, "deepspeed": "ds.json"})), "the content of the JSON file"),
         (to_yaml(make_job(training={"steps": "x", "lora": {"r": 8}})), "did you mean rank?"),
         (to_yaml(make_job(memory="16Gi")), "set the memory of the pods in spec.resources.limits.memory"),
