@@ -161,8 +161,8 @@ def assert_label_moves_to_spec(server: ApiServer, namespace: str, commands: list
         assert stored["metadata"]["labels"] == {"ciuic.io/watchdog": "true"}
         assert stored["metadata"]["generation"] == 1
     job["metadata"]["labels"][LABEL] = "s3://my-bucket/other"
-    changed = server.run(*commands[-1].split(), "-n", namespace, "-f", "-", stdin=job)
-    assert f'{LABEL} is "s3://my-bucket/other" but spec.checkpoint.path is' in changed.stderr
+    changed = json.loads(server.kubectl(*commands[-1].split(), "-n", namespace, "-f", "-", "-o", "json", stdin=job))
+    assert changed["spec"]["checkpoint"]["path"] == "s3://my-bucket/other", "no checkpoint depends on the path yet"
 
 
 def read_ca_bundle(server: ApiServer) -> str:
