@@ -225,7 +225,17 @@ def test_job_without_status_is_pending() -> None:
     body = load_recording("running")["job"]
     del body["status"]
     text = render(summarize_job(body, []))
-    assert text.splitlines() == ["tiny  Pending", "The operator has not processed this job yet."]
+    headline, message, _, data = text.splitlines()
+    assert (headline, message) == ("tiny  Pending", "The operator has not processed this job yet.")
+    assert data.split() == ["data", "/opt/ciuic/data/kjv"]
+
+
+def test_status_shows_the_model_and_the_size_of_an_epoch() -> None:
+    body = load_recording("running")["job"]
+    body["spec"]["training"]["model"] = {"pretrained": "org/model"}
+    body["status"]["progress"] |= {"recordsPerEpoch": 95, "stepsPerEpoch": 24}
+    lines = {" ".join(line.split()) for line in render(summarize_job(body, [])).splitlines()}
+    assert {"model org/model", "epoch 95 records in 24 steps"} <= lines
 
 
 def test_truncated_pod_list_keeps_unhealthy_pods() -> None:
