@@ -60,6 +60,7 @@ def test_text_and_plain_pairs() -> None:
         ({"problem": "q", "solution": "a", "answer": "b"}, "has 'answer', 'solution', and each could be the response"),
         ({"question": "q", "input": "i", "answer": "b"}, "each could be the prompt"),
         ({"query": "q", "response": "a", "history": [["q"]]}, "has an invalid 'history'"),
+        ({"instruction": "q", "input": "", "output": None}, "has null in 'output'"),
         ({"x": "q"}, "has no field 'text', only 'x'.*training.data.columns"),
     ],
 )

@@ -81,6 +81,7 @@ class _Row:
 
     def __init__(self, record: dict[str, Any], names: dict[str, str]) -> None:
         self.values = {name: value for name, value in record.items() if value is not None}
+        self._nulls = [name for name in record if name not in self.values]
         self.names = names
         """The column for each purpose, such as `response`."""
         self.used: set[str] = set()
@@ -96,6 +97,9 @@ class _Row:
             self.used.add(name)
             return self.values[name]
         if purpose in ("text", "messages", "prompt", "response"):
+            required = (name, *MESSAGE_COLUMNS, *QUESTION_COLUMNS, *ANSWER_COLUMNS)
+            if nulls := [column for column in self._nulls if column in required]:
+                raise InvalidRecordError(f"has null in {format_columns(nulls)}; write the value or remove the record")
             raise InvalidRecordError(
                 f"has no field {name or purpose!r}, only {format_columns(list(self.values)) or 'null values'}; use"
                 f" `messages`, or `prompt` and `completion`, or name the fields with {_REMEDY}"
