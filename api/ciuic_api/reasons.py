@@ -1150,8 +1150,8 @@ class Reason(enum.StrEnum):
             "任务只保留两份快照、将快照保存在磁盘上，或暂停训练以将检查点直接写入存储。",
         ),
         remedy=Text(
-            "If snapshots are too slow or often skipped, give the pods more memory.",
-            "如果快照太慢或经常被跳过，请为 Pod 分配更多内存。",
+            "If snapshots are too slow or often skipped, raise the limit that the warning names.",
+            "如果快照太慢或经常被跳过，请提高警告中指出的限制。",
         ),
         alert=Alerting.ONCE,
     )

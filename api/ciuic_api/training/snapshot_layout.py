@@ -87,7 +87,10 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
         causes.append(f"checkpoint.memory.sizeLimit allows {format_bytes(space.volume_bytes)}")
         remedies.append("raise checkpoint.memory.sizeLimit")
     if not layout.buffers:
-        causes.append(f"the pod's disk or its ephemeral-storage limit allows {format_bytes(space.disk_bytes or 0)}")
+        causes.append(
+            "the pod's ephemeral-storage limit or its disk, of which a fifth must stay free,"
+            f" allows {format_bytes(space.disk_bytes or 0)}"
+        )
         remedies.append("give them a larger disk with spec.cache")
     if space.has_peer:
         remedies.append("set checkpoint.memory.peers to 0")

@@ -139,6 +139,9 @@ def _end_early(world: World, status: JobStatus, fault: Fault) -> Plan | None:
     if fault.exit_action is not None:
         return None  # The user has asked for a restart.
     if world.job.capabilities.has_managed_loop and fault.exit_code == CONFIGURATION_EXIT_CODE:
+        fault = replace(
+            fault, remedy="Correct the job's file and apply it again. If you only change the data, restart the job."
+        )
         return fail(fault.reason, "its settings must be corrected")
     if status.has_trained or fault.is_verified:
         return None
