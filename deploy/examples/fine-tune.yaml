@@ -23,3 +23,5 @@ spec:
     secretName: tiny-s3 # from tiny-secret.yaml
     s3: {endpoint: "http://10.88.0.1:7070"} # the local cluster's store
   cache: {} # local disk for the model and the data
+  resources:
+    requests: {cpu: 500m, memory: 7Gi} # the operator adds the memory for snapshots
