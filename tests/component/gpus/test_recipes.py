@@ -36,7 +36,9 @@ def write_dataset(directory: Path, count: int) -> Path:
     return directory
 
 
-@pytest.mark.parametrize("recipe", RECIPES, ids=lambda recipe: Path(recipe.file).stem)
+@pytest.mark.parametrize(
+    "recipe", [*RECIPES, Recipe("article-tricks.yaml", 80, 512)], ids=lambda recipe: Path(recipe.file).stem
+)
 async def test_recipe_trains_resumes_exactly_and_exports(
     agent_server: FakeAgentServer,
     new_agent: NewAgent,
@@ -52,6 +54,8 @@ async def test_recipe_trains_resumes_exactly_and_exports(
     fields, ranks = spec["training"], min(2, spec["ranksPerNode"])
     model_id, dataset_id = fields["model"]["pretrained"], fields["data"]["path"]
     fields |= {"sequenceLength": 64, "expertParallel": min(ranks, fields.get("expertParallel", 1))}
+    if "steps" in fields:
+        fields["steps"] = 3
     fields["data"]["path"] = MODELSCOPE_SCHEME + dataset_id
     has_room = "7b" not in recipe.file  # One recipe uploads from the device, without snapshots.
     write_model(tmp_path / "model", SUPPORTED[SHRUNKEN[CONFIGS[model_id]["model_type"]]])
