@@ -226,7 +226,7 @@ def build_pod_budget(host_gib: int, disk_gib: int = 0, **space: Any) -> MemoryBu
         (build_pod_budget(2048, 4096, has_peer=True), "3 snapshot buffers on disk", "peers to 0"),
         (build_pod_budget(1024, 2048), "3 snapshot buffers on disk", "training leaves"),
         (build_pod_budget(1024, 800), "2 snapshot buffers on disk", "training leaves"),
-        (build_pod_budget(1024, 400), "no snapshots", "limit allows 50 GiB"),
+        (build_pod_budget(1024, 400), "no snapshots", "free, allows 50 GiB"),
         (build_pod_budget(1800, margin_bytes=22 * GIB), "2 snapshot buffers in memory", "training leaves"),
     ],
 )
