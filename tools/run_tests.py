@@ -19,7 +19,7 @@ from tests.suites import ALL, DEFAULT, SUITES, describe_suites
 
 ROOT = Path(__file__).resolve().parent.parent
 REPORTS = Path("reports")
-CORES = len(os.sched_getaffinity(0))
+CORES = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 WORKERS = min(CORES + 2, 8)
 """There are more workers than cores, because component and pod tests often wait."""
 CHECK_PATHS = ("tests/sim", "tests/unit", "tests/contract")
