@@ -4,6 +4,7 @@ import base64
 import json
 import math
 import os
+import ssl
 import urllib.parse
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -443,7 +444,7 @@ class Cluster:
         timeout = (CALL_SECONDS, CALL_SECONDS if read_timeout else None)
         try:
             response: urllib3.BaseHTTPResponse = self._api.call_api(*prepared, _request_timeout=timeout).response
-        except (urllib3.exceptions.HTTPError, OSError) as error:
+        except (urllib3.exceptions.HTTPError, OSError, client.ApiException) as error:  # The last wraps TLS errors.
             host = self._api.configuration.host
             raise ApiUnreachableError(f"the API server at {host} is unreachable ({_root_cause(error)})") from error
         if response.status >= 400:
@@ -475,7 +476,24 @@ def connect(kubeconfig: Path | None, context: str | None, namespace: str | None)
         options += f" --context {context}"
     if kubeconfig:
         options += f" --kubeconfig {kubeconfig}"
-    return Cluster(client.ApiClient(configuration), namespace or default_namespace or "default", options)
+    return Cluster(_create_api_client(configuration), namespace or default_namespace or "default", options)
+
+
+def _create_api_client(configuration: Any) -> Any:
+    """Verify the server as kubectl does. From Python 3.13 on, strict X.509 checks would refuse the CA of many clusters."""
+    api = client.ApiClient(configuration)
+    if configuration.verify_ssl and configuration.ssl_ca_cert:
+        try:
+            context = ssl.create_default_context(cafile=configuration.ssl_ca_cert)
+            if configuration.cert_file:
+                context.load_cert_chain(configuration.cert_file, configuration.key_file)
+        except OSError as error:
+            raise ClientError(f"the cluster's certificates cannot be loaded: {error}; check the kubeconfig") from error
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        # Threads share the context, so no connection may load the files into it again.
+        options = api.rest_client.pool_manager.connection_pool_kw
+        options.update(ssl_context=context, ca_certs=None, cert_file=None, key_file=None)
+    return api
 
 
 def list_contexts(kubeconfig: Path | None) -> list[str]:
@@ -513,7 +531,7 @@ def _connect_in_cluster(configuration: Any, namespace: str | None) -> Cluster:
         default_namespace = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace").read_text().strip()
     except (config.ConfigException, OSError) as error:
         raise ClientError("there is no kubeconfig; set KUBECONFIG or pass --kubeconfig") from error
-    return Cluster(client.ApiClient(configuration), namespace or default_namespace)
+    return Cluster(_create_api_client(configuration), namespace or default_namespace)
 
 
 def _translate_error(status: int, body: bytes) -> ClientError:
