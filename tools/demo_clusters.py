@@ -108,7 +108,7 @@ class LocalCluster(Cluster):
             contexts = ", ".join(list_contexts()) or "none. Create one with `kind create cluster`"
             raise Failure(
                 f"{failure}\nWithout root or Linux, name a kind, minikube, k3s or Docker Desktop cluster:"
-                " `make demo CONTEXT=NAME`.\nThat needs kubectl, helm, and Docker, Podman or nerdctl."
+                " `make demo CONTEXT=NAME`.\nThat needs kubectl, helm, and Docker or nerdctl."
                 f" Your contexts: {contexts}."
             ) from None
 
