@@ -63,42 +63,42 @@ nav:
           - scripts/adapters.md
           - scripts/compatibility.md
       - The built-in trainer:
-          - training.md
-          - data.md
-          - supported-models.md
-          - deepspeed.md
-          - elastic.md
+          - trainer/training.md
+          - trainer/data.md
+          - trainer/supported-models.md
+          - trainer/deepspeed.md
+          - trainer/elastic.md
       - Running jobs:
-          - recovery.md
-          - scheduling.md
-          - updating-jobs.md
-          - managing-checkpoints.md
-          - dashboard.md
-          - troubleshooting.md
+          - jobs/recovery.md
+          - jobs/scheduling.md
+          - jobs/updating-jobs.md
+          - jobs/managing-checkpoints.md
+          - jobs/dashboard.md
+          - jobs/troubleshooting.md
       - Running the cluster:
-          - operations.md
-          - storage.md
-          - network.md
-          - hardware.md
-          - cpus-and-memory.md
-          - node-health.md
-          - monitoring.md
-          - alerts.md
+          - cluster/operations.md
+          - cluster/storage.md
+          - cluster/network.md
+          - cluster/hardware.md
+          - cluster/cpus-and-memory.md
+          - cluster/node-health.md
+          - cluster/monitoring.md
+          - cluster/alerts.md
           - Security: source/SECURITY.md
   - Reference:
-      - API: api.md
-      - Command line: cli.md
-      - Python API: python-api.md
-      - Reasons: reasons.md
-      - metrics.md
-      - glossary.md
+      - API: reference/api.md
+      - Command line: reference/cli.md
+      - Python API: reference/python-api.md
+      - Reasons: reference/reasons.md
+      - reference/metrics.md
+      - reference/glossary.md
       - Changelog: source/CHANGELOG.md
       - Measurements:
-          - comparison.md
-          - failures.md
-          - benchmarks.md
-          - soak.md
-          - article-tricks.md
+          - measurements/comparison.md
+          - measurements/failures.md
+          - measurements/benchmarks.md
+          - measurements/soak.md
+          - measurements/article-tricks.md
   - Design:
       - design/index.md
       - design/control-loop.md
@@ -112,7 +112,7 @@ nav:
       - design/tenants-and-upgrades.md
       - design/tools-and-tests.md
       - Contributing: source/CONTRIBUTING.md
-      - releasing.md
+      - design/releasing.md
   - 中文:
       - 简介: zh/index.md
       - 快速入门: zh/quick-start.md

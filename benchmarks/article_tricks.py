@@ -1,4 +1,4 @@
-"""Measure huge pages, sample latency and layer-wise warmup, and update docs/article-tricks.md.
+"""Measure huge pages, sample latency and layer-wise warmup, and update docs/measurements/article-tricks.md.
 
 Pass the names of measurements to run only those. No setting of the host is changed.
 """

@@ -1,4 +1,4 @@
-"""Measure checkpoint costs and update docs/benchmarks.md.
+"""Measure checkpoint costs and update docs/measurements/benchmarks.md.
 
 Two ranks train a model with over 100 million parameters. Snapshots, restores and transfers are compared with DeepSpeed
 and boto3. This needs an idle machine and the local cluster's binaries.

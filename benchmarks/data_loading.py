@@ -1,4 +1,4 @@
-"""Compare the trainer's data loading with PyTorch's DataLoader and update docs/benchmarks.md.
+"""Compare the trainer's data loading with PyTorch's DataLoader and update docs/measurements/benchmarks.md.
 
 The readers alternate and are measured in CPU time to reduce the effect of other load.
 """

@@ -1,4 +1,4 @@
-"""Fine-tune one model with the built-in trainer and with TRL's SFTTrainer, and update docs/benchmarks.md.
+"""Fine-tune one model with the built-in trainer and with TRL's SFTTrainer, and update docs/measurements/benchmarks.md.
 
 Both get the same files and settings. Each one tokenizes, shuffles and schedules the learning rate in its own way.
 """
@@ -159,7 +159,7 @@ def main() -> None:
         lines.append(
             f"| {name} | {steps} | {run.eval_losses[0]:.4f} | {run.eval_losses[steps]:.4f} | {run.seconds:.0f} s |"
         )
-    lines += ["", f"![The training and evaluation losses of both trainers]({IMAGE})"]
+    lines += ["", f"![The training and evaluation losses of both trainers](../{IMAGE})"]
     print("\n".join(lines))
     draw_curves(runs)
     benchmark_report.write("\n".join(lines))

@@ -1,4 +1,4 @@
-"""Measure what finished jobs cost a real operator after its restart, and update docs/benchmarks.md.
+"""Measure what finished jobs cost a real operator after its restart, and update docs/measurements/benchmarks.md.
 
 Usage: `make bench NAME=finished-jobs [ARGS=jobs]` (default 10,000). It starts its own API server.
 """

@@ -1,4 +1,4 @@
-"""Measure all-reduce over a right and a wrong interface, and update docs/article-tricks.md. This requires root."""
+"""Measure all-reduce over a right and a wrong interface, and update docs/measurements/article-tricks.md. This requires root."""
 
 import asyncio
 import os
@@ -28,7 +28,7 @@ Measured once with `make bench NAME=interfaces` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
 The load average was {os.getloadavg()[0]:.0f}.
 
-Two agents run the [preflight benchmark](network.md#find-slow-nodes) with Gloo: the fastest of 8 all-reduces of 2 MiB.
+Two agents run the [preflight benchmark](../cluster/network.md#find-slow-nodes) with Gloo: the fastest of 8 all-reduces of 2 MiB.
 They share two virtual links. `tc` limits the pod network eth0 to {SLOW_MEGABITS:,} Mbit/s, and only the CPU limits net1.
 
 | `network.interface` | link used | all-reduce in Mbit/s |

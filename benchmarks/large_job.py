@@ -1,4 +1,4 @@
-"""Measure the operator with one large job and with many small jobs, and update docs/benchmarks.md.
+"""Measure the operator with one large job and with many small jobs, and update docs/measurements/benchmarks.md.
 
 Usage: `make bench NAME=large-job [ARGS=pods]` (default 1,000). The control plane and the operator are real. Nodes
 are simulated by kwok, and agents by this process.

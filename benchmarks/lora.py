@@ -1,4 +1,4 @@
-"""Compare the LoRA step time with that of TRL's SFTTrainer and update docs/benchmarks.md.
+"""Compare the LoRA step time with that of TRL's SFTTrainer and update docs/measurements/benchmarks.md.
 
 The two trainers take turns for ROUNDS rounds (default 2), each with one process and one thread.
 """

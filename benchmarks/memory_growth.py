@@ -1,4 +1,4 @@
-"""Measure a rank's memory growth over 5,000 steps and update docs/benchmarks.md."""
+"""Measure a rank's memory growth over 5,000 steps and update docs/measurements/benchmarks.md."""
 
 import itertools
 import statistics

@@ -1,4 +1,4 @@
-"""Compare how long an in-place restart, a planned move and a pod deletion stop training, and update docs/benchmarks.md."""
+"""Compare how long an in-place restart, a planned move and a pod deletion stop training, and publish the result."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Measure recovery, startup and planner times, and update docs/benchmarks.md.
+"""Measure recovery, startup and planner times, and update docs/measurements/benchmarks.md.
 
 This needs the operator from `make test` or `make demo`. KILLS sets the number of recoveries per tier (default 20).
 """

@@ -1,4 +1,4 @@
-"""Measure a restart of the built-in trainer with a large shard, and update docs/benchmarks.md.
+"""Measure a restart of the built-in trainer with a large shard, and update docs/measurements/benchmarks.md.
 
 The target is the time of one read and one checksum of the shard, plus 2 s. The default size needs 14 GiB of memory.
 """

@@ -1,4 +1,4 @@
-"""Measure the time from `kubectl deepseek run` to the first line of the script's output, and update docs/benchmarks.md.
+"""Measure the time from `kubectl deepseek run` to the first line of the script's output, and publish the result.
 
 This needs the operator from `make test` or `make demo`.
 """

@@ -1,4 +1,4 @@
-"""Measure the cost of many agents on one operator and update docs/benchmarks.md.
+"""Measure the cost of many agents on one operator and update docs/measurements/benchmarks.md.
 
 Usage: `make bench NAME=scale [ARGS=agents]` (default 10,000). Fake agents connect over TLS on loopback to the
 real agent server, authenticator, reconcile loops and planner. There is no API server.
@@ -433,8 +433,8 @@ The load average was {load}. On the same machine, {CLIENTS} processes simulate {
 over TLS. Each pod has {RANKS} GPUs, completes a step every {STEP_SECONDS:.0f} s and takes a snapshot every {SNAPSHOT_STEPS} steps.
 All jobs are healthy for {MEASURED_SECONDS:.0f} s. Then {len(recoveries)} jobs fail and recover within {FAILING_SECONDS:.0f} s.
 The agent server, authenticator, reconcile loops and planner are real,
-and so is [the choice of reports](design/control-loop.md#the-cost-follows-changes). There is no API server, so the cost of writing
-statuses and of recording curves for the dashboard is not included.
+and so is [the choice of reports](../design/control-loop.md#the-cost-follows-changes). There is no API server, so the cost of
+writing statuses and of recording curves for the dashboard is not included.
 
 | measurement | result |
 | --- | --- |

@@ -1,4 +1,4 @@
-"""Measure how fast a pod moves its shards, and update docs/benchmarks.md. obstore is included if it is installed."""
+"""Measure how fast a pod moves its shards, and update docs/measurements/benchmarks.md. obstore is included if it is installed."""
 
 import argparse
 import json

@@ -1,4 +1,4 @@
-"""Renders `docs/api.md` and `docs/reasons.md` from the API models."""
+"""Renders `docs/reference/api.md` and `docs/reference/reasons.md` from the API models."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
@@ -47,12 +47,12 @@ def api_markdown() -> str:
         f"# {KIND} ({API_VERSION})\n",
         "Each object in the spec has its own section. `Mutable` shows when you can edit a field of an existing job:\n\n"
         "- `any time`: you can edit the field while the job runs.\n"
-        "- `replaces pods`: the job saves a checkpoint and resumes in new pods. See [Updating jobs](updating-jobs.md).\n"
-        "- `until a checkpoint`: the job [starts over](updating-jobs.md#correct-a-job-that-has-no-checkpoint) in new pods."
+        "- `replaces pods`: the job saves a checkpoint and resumes in new pods. See [Updating jobs](../jobs/updating-jobs.md).\n"
+        "- `until a checkpoint`: the job [starts over](../jobs/updating-jobs.md#correct-a-job-that-has-no-checkpoint) in new pods."
         " Once it has a checkpoint, the field is treated like `never`.",
         "- `never`: delete the job and apply it again. It resumes from its checkpoints, even with different `nodes` or"
         " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`. A job with a"
-        " `command` resumes only if it [names its run](updating-jobs.md#submit-a-job-again).\n",
+        " `command` resumes only if it [names its run](../jobs/updating-jobs.md#submit-a-job-again).\n",
         "## metadata\n",
         _render_metadata(),
     ]
@@ -81,7 +81,7 @@ def api_markdown() -> str:
     ]
     parts.append(_render_fields(rows))
     parts.append(f"## {CLASS_KIND}\n")
-    parts.append(f"{ClassSpec.__doc__} See [Job classes](operations.md#job-classes).\n")
+    parts.append(f"{ClassSpec.__doc__} See [Job classes](../cluster/operations.md#job-classes).\n")
     class_rows = _build_rows("spec", model_schema(ClassSpec))
     parts.append(_render_fields(row._replace(changes="", meaning=_describe_class_field(row)) for row in class_rows))
     return "\n".join(parts)
@@ -105,10 +105,11 @@ def reasons_markdown() -> str:
             _render_table(head, [_build_reason_row(reason) for reason in Reason if reason not in WARNINGS]),
             "## Warnings\n",
             "`status.warnings` lists the current problems that do not change the job's state. Each has an"
-            " [alert](alerts.md) of the same name. Some also appear in `status.reason` when they stop the job.\n",
+            " [alert](../cluster/alerts.md) of the same name. Some also appear in `status.reason` when they stop the job.\n",
             _render_table(head, [_build_reason_row(reason) for reason in WARNINGS]),
             "## Conditions\n",
-            "`status.conditions` shows the state to `kubectl wait` and to [GitOps tools](operations.md#helm-flux-and-argo-cd).\n",
+            "`status.conditions` shows the state to `kubectl wait` and to"
+            " [GitOps tools](../cluster/operations.md#helm-flux-and-argo-cd).\n",
             _render_table(("Condition", "True in these states"), conditions),
         )
     )

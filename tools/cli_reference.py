@@ -1,4 +1,4 @@
-"""Generates docs/cli.md from the commands of the kubectl plugin."""
+"""Generates docs/reference/cli.md from the commands of the kubectl plugin."""
 
 import inspect
 from collections.abc import Iterator

@@ -3,12 +3,12 @@
 charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinitions
 charts/deepseekjob/files/*.json         the Grafana dashboard
 api/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can set
-docs/api.md, docs/reasons.md            the reference documentation
-docs/troubleshooting.md                 the table of known errors
+docs/reference/api.md, docs/reference/reasons.md            the reference documentation
+docs/jobs/troubleshooting.md                 the table of known errors
 docs/**/guides/recipes.md               the table of memory estimates
-docs/cli.md                             the reference of the kubectl plugin
-docs/python-api.md                      the reference of the Python client, the API for scripts and adapters
-docs/learning-rate.svg                  a plot of the learning rate schedules
+docs/reference/cli.md                             the reference of the kubectl plugin
+docs/reference/python-api.md                      the reference of the Python client, the API for scripts and adapters
+docs/images/learning-rate.svg                  a plot of the learning rate schedules
 cli/ciuic_cli/dashboard/static/reasons.json   the explanations of reasons in both languages
 deploy/install.yaml                     the chart rendered with its default values
 
@@ -55,7 +55,7 @@ GRAFANA_DASHBOARD = "files/grafana-dashboard.json"
 INSTALL = ROOT / "deploy/install.yaml"
 POD_FIELDS = ROOT / "api/ciuic_api/spec/pod/fields.py"
 DASHBOARD_REASONS = "cli/ciuic_cli/dashboard/static/reasons.json"
-TROUBLESHOOTING = ROOT / "docs/troubleshooting.md"
+TROUBLESHOOTING = ROOT / "docs/jobs/troubleshooting.md"
 RECIPES, CHINESE_RECIPES = ROOT / "docs/guides/recipes.md", ROOT / "docs/zh/guides/recipes.md"
 TABLE_MARK = "<!-- `make gen` writes the rest of this page from api/ciuic_api/signatures.py. -->\n"
 NAMESPACE = "deepseekjob-system"
@@ -131,14 +131,14 @@ def outputs(helm: str | None) -> dict[Path, str]:
         CHART / GRAFANA_DASHBOARD: render_dashboard(),
         POD_FIELDS: render_pod_fields(),
         ROOT / DASHBOARD_REASONS: reasons_json(),
-        ROOT / "docs/api.md": api_markdown(),
-        ROOT / "docs/cli.md": render_cli_reference(),
-        ROOT / "docs/python-api.md": render_python_reference(),
-        ROOT / "docs/reasons.md": reasons_markdown(),
+        ROOT / "docs/reference/api.md": api_markdown(),
+        ROOT / "docs/reference/cli.md": render_cli_reference(),
+        ROOT / "docs/reference/python-api.md": render_python_reference(),
+        ROOT / "docs/reference/reasons.md": reasons_markdown(),
         TROUBLESHOOTING: TROUBLESHOOTING.read_text().partition(TABLE_MARK)[0] + TABLE_MARK + signatures_markdown(),
         RECIPES: update_table(RECIPES, is_chinese=False),
         CHINESE_RECIPES: update_table(CHINESE_RECIPES, is_chinese=True),
-        ROOT / "docs/learning-rate.svg": learning_rate_svg(),
+        ROOT / "docs/images/learning-rate.svg": learning_rate_svg(),
         INSTALL: f"{_stamp(install)}{INSTALL_HEAD}{to_yaml(namespace)}---\n{crd}---\n{MARK}{install}",
     }
 

@@ -1,4 +1,4 @@
-"""Generates docs/python-api.md from the docstrings of the Python client, the API for scripts and the adapter protocol.
+"""Generates docs/reference/python-api.md from the docstrings of the Python client, the API for scripts and the adapter protocol.
 
 Griffe reads the source without importing it, and parses the docstrings in Google style. This module only writes the result as
 plain Markdown, so the page reads the same on GitHub and on the site. A module's `__all__` says which names are public.
@@ -22,10 +22,10 @@ HEAD = """\
 
 | Module | Use | Guide |
 | --- | --- | --- |
-| [`deepseekjob`](#deepseekjob) | Start and manage jobs from your machine. | [Start jobs from Python](guides/python.md) |
-| [`ciuic.progress`](#ciuicprogress) | Report steps and metrics from a training script. | [Heartbeats](scripts/heartbeats.md) |
-| [`ciuic.saves`](#ciuicsaves) | Let a plain training loop save on request. | [Saves](scripts/saves.md) |
-| [`ciuic.adapters`](#ciuicadapters) | Support another training framework. | [Adapters](scripts/adapters.md) |
+| [`deepseekjob`](#deepseekjob) | Start and manage jobs from your machine. | [Start jobs from Python](../guides/python.md) |
+| [`ciuic.progress`](#ciuicprogress) | Report steps and metrics from a training script. | [Heartbeats](../scripts/heartbeats.md) |
+| [`ciuic.saves`](#ciuicsaves) | Let a plain training loop save on request. | [Saves](../scripts/saves.md) |
+| [`ciuic.adapters`](#ciuicadapters) | Support another training framework. | [Adapters](../scripts/adapters.md) |
 
 Names that are not on this page are internal, and can change in any release."""
 PUBLIC_METHODS = {
@@ -172,7 +172,7 @@ def _render_text(text: str) -> str:
         return "```python\n" + re.sub(r"(?m)^ {4}", "", block[0]) + "\n```"
 
     text = re.sub(r"(?<=\n\n) {4}.*(\n+ {4}.*)*", fence, text)
-    return re.sub(r"\bdocs/([\w/-]+\.md)", r"[\1](\1)", text)
+    return re.sub(r"\bdocs/([\w/-]+\.md)", r"[\1](../\1)", text)
 
 
 def _render_attributes(attributes: list[Any]) -> str:

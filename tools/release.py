@@ -2,7 +2,7 @@
 
 The command also builds the krew plugin, and with SIGN, it adds SBOMs and signatures. Its steps can run on separate machines:
 `images` builds for each architecture, `publish` joins these images and pushes everything else, and `sign` builds nothing.
-docs/releasing.md lists the variables. The version comes from pyproject.toml. This module needs no third-party packages.
+docs/design/releasing.md lists the variables. The version comes from pyproject.toml. This module needs no third-party packages.
 """
 
 import argparse
@@ -379,7 +379,7 @@ def release(registry: Registry, steps: Sequence[str] = STEPS) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Build, push and sign a release. See docs/releasing.md.")
+    parser = argparse.ArgumentParser(description="Build, push and sign a release. See docs/design/releasing.md.")
     parser.add_argument("step", nargs="?", choices=STEPS, help="run only this step")
     step = parser.parse_args().step
     try:

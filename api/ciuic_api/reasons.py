@@ -11,7 +11,7 @@ A reason can appear in three places, and needs only one entry for all of them:
 - `status.warnings` lists problems that do not change the state. These entries have an `alert`.
 
 Nothing else lists reasons. The values of `spec.alerts[].when`, the size of `status.warnings`, the texts of alerts, of the
-CLI and of the dashboard, and the tables in docs/reasons.md are all derived from this module.
+CLI and of the dashboard, and the tables in docs/reference/reasons.md are all derived from this module.
 """
 
 import enum

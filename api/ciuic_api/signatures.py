@@ -5,7 +5,7 @@ XID or the result of the GPU probe. Agents send only the name, and the operator 
 Container and Node identify broken hardware, which a job repairs or leaves. All other signatures only explain and locate an error.
 
 To add a signature, define it in this module and run `make gen`. The first one that matches a text wins, so specific errors come
-before the general ones that wrap them. The built-in log rules and the table in docs/troubleshooting.md are derived from here.
+before the general ones that wrap them. The built-in log rules and the table in docs/jobs/troubleshooting.md are derived from here.
 """
 
 import enum
@@ -308,8 +308,8 @@ RDMA_MEMORY_LOCK_FAILED = Signature(
     Scope.SPEC,
     Text("NCCL cannot lock memory for RDMA.", "NCCL 无法为 RDMA 锁定内存。"),
     Text(
-        "Raise the container runtime's locked memory limit, or run as root with IPC_LOCK. See docs/network.md.",
-        "请提高容器运行时的锁定内存上限，或以 root 身份并带 IPC_LOCK 权限运行。参见 docs/network.md。",
+        "Raise the container runtime's locked memory limit, or run as root with IPC_LOCK. See docs/cluster/network.md.",
+        "请提高容器运行时的锁定内存上限，或以 root 身份并带 IPC_LOCK 权限运行。参见 docs/cluster/network.md。",
     ),
     pattern=r"ibv_(?:reg_mr|create_cq|create_qp)\w* failed with error Cannot allocate memory",
     symptom="`ibv_reg_mr failed with error Cannot allocate memory`",

@@ -1,7 +1,7 @@
 """Calculates the effective training time ratio (ETTR) of three large jobs. This is arithmetic, not a measurement.
 
 ETTR is the share of the time that goes into steps that are kept. Sizes are in GB, rates in GB/s and times in seconds.
-`Rates` are measured. The constants here are assumptions, which docs/comparison.md explains.
+`Rates` are measured. The constants here are assumptions, which docs/measurements/comparison.md explains.
 """
 
 import math

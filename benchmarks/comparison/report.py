@@ -1,4 +1,4 @@
-"""Turns the raw samples and the model into docs/comparison.md, and into the chart and the summary of the READMEs."""
+"""Turns the raw samples and the model into docs/measurements/comparison.md, and into the chart and the summary of the READMEs."""
 
 import re
 import statistics
@@ -13,7 +13,7 @@ from benchmarks.comparison.results import Fault, Planning, Rates, Recovery, Resu
 from ciuic_operator.planner.checkpoints.requests import GPU_SECONDS_PER_FAILURE
 from tests.support import ROOT, benchmark_report
 
-RECORD = ROOT / "docs/comparison.json"
+RECORD = ROOT / "docs/measurements/comparison.json"
 OURS, WITH_SPARE, TORCHRUN = "deepseekjob", "deepseekjob-spare", "torchrun"
 TITLES = {
     OURS: "DeepSeekJob",
@@ -282,8 +282,8 @@ def fill_blocks(name: str, **blocks: str) -> str:
 def render_pages(results: Results) -> dict[str, str]:
     """Return the new text of each page and of the chart, by its path in the repository."""
     pages = {name: fill_blocks(name, comparison=render_summary(results, item)) for name, item in SUMMARIES.items()}
-    pages["docs/comparison.md"] = fill_blocks(
-        "docs/comparison.md",
+    pages["docs/measurements/comparison.md"] = fill_blocks(
+        "docs/measurements/comparison.md",
         comparison=render_measurements(results),
         model=render_model(results.rates),
         inputs=render_inputs(results.rates),

@@ -1,4 +1,4 @@
-"""The raw samples of the comparison, as docs/comparison.json stores them."""
+"""The raw samples of the comparison, as docs/measurements/comparison.json stores them."""
 
 import enum
 

@@ -1,4 +1,4 @@
-"""Train an unmodified script with checkpoints of 500 MB through faults, and update docs/soak.md.
+"""Train an unmodified script with checkpoints of 500 MB through faults, and update docs/measurements/soak.md.
 
 Without arguments, the job goes through an hour of mixed faults. With `bad-state`, a short job meets an unloadable checkpoint and
 a diverging batch. In both cases, a plain pod first trains the same steps without faults.
@@ -21,4 +21,4 @@ def main() -> None:
     report = bad_state.measure() if arguments else mixed_faults.measure()
     print(report)
     if arguments or mixed_faults.IS_FULL_RUN:
-        benchmark_report.write(report, ROOT / "docs/soak.md")
+        benchmark_report.write(report, ROOT / "docs/measurements/soak.md")

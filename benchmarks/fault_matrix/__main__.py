@@ -1,6 +1,6 @@
-"""Inject each class of fault into real pods and write the results to docs/failures.md.
+"""Inject each class of fault into real pods and write the results to docs/measurements/failures.md.
 
-This needs the local cluster with all images. Results are saved to docs/failures.json immediately, so an interrupted
+This needs the local cluster with all images. Results are saved to docs/measurements/failures.json immediately, so an interrupted
 run resumes. A class is measured again after the product code changes. INJECTIONS sets the count per class (default 10),
 and CLASSES is a comma-separated filter.
 """
@@ -47,7 +47,7 @@ from tests.support.cluster import jobs, training_nodes
 from tests.support.cluster.governance import governed_namespace
 
 INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
-RECORD = ROOT / "docs" / "failures.json"
+RECORD = ROOT / "docs/measurements/failures.json"
 STEPS_BETWEEN = {True: 12, False: 4}
 """The steps between faults, by whether a pod is replaced. They ensure that a checkpoint or snapshot exists."""
 MAX_INJECTIONS_PER_JOB = {
@@ -192,7 +192,7 @@ def write(record: Record) -> None:
         lines = ",\n".join(f"  {json.dumps(item)}" for item in results["injections"])
         classes.append(f'"{failure}": {head}, "injections": [\n{lines}\n]}}')
     RECORD.write_text("{\n" + ",\n".join(classes) + "\n}\n")
-    (ROOT / "docs" / "failures.md").write_text(report(record))
+    (ROOT / "docs/measurements/failures.md").write_text(report(record))
 
 
 def main() -> None:
@@ -235,7 +235,7 @@ def main() -> None:
                     threads.submit(run_cases, changes, cases[first::job_count]) for first in range(job_count)
                 ]:
                     future.result()
-    print((ROOT / "docs" / "failures.md").read_text())
+    print((ROOT / "docs/measurements/failures.md").read_text())
 
 
 @contextmanager

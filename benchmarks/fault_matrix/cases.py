@@ -1,4 +1,4 @@
-"""The fault classes in docs/failures.md and the functions that inject them."""
+"""The fault classes in docs/measurements/failures.md and the functions that inject them."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""The infrastructure outages in docs/failures.md, none of which may cause a restart."""
+"""The infrastructure outages in docs/measurements/failures.md, none of which may cause a restart."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

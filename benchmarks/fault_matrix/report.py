@@ -1,4 +1,4 @@
-"""Rendering of docs/failures.md from recorded fault injections."""
+"""Rendering of docs/measurements/failures.md from recorded fault injections."""
 
 import math
 import statistics
@@ -162,7 +162,7 @@ All injections are counted. With fewer than 20 injections, the p95 is the slowes
 
 A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes. The hang targets do not apply
 to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count as hangs after
-10 minutes at the earliest. See [the design](design/fault-detection.md#hangs).
+10 minutes at the earliest. See [the design](../design/fault-detection.md#hangs).
 
 ## Method
 
@@ -177,7 +177,7 @@ Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into thre
 - For `gpu`, times start at the GPU fault, and the rank is killed as soon as the fault is reported. The job uses a fake
   NVML library and a fake trainer.
 - `gpu-access`, `fabric-manager` and `nccl-network` run real PyTorch with CUDA and NCCL calls on
-  [simulated GPUs](design/tools-and-tests.md#simulated-gpus).
+  [simulated GPUs](../design/tools-and-tests.md#simulated-gpus).
 
 The results were measured at:
 

@@ -1,4 +1,4 @@
-"""Measure hang detection for an unmodified script at default settings and update docs/benchmarks.md.
+"""Measure hang detection for an unmodified script at default settings and update docs/measurements/benchmarks.md.
 
 The API server, the operator and the agents run as local processes. The run takes 16 minutes and is mostly idle.
 """

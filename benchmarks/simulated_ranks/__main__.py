@@ -1,4 +1,4 @@
-"""Measure the host CPU time and the memory of one rank of a large job, and update docs/benchmarks.md.
+"""Measure the host CPU time and the memory of one rank of a large job, and update docs/measurements/benchmarks.md.
 
 Pass `host` or `memory` to run only that part. Neither needs a GPU or much physical memory.
 """

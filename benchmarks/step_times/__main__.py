@@ -1,4 +1,4 @@
-"""Compare the trainer's step time with common training loops and update docs/benchmarks.md.
+"""Compare the trainer's step time with common training loops and update docs/measurements/benchmarks.md.
 
 In each of the ROUNDS rounds (default 40), the loops run one step each in random order, so they see the same machine
 conditions.

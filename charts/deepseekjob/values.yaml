@@ -24,7 +24,7 @@ replicaCount: 1
 # Limits the operator and its permissions to these namespaces, which must exist. Default: all namespaces.
 watchNamespaces: []
 
-# These policies need a network plugin that enforces NetworkPolicy. See docs/operations.md.
+# These policies need a network plugin that enforces NetworkPolicy. See docs/cluster/operations.md.
 networkPolicy:
   jobs:
     # Gives each job a policy that allows ingress only from its own pods.
@@ -70,7 +70,7 @@ webhook:
 metrics:
   port: 8080
 
-# Objects for the Prometheus Operator and Grafana. See docs/monitoring.md.
+# Objects for the Prometheus Operator and Grafana. See docs/cluster/monitoring.md.
 monitoring:
   # The labels by which your Prometheus selects PodMonitors and PrometheusRules, such as `release: kube-prometheus-stack`.
   labels: {}
@@ -80,7 +80,7 @@ monitoring:
     interval: ""
   prometheusRule:
     enabled: false
-    # The URL of your copy of docs/monitoring.md. Each alert links to its section of that page.
+    # The URL of your copy of docs/cluster/monitoring.md. Each alert links to its section of that page.
     runbookUrl: ""
     # Labels for every alert, for routing in Alertmanager.
     alertLabels: {}
@@ -96,7 +96,7 @@ monitoring:
     annotations: {}
 
 # Alert receivers. A job with the watchdog alerts all that its namespace may use, unless it selects some in spec.alerts.
-# docs/alerts.md has an example of each type.
+# docs/cluster/alerts.md has an example of each type.
 alerts:
   receivers: []
   # - name: oncall
@@ -109,7 +109,7 @@ alerts:
   #   # Only jobs in these namespaces may use the receiver; * is a wildcard. Default: all namespaces.
   #   namespaces: [team-a, research-*]
 
-# When a job finds a faulty node, new pods in its namespace prefer other nodes. See docs/node-health.md.
+# When a job finds a faulty node, new pods in its namespace prefer other nodes. See docs/cluster/node-health.md.
 badNodes:
   # How long such a verdict lasts.
   lifetimeSeconds: 86400
@@ -118,7 +118,7 @@ badNodes:
   # Applies every verdict to all namespaces without an administrator's confirmation. A tenant can forge verdicts.
   shared: false
 
-# What jobs do when the cluster's monitors flag a node. See docs/node-health.md.
+# What jobs do when the cluster's monitors flag a node. See docs/cluster/node-health.md.
 nodeHealth:
   # The presets are in files/node-signals.yaml. They were written from documentation and not tested with the real monitors.
   presets:
@@ -152,7 +152,7 @@ nodeHealth:
   maxMovingPods: 8
 
 # Setting `enabled` or `defrag` installs a DaemonSet that changes the file of that name in /sys/kernel/mm/transparent_hugepage
-# and restores it when removed. This affects every workload on the selected nodes. See docs/cpus-and-memory.md.
+# and restores it when removed. This affects every workload on the selected nodes. See docs/cluster/cpus-and-memory.md.
 transparentHugePages:
   # always, madvise or never.
   enabled: ""

@@ -3,7 +3,7 @@
 #   kubectl apply -f deploy/examples/pretrain.yaml
 #   kubectl deepseek status deepseek-moe-16b --watch
 #
-# Every field is described in docs/api.md.
+# Every field is described in docs/reference/api.md.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:
@@ -24,7 +24,7 @@ spec:
       preset: DeepSeek-V2-Lite # you can override any size, for example numHiddenLayers: 12
       scoringFunc: sigmoid # DeepSeek-V3 routing, which balances the experts with a bias
     data:
-      path: s3://my-bucket/tokens # created by `ciuic-tokenize`, or raw data; see docs/data.md
+      path: s3://my-bucket/tokens # created by `ciuic-tokenize`, or raw data; see docs/trainer/data.md
     sequenceLength: 4096
     microBatchSize: 4
     accumulation:
@@ -55,7 +55,7 @@ spec:
   network:
     interface: ib0 # the node's interface for NCCL and Gloo
     rdma:
-      mode: HostNetwork # exposes the node's ib0; see docs/network.md for the other modes
+      mode: HostNetwork # exposes the node's ib0; see docs/cluster/network.md for the other modes
       resourceName: rdma/hca_shared_devices_a # from the RDMA shared device plugin
       require: true # never train over TCP
 
@@ -70,7 +70,7 @@ spec:
   runPolicy:
     startupDeadlineSeconds: 3600 # fail if the pods are not ready within an hour
 
-  # Send alerts to a receiver from the chart value alerts.receivers. See docs/alerts.md.
+  # Send alerts to a receiver from the chart value alerts.receivers. See docs/cluster/alerts.md.
   # alerts:
   #   - receiver: oncall
   #     when: [Restarting, Recovered, Failed]

@@ -1,4 +1,4 @@
-"""Checks that the chart, the operator and docs/alerts.md agree on alert configuration."""
+"""Checks that the chart, the operator and docs/cluster/alerts.md agree on alert configuration."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from tests.support import ROOT
 
 SCHEMA: dict[str, Any] = json.loads((ROOT / "charts/deepseekjob/values.schema.json").read_text())
 RECEIVER = SCHEMA["definitions"]["receiver"]["properties"]
-DOC = (ROOT / "docs/alerts.md").read_text()
+DOC = (ROOT / "docs/cluster/alerts.md").read_text()
 SAMPLES: list[dict[str, Any]] = [yaml.safe_load(text) for text in re.findall(r"```yaml\n(.*?)```", DOC, re.S)]
 
 

@@ -57,7 +57,7 @@ def edit(path: Path, old: str, new: str) -> None:
 @pytest.mark.parametrize(
     ("file", "old", "new", "seen_in"),
     [
-        ("docs/api.md", "tokens per sample of plain text", "tokens.", "api.md"),
+        ("docs/reference/api.md", "tokens per sample of plain text", "tokens.", "api.md"),
         ("deploy/install.yaml", "replicas: 1", "replicas: 2", "install.yaml"),
         ("charts/deepseekjob/templates/deployment.yaml", "periodSeconds: 2", "periodSeconds: 3", "install.yaml"),
     ],

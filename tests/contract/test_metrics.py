@@ -1,4 +1,4 @@
-"""Checks that docs/metrics.md matches the exported metrics, which dashboards and alert rules depend on."""
+"""Checks that docs/reference/metrics.md matches the exported metrics, which dashboards and alert rules depend on."""
 
 import re
 from dataclasses import replace
@@ -16,7 +16,7 @@ from ciuic_operator.outputs.metrics import GpuSeries, Metrics, UnmanagedSeries, 
 from tests.support import ROOT, builders
 from tests.support.builders import warning
 
-DOCS = ROOT / "docs/metrics.md"
+DOCS = ROOT / "docs/reference/metrics.md"
 CHART_FILES = ROOT / "charts/deepseekjob/files"
 
 
@@ -104,7 +104,9 @@ def test_alerts_and_panels_group_by_exported_labels(file: str) -> None:
 
 def test_every_alert_has_a_runbook() -> None:
     alerts = re.findall(r"- alert: (\w+)", (CHART_FILES / "alerts.yaml").read_text())
-    assert alerts == re.findall(r"^### (DeepSeekJob\w+)$", (ROOT / "docs/monitoring.md").read_text(), re.MULTILINE)
+    assert alerts == re.findall(
+        r"^### (DeepSeekJob\w+)$", (ROOT / "docs/cluster/monitoring.md").read_text(), re.MULTILINE
+    )
 
 
 def test_every_recovery_stage_is_documented() -> None:

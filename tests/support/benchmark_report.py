@@ -1,4 +1,4 @@
-"""Helpers that update docs/benchmarks.md and describe the environment of a measurement.
+"""Helpers that update docs/measurements/benchmarks.md and describe the environment of a measurement.
 
 The functions that update a page raise BusyHostError if other work has disturbed the measurement.
 """
@@ -13,8 +13,8 @@ from pathlib import Path
 
 from tests.support import ROOT, host_load
 
-FILE = ROOT / "docs" / "benchmarks.md"
-TRICKS_FILE = ROOT / "docs" / "article-tricks.md"
+FILE = ROOT / "docs/measurements/benchmarks.md"
+TRICKS_FILE = ROOT / "docs/measurements/article-tricks.md"
 BOOTSTRAP_SAMPLES = 10_000
 
 
@@ -25,7 +25,7 @@ def write(text: str, page: Path = FILE) -> None:
 
 
 def read_rows(heading: str) -> list[list[str]]:
-    """Return the cells of the table in a section of docs/benchmarks.md, without its header."""
+    """Return the cells of the table in a section of docs/measurements/benchmarks.md, without its header."""
     lines = _split_sections(FILE.read_text())[f"## {heading}"].splitlines()
     return [line.strip("| ").split(" | ") for line in lines if line.startswith("|")][2:]
 

@@ -232,7 +232,7 @@ class Kueue(Scheduler[Workload]):
             return None
         return (
             "Kueue admitted the job, but is also queuing each of its pods. Ask an administrator to add"
-            " DeepSeekJob.v1alpha1.ciuic.io to Kueue's integrations.externalFrameworks (see docs/scheduling.md), then"
+            " DeepSeekJob.v1alpha1.ciuic.io to Kueue's integrations.externalFrameworks (see docs/jobs/scheduling.md), then"
             " suspend and resume the job."
         )
 

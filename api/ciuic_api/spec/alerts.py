@@ -48,7 +48,7 @@ class AlertRoute(Schema):
     # This field is not named `on`, because kubectl parses that key as the boolean true (YAML 1.1).
     when: Annotated[tuple[AlertName, ...] | None, Field(min_length=1, max_length=len(ALERT_NAMES))] = None
     """The alerts to send to this receiver. Defaults to all, except for the warnings that healthy jobs also have. See
-    docs/reasons.md."""
+    docs/reference/reasons.md."""
 
     def accepts(self, kind: AlertKind | Reason) -> bool:
         if self.when is not None:

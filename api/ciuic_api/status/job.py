@@ -130,7 +130,7 @@ class Failure(Problem):
     output: Annotated[str, Truncated(MESSAGE_MAX), OMIT_IF_EMPTY] = ""
     """The whole error and the lines before it, as the rank has printed them. Only the newest failure has it."""
     signature: str | None = None
-    """The name of the known error, which docs/troubleshooting.md explains. Absent if the error is not a known one."""
+    """The name of the known error, which docs/jobs/troubleshooting.md explains. Absent if the error is not a known one."""
     is_verified: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the GPU driver or the GPU probe has confirmed the error. Otherwise it is known only from the ranks."""
     counts_toward_limit: bool = True
@@ -550,7 +550,7 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     state_since: str | None = None
     """When `state` last changed, in RFC 3339 format."""
     reason: str = ""
-    """A machine-readable reason for the state. See docs/reasons.md."""
+    """A machine-readable reason for the state. See docs/reference/reasons.md."""
     message: Annotated[str, Truncated(MESSAGE_MAX)] = ""
     """A human-readable explanation of the state. For a problem, it gives the cause, the location and the remedy."""
     problem: Problem | None = None
@@ -593,7 +593,7 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     warnings: Annotated[tuple[JobWarning, ...], Truncated(len(WARNINGS))] = ()
     """The current problems that do not change the job's state, with at most one entry for each reason."""
     conditions: Annotated[tuple[Condition, ...], Truncated(len(ConditionType))] = ()
-    """The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reasons.md."""
+    """The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reference/reasons.md."""
 
     @property
     def last_failure(self) -> Failure | None:

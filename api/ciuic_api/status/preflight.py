@@ -14,7 +14,7 @@ class PreflightFinding(Schema):
     """A problem that a preflight check found."""
 
     code: Label
-    """A stable identifier of the problem. See docs/network.md."""
+    """A stable identifier of the problem. See docs/cluster/network.md."""
     severity: Severity
     """An Error prevents the ranks from starting."""
     message: Annotated[str, Truncated(512)]

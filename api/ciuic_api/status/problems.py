@@ -21,7 +21,7 @@ class Problem(Schema):
     """One occurrence of a problem: its cause, its location and its remedy."""
 
     reason: str
-    """The machine-readable name of the problem. See docs/reasons.md."""
+    """The machine-readable name of the problem. See docs/reference/reasons.md."""
     cause: Annotated[str, Truncated(MESSAGE_MAX)]
     """The cause of the problem. It begins with the most specific information, such as the exception."""
     remedy: Annotated[str | None, Truncated(REMEDY_MAX)] = None

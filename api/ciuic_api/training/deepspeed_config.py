@@ -197,7 +197,7 @@ class ParsedConfig:
 class DeepSpeed(Schema):
     """A DeepSpeed configuration, as in ds_config.json. Explicit values replace the equivalent fields of `training`, and
     "auto" takes the value from those fields. If it needs a feature that the trainer lacks, the job stays Pending and
-    lists the keys. See docs/deepspeed.md."""
+    lists the keys. See docs/trainer/deepspeed.md."""
 
     model_config = ConfigDict(
         alias_generator=None, extra="allow", json_schema_extra={"x-kubernetes-preserve-unknown-fields": True}

@@ -1,4 +1,4 @@
-# The presets of nodeHealth.presets. docs/node-health.md describes the fields.
+# The presets of nodeHealth.presets. docs/cluster/node-health.md describes the fields.
 # They were written from each vendor's documentation and have NOT been tested with the monitors themselves.
 
 # Taints that announce a termination. A taint does not carry the real deadline, so each notice is an assumption.

@@ -1481,7 +1481,7 @@ spec:
                     type: object
                     description: A DeepSpeed configuration, as in ds_config.json. Explicit values replace the equivalent fields
                       of `training`, and "auto" takes the value from those fields. If it needs a feature that the trainer
-                      lacks, the job stays Pending and lists the keys. See docs/deepspeed.md.
+                      lacks, the job stays Pending and lists the keys. See docs/trainer/deepspeed.md.
                     x-kubernetes-preserve-unknown-fields: true
                     properties: {}
               command:
@@ -2173,7 +2173,7 @@ spec:
                       mode:
                         type: string
                         description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
-                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/network.md.'
+                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/cluster/network.md.'
                         default: None
                         enum:
                         - None
@@ -2420,7 +2420,7 @@ spec:
                     when:
                       type: array
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
-                        jobs also have. See docs/reasons.md.
+                        jobs also have. See docs/reference/reasons.md.
                       minItems: 1
                       maxItems: 57
                       items:
@@ -2606,7 +2606,7 @@ spec:
                 description: When `state` last changed, in RFC 3339 format.
               reason:
                 type: string
-                description: A machine-readable reason for the state. See docs/reasons.md.
+                description: A machine-readable reason for the state. See docs/reference/reasons.md.
               message:
                 type: string
                 description: A human-readable explanation of the state. For a problem, it gives the cause, the location and
@@ -2621,7 +2621,7 @@ spec:
                 properties:
                   reason:
                     type: string
-                    description: The machine-readable name of the problem. See docs/reasons.md.
+                    description: The machine-readable name of the problem. See docs/reference/reasons.md.
                   cause:
                     type: string
                     description: The cause of the problem. It begins with the most specific information, such as the exception.
@@ -2782,7 +2782,7 @@ spec:
                   properties:
                     reason:
                       type: string
-                      description: The machine-readable name of the problem. See docs/reasons.md.
+                      description: The machine-readable name of the problem. See docs/reference/reasons.md.
                     cause:
                       type: string
                       description: The cause of the problem. It begins with the most specific information, such as the exception.
@@ -2823,8 +2823,8 @@ spec:
                       maxLength: 2048
                     signature:
                       type: string
-                      description: The name of the known error, which docs/troubleshooting.md explains. Absent if the error
-                        is not a known one.
+                      description: The name of the known error, which docs/jobs/troubleshooting.md explains. Absent if the
+                        error is not a known one.
                     isVerified:
                       type: boolean
                       description: Whether the GPU driver or the GPU probe has confirmed the error. Otherwise it is known
@@ -3115,7 +3115,7 @@ spec:
                   properties:
                     reason:
                       type: string
-                      description: The machine-readable name of the problem. See docs/reasons.md.
+                      description: The machine-readable name of the problem. See docs/reference/reasons.md.
                     cause:
                       type: string
                       description: The cause of the problem. It begins with the most specific information, such as the exception.
@@ -3153,7 +3153,7 @@ spec:
                         type: string
               conditions:
                 type: array
-                description: The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reasons.md.
+                description: The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reference/reasons.md.
                 maxItems: 6
                 items:
                   type: object
@@ -3497,7 +3497,7 @@ spec:
                         properties:
                           reason:
                             type: string
-                            description: The machine-readable name of the problem. See docs/reasons.md.
+                            description: The machine-readable name of the problem. See docs/reference/reasons.md.
                           cause:
                             type: string
                             description: The cause of the problem. It begins with the most specific information, such as the
@@ -3666,7 +3666,7 @@ spec:
                           properties:
                             code:
                               type: string
-                              description: A stable identifier of the problem. See docs/network.md.
+                              description: A stable identifier of the problem. See docs/cluster/network.md.
                               maxLength: 80
                             severity:
                               type: string
@@ -5090,7 +5090,7 @@ spec:
                       mode:
                         type: string
                         description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
-                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/network.md.'
+                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/cluster/network.md.'
                         default: None
                         enum:
                         - None

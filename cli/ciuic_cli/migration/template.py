@@ -41,7 +41,7 @@ def convert_metadata(metadata: Metadata, queue_keys: tuple[str, ...], notes: lis
     for section, entries in (("labels", metadata.labels), ("annotations", metadata.annotations)):
         for key, value in entries.items():
             if key.partition("/")[0].endswith(QUEUE_DOMAINS) and not key.startswith(queue_keys):
-                notes.append(f"{key} was removed from the {section}: see docs/scheduling.md for its replacement.")
+                notes.append(f"{key} was removed from the {section}: see docs/jobs/scheduling.md for its replacement.")
             elif key != GENERATED_ANNOTATION:
                 result.setdefault(section, {})[key] = value
     return result

@@ -109,7 +109,7 @@ class SelfTest:
         detail += f" That is {fraction:.0%} of the {port_megabits / 1000:g} Gbit/s of a pod's RDMA ports."
         if fraction < MIN_PORT_FRACTION:
             return Result(
-                CheckResult.WARN, f"{detail} Check GPUDirect RDMA, PCIe and the switches. See docs/network.md."
+                CheckResult.WARN, f"{detail} Check GPUDirect RDMA, PCIe and the switches. See docs/cluster/network.md."
             )
         return Result(CheckResult.PASS, detail)
 
@@ -134,7 +134,9 @@ class SelfTest:
         if transport == "RDMA":
             return _judge_gpu_direct(self._job["status"].get("gpuDirectRdma"))
         if spec.get("network", {}).get("rdma", {}).get("mode", "None") != "None":
-            return Result(CheckResult.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/network.md.")
+            return Result(
+                CheckResult.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/cluster/network.md."
+            )
         return Result(CheckResult.PASS, "Collectives use TCP sockets. RDMA was not requested.")
 
     def _check_kill(self) -> Result:

@@ -133,5 +133,5 @@ def _check_nodes(cluster: Cluster) -> tuple[Health, str]:
             f"{summary}, none with a known accelerator; install its device plugin or use accelerator: cpu",
         )
     if not any(vendor.resource in offered for vendor in VENDORS.values()):
-        summary += "; jobs need a DRA claim, see docs/hardware.md"
+        summary += "; jobs need a DRA claim, see docs/cluster/hardware.md"
     return Health.OK, summary

@@ -155,7 +155,7 @@ def validate_job(job: Json, file: str) -> list[str]:
     _check_name(job["metadata"]["name"], file)
     spec = job.get("spec")
     if not isinstance(spec, dict):
-        raise ClientError(f"{file}: spec is missing; see docs/api.md")
+        raise ClientError(f"{file}: spec is missing; see docs/reference/api.md")
     if size_error := find_size_error(spec) or limit_metadata(job["metadata"])[2]:
         raise ClientError(f"{file}: {size_error}")
     try:
@@ -247,7 +247,7 @@ def _format_error(problem: Mapping[str, Any]) -> str:
         )
     field = _format_path(location)
     if kind == "missing":
-        return f"{field} is missing; see docs/api.md"
+        return f"{field} is missing; see docs/reference/api.md"
     if kind == "tuple_type" and location[-1] == "env":
         return f"{field} must be a list; write [{{name: NAME, value: VALUE}}]"  # The values may be secret.
     if remedy := _suggest_remedy(problem):
@@ -276,7 +276,7 @@ def _suggest_remedy(problem: Mapping[str, Any]) -> str | None:
         case "model_type" if is_scalar and location[-1] in MAIN_FIELDS and not isinstance(value, bool):
             return f"it must be an object; write {{{MAIN_FIELDS[location[-1]]}: {value}}}"
         case "model_type":
-            return "it must be an object; see docs/api.md, or write {} for the defaults"
+            return "it must be an object; see docs/reference/api.md, or write {} for the defaults"
         case "string_type" if _is_quantity(location):
             return f"add a unit, for example {value}Gi"
         case "string_type":

@@ -57,7 +57,7 @@ DEFAULT_MAX_MOVING_PODS = 8
 
 
 class SignalRule(msgspec.Struct, frozen=True, kw_only=True, rename="camel", forbid_unknown_fields=True):
-    """One row of the table. docs/node-health.md describes the fields."""
+    """One row of the table. docs/cluster/node-health.md describes the fields."""
 
     source: Source
     names: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]

@@ -1,4 +1,4 @@
-"""This module defines the operator's Prometheus metrics, which are documented in docs/metrics.md.
+"""This module defines the operator's Prometheus metrics, which are documented in docs/reference/metrics.md.
 
 Per-job series are computed from the job cache at scrape time, so they disappear when the job is deleted.
 """

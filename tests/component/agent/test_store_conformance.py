@@ -1,6 +1,6 @@
 """The commit and ownership protocol holds on three S3 servers, on vendor dialects and on a directory.
 
-To test your own store instead, set CONFORMANCE_URL as described in docs/storage.md.
+To test your own store instead, set CONFORMANCE_URL as described in docs/cluster/storage.md.
 """
 
 import itertools

@@ -90,7 +90,7 @@ def test_objects_select_the_operator_and_apply_overrides() -> None:
 
 
 def test_documented_values_are_valid() -> None:
-    for sample in re.findall(r"```yaml\n(.*?)```", TEXTS["docs/monitoring.md"], re.S):
+    for sample in re.findall(r"```yaml\n(.*?)```", TEXTS["docs/cluster/monitoring.md"], re.S):
         run_helm(yaml.safe_load(sample))
 
 

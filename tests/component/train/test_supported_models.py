@@ -1,6 +1,6 @@
 """Generates the table of supported models by training, resuming and exporting a shrunken copy of each one.
 
-To update docs/supported-models.md, run this module with GOLDEN=write.
+To update docs/trainer/supported-models.md, run this module with GOLDEN=write.
 """
 
 import json
@@ -22,7 +22,7 @@ from tests.support.chat_models import get_template, make_messages, write_tokeniz
 from tests.support.processes.ranks import call, job
 
 pytestmark = pytest.mark.suite("components")
-PAGE = Path(__file__).parents[3] / "docs/supported-models.md"
+PAGE = Path(__file__).parents[3] / "docs/trainer/supported-models.md"
 
 
 def check_row(name: str, *cells: str) -> None:

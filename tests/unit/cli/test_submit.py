@@ -114,7 +114,7 @@ def test_secrets_are_separated_from_jobs() -> None:
         (to_yaml(make_job(env={"TOKEN": "x"})), "f: spec.env must be a list; write [{name: NAME, value: VALUE}]"),
         (to_yaml(make_job(checkpoint="s3://ckpt/x")), "an object; write {path: s3://ckpt/x}"),
         (to_yaml(make_job(nodes="many")), "f: spec.nodes is 'many': input should be a valid integer"),
-        (to_yaml(make_job(nodes=None)), "f: spec.nodes is missing; see docs/api.md"),
+        (to_yaml(make_job(nodes=None)), "f: spec.nodes is missing; see docs/reference/api.md"),
         (
             to_yaml(make_job(command="python x.py")),
             "f: spec.command is 'python x.py': it must be a list; write [python, x.py]",
@@ -131,7 +131,7 @@ def test_secrets_are_separated_from_jobs() -> None:
         ),
         ("a: 1\nspec: {{ name }}", "f line 2 is not valid YAML: found unhashable key"),
         ("a: 1\nspec: {}\nspec: {}", "f line 3 is not valid YAML: spec is a duplicate key; merge the two entries"),
-        (to_yaml(make_job(cache=True)), "f: spec.cache is True: it must be an object; see docs/api.md"),
+        (to_yaml(make_job(cache=True)), "f: spec.cache is True: it must be an object; see docs/reference/api.md"),
         (to_yaml(make_job(command=["python", "x.py", 5])), 'f: spec.command[2] is 5: it must be a string; write "5"'),
         (to_yaml(make_job(accelerator="tpu")), "spec.accelerator is 'tpu': input should be 'nvidia', 'ascend'"),
         (to_yaml(make_job(training={})), "f: training needs exactly one of steps and epochs"),
@@ -167,7 +167,7 @@ def test_all_errors_are_reported_together() -> None:
     with pytest.raises(ClientError) as rejection:
         parse_submission(to_yaml(make_job(training={"stepz": 10, "profile": {}})), "f")
     assert [line.partition("f: spec.training.")[2] for line in str(rejection.value).splitlines()] == [
-        "profile.fromStep is missing; see docs/api.md",
+        "profile.fromStep is missing; see docs/reference/api.md",
         "stepz is an unknown field; did you mean steps?",
     ]
 

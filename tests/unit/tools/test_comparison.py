@@ -26,7 +26,9 @@ def build_sample(scheme: str, restart_seconds: float | None = 1, code_hash: str 
 
 
 def render(*samples: Sample) -> str:
-    return report.render_pages(Results(rates=report.read_rates(), samples=list(samples)))["docs/comparison.md"]
+    return report.render_pages(Results(rates=report.read_rates(), samples=list(samples)))[
+        "docs/measurements/comparison.md"
+    ]
 
 
 def test_targets_use_the_median_and_include_the_detection() -> None:

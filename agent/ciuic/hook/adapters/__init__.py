@@ -5,8 +5,8 @@ people run forks. It reports steps to `heartbeats`, and stages, saves and loads 
 the adapter keeps what still works and warns, and the agent infers the rest from the files.
 
 To add one, write a module with a `BuiltInAdapter` and list it in `ADAPTERS`. `accelerate` is a short example, and `huggingface`
-one that owns the loop and resumes it. docs/python-api.md describes the calls, and "Add an adapter" in CONTRIBUTING.md lists
-the other steps. An adapter in a package of its own needs no change here.
+one that owns the loop and resumes it. docs/reference/python-api.md describes the calls, and "Add an adapter" in CONTRIBUTING.md
+lists the other steps. An adapter in a package of its own needs no change here.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ class Rdma(Schema):
 
     mode: RdmaMode = RdmaMode.NONE
     """How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions through Multus, in the
-    node's network namespace, or through dynamic resource allocation. See docs/network.md."""
+    node's network namespace, or through dynamic resource allocation. See docs/cluster/network.md."""
     resource_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """Name of the device plugin's resource, for example rdma/hca_shared_devices_a."""
     count: Annotated[int, bounded("network.rdma.count", 1, 64, "1 is enough for a shared device")] = 1
