@@ -560,7 +560,7 @@ def _root_cause(error: BaseException) -> str:
     reason = getattr(error, "reason", None)
     if isinstance(reason, BaseException):
         error = reason
-    return str(error).rpartition(": ")[2] or str(error)
+    return str(error).rpartition(": ")[2].strip() or str(error)
 
 
 def _extract_exec_error(error: client.ApiException) -> str:

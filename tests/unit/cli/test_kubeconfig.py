@@ -1,9 +1,12 @@
 """The CLI selects the same cluster and namespace as kubectl."""
 
+import ssl
 from pathlib import Path
 from typing import Any
 
+import certifi
 import pytest
+import urllib3
 import yaml
 
 from deepseekjob.cluster.kube import connect
@@ -60,3 +63,22 @@ def test_invalid_kubeconfig_is_reported(tmp_path: Path) -> None:
     (tmp_path / "config").write_text("a: [")
     with pytest.raises(ClientError, match="the kubeconfig cannot be used"):
         resolve_target(kubeconfig=tmp_path / "config")
+
+
+def test_server_is_verified_without_strict_checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = kubeconfig(tmp_path / "config", "a", current="a")
+    content = yaml.safe_load(file.read_text())
+    content["clusters"][0]["cluster"]["certificate-authority"] = certifi.where()
+    file.write_text(yaml.safe_dump(content))
+    context = ssl.create_default_context()
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # As in Python 3.13.
+    monkeypatch.setattr(ssl, "create_default_context", lambda **_: context)
+
+    def refuse(connection: Any) -> None:
+        assert connection.ssl_context is context
+        assert (context.verify_mode, context.verify_flags & ssl.VERIFY_X509_STRICT) == (ssl.CERT_REQUIRED, 0)
+        raise ssl.SSLError(1, "certificate verify failed: unknown issuer")
+
+    monkeypatch.setattr(urllib3.connection.HTTPSConnection, "connect", refuse)
+    with pytest.raises(ClientError, match=r"is unreachable \(unknown issuer\)"):
+        connect(file, None, None).get_object("/version")
