@@ -32,9 +32,9 @@ RUN --mount=type=bind,source=agent/launcher.c,target=/run/build/launcher.c \
 # Ranks import these packages too, with their own interpreter, so the sources are kept. Copying changes modification times,
 # so the bytecode must not depend on them.
 FROM tools AS packages
-COPY agent/ciuic /ciuic/packages/ciuic
+COPY rank/ciuic /ciuic/packages/ciuic
 COPY agent/ciuic_agent /ciuic/packages/ciuic_agent
-COPY agent/ciuic_store /ciuic/packages/ciuic_store
+COPY store/ciuic_store /ciuic/packages/ciuic_store
 COPY api/ciuic_api /ciuic/packages/ciuic_api
 COPY trainer_image/ciuic_trainer /ciuic/packages/ciuic_trainer
 # The volume is read-only in the trainer container, so it must already have the mount points of other volumes.

@@ -70,7 +70,9 @@ def measure(case: str, client: str, checkout: Path, shard_mib: int) -> str:
         stack.callback(s3.stop)
         port = stack.enter_context(throttle(s3.port)) if case == "throttled" else s3.port
         memory = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
-        paths = ":".join(str(checkout / name) for name in ("agent", "api", "operator", "trainer_image", "."))
+        paths = ":".join(
+            str(checkout / name) for name in ("agent", "api", "operator", "rank", "store", "trainer_image", ".")
+        )
         process = psutil.Popen(
             [sys.executable, "-BP", transfer_client.__file__, client, memory, str(port), str(shard_mib)],
             env=os.environ | {"PYTHONPATH": paths, "PATH": f"{CACHE / RCLONE.key}:{os.environ['PATH']}"},

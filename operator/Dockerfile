@@ -36,7 +36,7 @@ LABEL org.opencontainers.image.title="deepseekjob-operator" \
       org.opencontainers.image.description="Runs DeepSeekJobs: creates the rank pods and recovers from failures automatically"
 
 # The project code is copied last, so that code changes rebuild in seconds.
-COPY agent/ciuic /opt/ciuic/lib/ciuic
+COPY rank/ciuic /opt/ciuic/lib/ciuic
 COPY api/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY operator/ciuic_operator /opt/ciuic/lib/ciuic_operator
 RUN python -m compileall -q /opt/ciuic/lib

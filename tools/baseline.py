@@ -199,12 +199,12 @@ def main() -> None:
     def run_git(*arguments: str) -> str:
         return subprocess.run(["git", *arguments], cwd=ROOT, check=True, capture_output=True, text=True).stdout.strip()
 
-    if run_git("status", "--porcelain", "--", "agent", "api", "operator"):
+    if run_git("status", "--porcelain", "--", "agent", "api", "operator", "rank", "store"):
         sys.exit("agent/, api/ or operator/ has uncommitted changes; commit them, because the baseline is a commit")
     # One line for each field keeps the differences between two baselines readable.
     description = abbreviate_rules(describe_interfaces())
     lines = ",\n".join(f"{json.dumps(path)}: {json.dumps(facts)}" for path, facts in sorted(description.items()))
-    commit = run_git("log", "-1", "--format=%H", "--", "agent", "api", "operator")
+    commit = run_git("log", "-1", "--format=%H", "--", "agent", "api", "operator", "rank", "store")
     BASELINE_FILE.write_text(f'{{"commit": "{commit}", "interfaces": {{\n{lines}\n}}}}\n')
     print(f"Recorded {commit} in {BASELINE_FILE.relative_to(ROOT)}.")
 

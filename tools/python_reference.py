@@ -48,7 +48,7 @@ class Entry(NamedTuple):
 
 @cache
 def _load_packages() -> griffe.ModulesCollection:
-    loader = griffe.GriffeLoader(search_paths=[ROOT / "agent", ROOT / "api", ROOT / "cli"], docstring_parser="google")
+    loader = griffe.GriffeLoader(search_paths=[ROOT / "rank", ROOT / "api", ROOT / "cli"], docstring_parser="google")
     for package in ("ciuic", "ciuic_api", "deepseekjob"):
         loader.load(package, try_relative_path=False)
     return loader.modules_collection

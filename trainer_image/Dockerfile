@@ -144,8 +144,8 @@ LABEL org.opencontainers.image.title="deepseek-train" \
 
 # The project code is copied last, so that code changes rebuild in seconds. This copy serves the offline commands; in
 # training pods, the copy from the agent image takes precedence.
-COPY agent/ciuic /opt/ciuic/lib/ciuic
-COPY agent/ciuic_store /opt/ciuic/lib/ciuic_store
+COPY rank/ciuic /opt/ciuic/lib/ciuic
+COPY store/ciuic_store /opt/ciuic/lib/ciuic_store
 COPY api/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY trainer_image/ciuic_trainer /opt/ciuic/lib/ciuic_trainer
 RUN python -m compileall -q /opt/ciuic/lib \

@@ -20,14 +20,14 @@ def test_operator_has_no_init() -> None:
 
 def test_device_specific_packages_are_imported_lazily() -> None:
     """A top-level import of a device-specific package would break the trainer on other devices."""
-    for path in [*(ROOT / "trainer_image").rglob("*.py"), *(ROOT / "agent/ciuic").rglob("*.py")]:
+    for path in [*(ROOT / "trainer_image").rglob("*.py"), *(ROOT / "rank/ciuic").rglob("*.py")]:
         top_level = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.Import | ast.ImportFrom)]
         names = {getattr(node, "module", None) or node.names[0].name for node in top_level}
         assert not {name.partition(".")[0] for name in names} & {"torchao", "torch_npu", "torch_mlu"}, path
 
 
 def module_files(module: str) -> list[Path]:
-    for root in (ROOT / "agent", ROOT / "api", ROOT / "operator"):
+    for root in (ROOT / "agent", ROOT / "api", ROOT / "rank", ROOT / "store", ROOT / "operator"):
         path = root / module.replace(".", "/")
         if path.is_dir():
             return sorted(path.rglob("*.py"))

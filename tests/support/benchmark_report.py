@@ -65,7 +65,9 @@ def get_commit() -> str:
 
 def get_code_hash() -> str:
     """Return the Git tree hashes of the operator and trainer, which change only with product code."""
-    return " ".join(_git("rev-parse", "HEAD:agent", "HEAD:operator", "HEAD:trainer_image").split())
+    return " ".join(
+        _git("rev-parse", "HEAD:agent", "HEAD:operator", "HEAD:rank", "HEAD:store", "HEAD:trainer_image").split()
+    )
 
 
 def _git(*arguments: str) -> str:

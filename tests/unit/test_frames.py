@@ -21,7 +21,7 @@ def test_own_callers_are_hidden() -> None:
 
 
 def test_every_file_of_the_hook_is_hidden_with_a_shortened_path() -> None:
-    frames = [f"{'/'.join(file.parts[-3:])}:1 call" for file in (ROOT / "agent/ciuic/hook").rglob("*.py")]
+    frames = [f"{'/'.join(file.parts[-3:])}:1 call" for file in (ROOT / "rank/ciuic/hook").rglob("*.py")]
     assert frames and hide_own_frames((SCRIPT, *frames)) == (SCRIPT,)
 
 

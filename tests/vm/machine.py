@@ -20,7 +20,7 @@ from tools.localcluster import locking, packages
 from tools.localcluster.layout import BRIDGE_IP, POD_CIDR, Layout
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCE_DIRECTORIES = ("agent", "api", "operator", "trainer_image", "tools")
+SOURCE_DIRECTORIES = ("agent", "api", "operator", "rank", "store", "trainer_image", "tools")
 PACKAGES = {
     "qemu-system-x86": "qemu-system-x86_64",
     "cpio": "cpio",

@@ -70,7 +70,9 @@ async def test_agent_runs_a_command_on_arm64(
 ) -> None:
     qemu = shutil.which("qemu-aarch64")
     python = [qemu, "-L", str(system_root), str(system_root / "usr/bin/python3")]
-    paths = ":".join(map(str, (system_root / "site-packages", ROOT / "agent", ROOT / "api")))
+    paths = ":".join(
+        map(str, (system_root / "site-packages", ROOT / "agent", ROOT / "api", ROOT / "rank", ROOT / "store"))
+    )
     agent = new_agent(start=False, command=("sh", "-c", "echo trained; exit 7"))
     # Emulation is too slow for the check that the event loop is never blocked.
     agent.environment[REPORT_FILE_ENV] = "/dev/null"

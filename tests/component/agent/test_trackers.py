@@ -156,7 +156,7 @@ async def test_job_that_restarts_twice_is_one_run_and_a_new_training_is_another(
 
 def test_built_in_trainer_continues_its_runs(python: str, variables: dict[str, str], tmp_path: Path) -> None:
     sources = os.pathsep.join(
-        str(Path(__file__).parents[3] / name) for name in ("agent", "api", "operator", "trainer_image")
+        str(Path(__file__).parents[3] / name) for name in ("agent", "api", "operator", "rank", "store", "trainer_image")
     )
     environment = variables | {"PYTHONPATH": sources, "CIUIC_RUN_ID": "first"}
     for attempt in ("1", "2"):

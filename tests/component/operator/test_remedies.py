@@ -31,7 +31,7 @@ Json = dict[str, Any]
 SOURCES = (
     "trainer_image/ciuic_trainer",
     "agent/ciuic_agent",
-    "agent/ciuic_store",
+    "store/ciuic_store",
     "operator/ciuic_operator/planner",
     "operator/ciuic_operator/diagnosis",
 )

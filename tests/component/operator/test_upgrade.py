@@ -32,7 +32,7 @@ from tools.baseline import read_baseline
 
 pytestmark = pytest.mark.suite("components")
 
-SOURCES = ("agent", "api", "operator")
+SOURCES = ("agent", "api", "operator", "rank", "store")
 # A factory that msgspec does not know keeps the field from being omitted as a default.
 WIRE_FIELD = "next_field: int = msgspec.field(default_factory=lambda: 1)"
 NEXT_FIELDS = (
@@ -225,5 +225,5 @@ async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ra
 
         status = await healthy.wait_for_training(1)
         assert status["restarts"]["total"] == 0 and healthy.job.uids() == pod_uids
-        assert healthy.log.read_text().split() == [str(old.directory / "agent/ciuic/__init__.py")] * 2
+        assert healthy.log.read_text().split() == [str(old.directory / "rank/ciuic/__init__.py")] * 2
         assert operator.logged_errors() == []

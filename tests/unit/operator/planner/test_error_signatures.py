@@ -59,7 +59,7 @@ def test_crash_names_the_innermost_line_of_the_users_code() -> None:
         '  File "/workspace/train.py", line 30, in <module>',
         "    main()",
         '  File "/workspace/train.py", line 7, in main',
-        '  File "/opt/ciuic/agent/ciuic/hook/patches.py", line 9, in call',
+        '  File "/opt/ciuic/rank/ciuic/hook/patches.py", line 9, in call',
         '  File "/usr/lib/python3.11/functools.py", line 5, in wrapper',
         '  File "/venv/site-packages/transformers/trainer.py", line 400, in train',
         '  File "<string>", line 2, in __init__',
