@@ -7,6 +7,7 @@ import random
 import re
 import shutil
 import socket
+import time
 import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -36,7 +37,7 @@ from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
 from ciuic_store.buffer_tier import BufferTier
-from ciuic_store.snapshots.disk import claim_directory, delete_unclaimed, measure_disk_room
+from ciuic_store.snapshots.disk import claim_directory, delete_abandoned, measure_disk_room
 from ciuic_store.snapshots.memory_tier import BYPASSED, REPLICAS, MemoryTierFull, delete_tiers
 
 logger = logging.getLogger(__name__)
@@ -149,7 +150,7 @@ class Launcher:
             own = Path(cache, f"ciuic-snapshots-{os.getuid()}", node, f"{config.job_uid}-{config.incarnation}")
             try:
                 claim_directory(own)
-                delete_unclaimed(own.parent)
+                delete_abandoned(own.parent, time.time())
                 self._snapshot_disk_dir, self._snapshot_limit_bytes = own / "snapshots", 0
             except OSError as error:
                 logger.warning("snapshots cannot use spec.cache: %s", error)

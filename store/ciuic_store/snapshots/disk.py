@@ -10,6 +10,8 @@ from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES
 
 DISK_MARGIN_FRACTION = 0.2
 """Snapshots leave this share of the disk free. The kubelet evicts pods when less than 15% of the node's disk is free."""
+ABANDONED_SECONDS = 3600
+"""A pod holds no lock while its container restarts, so snapshots must also be this old before another pod deletes them."""
 
 
 def measure_disk_room(directory: Path | None, limit_bytes: int, reserved_bytes: int = 0) -> int:
@@ -37,13 +39,15 @@ def claim_directory(directory: Path) -> int:
     return descriptor
 
 
-def delete_unclaimed(parent: Path) -> None:
-    """Delete the directories that killed pods have left behind."""
+def delete_abandoned(parent: Path, now: float) -> None:
+    """Delete the directories that killed pods have left behind. `now` is a Unix time."""
     for directory in parent.iterdir():
         with suppress(OSError):
             descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(directory)
+                written_at = max(path.lstat().st_mtime for path in (directory, *directory.rglob("*")))
+                if now - written_at > ABANDONED_SECONDS:
+                    shutil.rmtree(directory)
             finally:
                 os.close(descriptor)

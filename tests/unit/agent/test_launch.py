@@ -226,8 +226,12 @@ def test_snapshots_use_the_cache_disk_and_only_those_of_dead_pods_are_deleted(tm
     file = tier.list_buffer_files()[0].resolve()
     assert file.is_relative_to(tmp_path / "cache")
     (dead := file.parents[2] / "dead-pod").mkdir()
+    (restarting := file.parents[2] / "restarting-pod/snapshots").mkdir(parents=True)
+    for path in file.parents[2].rglob("*"):
+        os.utime(path, (0, 0))
+    (restarting / "buffer").touch()
     create_trainer_launcher(tmp_path, incarnation=99, **fields)
-    assert file.exists() and not dead.exists()
+    assert file.exists() and restarting.exists() and not dead.exists()
     launcher.free_snapshot_disk()
     assert not file.exists()
     download(create_trainer_launcher(tmp_path, **fields).get_tiers(0)[0])
