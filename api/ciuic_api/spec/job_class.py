@@ -237,6 +237,14 @@ def _encode(settings: Json) -> str:
 # Applying it
 
 
+def _merge_store(store: Json, own: Json) -> Json:
+    """Complete a job's `checkpoint`. Another endpoint is another store, so it gets no Secret and no S3 settings."""
+    endpoint = own.get("s3", {}).get("endpoint", "").rstrip("/")
+    if endpoint and endpoint != store.get("s3", {}).get("endpoint", "").rstrip("/"):
+        store = {"path": store["path"]}
+    return merge_template(store, own)
+
+
 def apply_class(job: Mapping[str, Any]) -> Json:
     """Return the job with the settings of its pinned class wherever it has none of its own. The spec may be invalid."""
     settings = read_pinned_class(job).settings
@@ -251,7 +259,7 @@ def apply_class(job: Mapping[str, Any]) -> Json:
         if block in settings:
             spec[block] = settings[block] | without_nulls(spec.get(block) or {})
     if "checkpoint" in settings:
-        spec["checkpoint"] = merge_template(settings["checkpoint"], without_nulls(spec.get("checkpoint") or {}))
+        spec["checkpoint"] = _merge_store(settings["checkpoint"], without_nulls(spec.get("checkpoint") or {}))
     if spec.get("command") and "packageIndex" in settings and not spec.get("packageIndex"):
         spec["packageIndex"] = settings["packageIndex"]
     if _find_pod_error(spec) is None:  # Otherwise the error must name the fields that the user has written.

@@ -84,6 +84,9 @@ def test_keys_of_the_class_are_used_only_for_its_store() -> None:
     assert combine(settings, checkpoint={"path": "s3://shared/"})["checkpoint"]["secretName"] == "keys"
     checkpoint = combine(settings, checkpoint={"run": "r", "s3": {"region": "b"}})["checkpoint"]
     assert checkpoint == STORE | {"run": "r", "s3": {"endpoint": "https://s3", "region": "b"}}
+    other = {"s3": {"endpoint": "https://other"}}
+    assert combine(settings, checkpoint=other)["checkpoint"] == {"path": "s3://shared", **other}
+    assert combine(settings, checkpoint={"s3": {"endpoint": "https://s3/"}})["checkpoint"]["secretName"] == "keys"
 
 
 def test_later_annotation_cannot_move_the_store() -> None:
