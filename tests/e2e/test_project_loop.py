@@ -182,7 +182,13 @@ def test_token_and_dataset_need_no_yaml_in_the_shell_or_in_python(
 
 @pytest.mark.suite("pods")
 def test_store_is_usable_while_a_job_fills_its_quota_and_is_then_purged(
-    project: Path, keyless_kubeconfig: Path, deepseek: Command, kubectl: Command, namespace: str, s3: S3
+    project: Path,
+    keyless_kubeconfig: Path,
+    deepseek: Command,
+    kubectl: Command,
+    namespace: str,
+    s3: S3,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def call(*arguments: str) -> str:
         return str(deepseek("-n", namespace, "--kubeconfig", str(keyless_kubeconfig), *arguments).stdout)
@@ -197,6 +203,7 @@ def test_store_is_usable_while_a_job_fills_its_quota_and_is_then_purged(
     kubectl("create", "quota", "plugin", "-n", namespace, "--hard=pods=1,limits.cpu=8,limits.memory=16Gi")
     used = ("get", "quota", "plugin", "-n", namespace, "-o", "jsonpath={.status.used.pods}")
     wait_until("the quota is full", lambda: kubectl(*used).stdout == "1")
+    monkeypatch.setenv("CIUIC_USE_JOB_POD", "1")
     assert "has no checkpoints" in call("checkpoints", "list", "full")
     assert call("logs", "full", "--run", f"{namespace}/full").count("started") >= 1
     assert job.status()["attempt"] == 2 and s3.keys(f"{namespace}/full")

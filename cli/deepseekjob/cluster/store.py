@@ -31,7 +31,7 @@ from deepseekjob.errors import ApiRejectedError, ClientError, NotFoundError
 
 from .kube import Cluster, Json, merge_class
 from .location import AWS_ENDPOINT, RunLocation, format_endpoint
-from .store_pod import StoreServer
+from .store_pod import JOB_POD_HINT, StoreServer
 
 CONNECT_SECONDS = 1.0
 
@@ -92,19 +92,20 @@ def _open_remotely(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
         alternative = f"If you trust this store, set {location.trust_setting} to use it from this machine"
         if not location.secret_name:
             alternative += " with its own cloud credentials"
+    hint = JOB_POD_HINT if location.job and location.job.get("status", {}).get("attempt") else ""
     try:
         server = StoreServer(cluster, location)
     except ClientError as error:
-        raise ClientError(_join_sentences(str(error), alternative)) from error
+        raise ClientError(_join_sentences(str(error), alternative, hint)) from error
     with closing(server), closing(RemoteStore(server.connect, location.root_uri)) as remote:
         try:
             yield remote
         except StoreRejectedError as error:
-            raise ClientError(_join_sentences(str(error), server.limitation or alternative)) from error
+            raise ClientError(_join_sentences(str(error), server.limitation or alternative, hint)) from error
 
 
-def _join_sentences(first: str, second: str) -> str:
-    return f"{first.rstrip('.')}. {second}" if second else first
+def _join_sentences(*sentences: str) -> str:
+    return ". ".join(sentence.rstrip(".") for sentence in sentences if sentence)
 
 
 def _may_connect(location: RunLocation) -> bool:

@@ -3,11 +3,12 @@
 A temporary pod either serves the store to the plugin, or runs one command that reads a whole checkpoint, so that the data stays in
 the cluster. The plugin shows that command's output and uses only its exit code. `store_pod_spec.py` says what such a pod may have.
 
-A running pod of the job can serve the store too. That lends the job no rights, but it takes memory and CPU time from the training,
-so it is used only if a temporary pod cannot do the work.
+A running pod of the job can serve the store too, but only on request. The server needs about 100 MiB, and with cgroup v2 the
+kernel kills all processes of a container that runs out of memory.
 """
 
 import itertools
+import os
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -42,6 +43,10 @@ LIFETIME_SECONDS = 24 * 3600
 SERVER_RESPONSE_SECONDS = 120.0
 COMMAND_LIMITS = {"cpu": "2", "memory": "4Gi"}
 """A copy holds many parts of a download and of an upload at the same time."""
+USE_JOB_POD_ENV = "CIUIC_USE_JOB_POD"
+JOB_POD_HINT = (
+    f"While the job runs, {USE_JOB_POD_ENV}=1 reaches the store through one of its pods, and takes about 100 MiB there"
+)
 QUOTA_REMEDY = "stop a job, or ask an administrator for more quota; `kubectl describe quota` shows what is left"
 
 
@@ -92,22 +97,15 @@ class StoreServer:
     def __init__(self, cluster: Cluster, location: RunLocation, *, may_use_job: bool = True) -> None:
         self._cluster = cluster
         self._location = location
-        self._may_use_job = may_use_job
+        self._may_use_job = may_use_job and os.environ.get(USE_JOB_POD_ENV) == "1"
         self._config = msgspec.json.encode(location.config).decode()
         self._user: Json | None = None
         self._name: str | None = None
         """The temporary pod, or None while the job's pods serve the store."""
         self.limitation: str | None = None
         """The reason why the temporary pod cannot write to the run."""
-        # Without a Secret, the keys may come from a program or a token that only the job's own pods have.
-        needs_job = location.config.directory is None and location.secret_name is None
-        if needs_job and self._find_job_pod():
-            return
-        try:
+        if self._find_job_pod() is None:
             self._name = self._create_pod(None)
-        except ClientError:
-            if self._find_job_pod() is None:  # Otherwise the job has probably filled its quota.
-                raise
 
     def connect(self) -> ExecStream:
         """Wait for a pod and start a server in it. Raises ClientError."""
@@ -115,21 +113,15 @@ class StoreServer:
         return self._cluster.open_stream(self._select_pod(), command, SERVER_RESPONSE_SECONDS, StoreUnreachableError)
 
     def _select_pod(self) -> str:
-        """Return a started pod. The job's own is taken if the temporary one has no room or cannot write to the run."""
+        """Return a started pod. A temporary one takes over when the job's own have ended."""
         if self._name is None and (job_pod := self._find_job_pod()):
             return job_pod
         if self._name is None or self._has_ended(self._name):  # It was evicted, or this machine was asleep.
             self._name = self._create_pod(self._user)
-        job_pod = _wait_until_started(self._cluster, self._name, self._find_job_pod)
-        if job_pod is None and self._location.config.directory is not None:
+        _wait_until_started(self._cluster, self._name)
+        if self._location.config.directory is not None:
             self._switch_to_owner()
-        if job_pod is None and self.limitation:
-            job_pod = self._find_job_pod()
-        if job_pod is None:
-            return self._name
-        self.close()
-        self._name, self.limitation = None, None
-        return job_pod
+        return self._name
 
     def _switch_to_owner(self) -> None:
         """Replace the temporary pod with one that runs as the owner of the run on a volume, if it needs that user."""
@@ -255,13 +247,9 @@ def _delete_pod(cluster: Cluster, name: str) -> None:
         report_warning(f"the temporary pod {name} was not deleted: {error}")
 
 
-def _wait_until_started(cluster: Cluster, name: str, find_other: Callable[[], str | None] = lambda: None) -> str | None:
-    """Wait for a pod and return None. If no node has room for it, return the pod that `find_other` finds instead."""
+def _wait_until_started(cluster: Cluster, name: str) -> None:
     started_at, reported = time.monotonic(), ""
     while (status := cluster.get_pod(name)["status"])["phase"] == "Pending":
-        is_unschedulable = any(entry.get("reason") == "Unschedulable" for entry in status.get("conditions", ()))
-        if is_unschedulable and (other := find_other()):
-            return other
         cause, seconds = _describe_wait(status), time.monotonic() - started_at
         if seconds > START_TIMEOUT_SECONDS:
             raise ClientError(f"pod {name} did not start within {START_TIMEOUT_SECONDS // 60} minutes: {cause}")
@@ -269,7 +257,6 @@ def _wait_until_started(cluster: Cluster, name: str, find_other: Callable[[], st
             report_hint(f"Waiting for pod {name}: {cause}")
             reported = cause
         time.sleep(START_POLL_SECONDS if seconds < NOTICE_SECONDS else POLL_SECONDS)
-    return None
 
 
 def _describe_wait(status: Json) -> str:

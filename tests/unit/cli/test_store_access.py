@@ -157,19 +157,18 @@ def test_run_can_be_read_if_its_owner_is_refused(api: FakeApi, monkeypatch: pyte
         assert store.list(VOLUME.prefix) == []
 
 
-@pytest.mark.parametrize("obstacle", [None, "quota", "full cluster", "root", "no Secret"])
-def test_pod_of_the_job_serves_the_store_only_if_no_other_can(
-    api: FakeApi, monkeypatch: pytest.MonkeyPatch, obstacle: str | None
+@pytest.mark.parametrize("is_requested", [False, True])
+@pytest.mark.parametrize("obstacle", [None, "quota", "root", "no Secret"])
+def test_pod_of_the_job_serves_the_store_only_on_request(
+    api: FakeApi, monkeypatch: pytest.MonkeyPatch, obstacle: str | None, is_requested: bool
 ) -> None:
+    monkeypatch.setenv("CIUIC_USE_JOB_POD", str(int(is_requested)))
     status = {"containerStatuses": [{"name": "trainer", "state": {"running": {}}}]}
     pods = [pod_body(f"tiny-{slot}", slot=slot, spec={}, status=status) for slot in range(2)]
     monkeypatch.setattr(Cluster, "list_pods", lambda *_: pods)
-    location = replace(VOLUME, job=job_body())
+    location = replace(VOLUME, job=job_body() | {"status": {"attempt": 1}})
     if obstacle == "quota":
         api.responses[f"POST {PODS}"] = (403, {"message": "exceeded quota"})
-    elif obstacle == "full cluster":
-        pending = {"phase": "Pending", "conditions": [{"reason": "Unschedulable"}]}
-        api.responses[f"GET {PODS}/server"] = (200, {"status": pending})
     elif obstacle == "root":
         monkeypatch.setattr(Cluster, "execute", lambda *_: (0, "0:0"))
     elif obstacle == "no Secret":
@@ -181,9 +180,13 @@ def test_pod_of_the_job_serves_the_store_only_if_no_other_can(
         return open_stream(cluster, pod, *arguments)
 
     monkeypatch.setattr(Cluster, "open_stream", record)
+    if obstacle == "quota" and not is_requested:
+        with pytest.raises(ClientError, match="CIUIC_USE_JOB_POD=1"), open_run_store(Cluster(api, "x"), location):
+            pass
+        return
     with open_run_store(Cluster(api, "x"), location) as store:
         assert store.list(VOLUME.prefix) == []
-    assert used == ["tiny-1" if obstacle else "server"] and "tiny-1" not in list_deleted_pods(api)
+    assert used == ["tiny-1" if is_requested else "server"] and "tiny-1" not in list_deleted_pods(api)
 
 
 def test_default_keys_are_used_only_for_the_default_store(api: FakeApi) -> None:
