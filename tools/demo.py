@@ -101,6 +101,7 @@ def install_chart(cluster: Cluster, cluster_values: list[str]) -> None:
     print_heading(f"Installing the chart into namespace {SYSTEM_NAMESPACE}")
     chart = str(ROOT / "charts" / "deepseekjob")
     values = ["--reset-values", "--set", ",".join(cluster_values)]
+    values += ["--set", "resources.requests.cpu=100m"]  # The demo must fit on two cores.
     values += ["--set-json", f"imagePullSecrets={json.dumps(list_pull_secrets())}"]
     namespace = ("-n", SYSTEM_NAMESPACE)
     create_namespace(cluster, SYSTEM_NAMESPACE)

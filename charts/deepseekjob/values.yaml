@@ -172,9 +172,10 @@ logLevel: INFO
 # Additional environment variables for the operator, as a map of names to values.
 extraEnv: {}
 
+# With a whole core, one tenant's attack cannot delay the restarts of others. 100m is enough for a few trusted users.
 resources:
   requests:
-    cpu: 100m
+    cpu: "1"
     memory: 256Mi
   limits:
     memory: 1Gi

@@ -26,7 +26,7 @@ from tests.support.recorded_traces import PodTransitions
 
 RELEASE = "deepseekjob"
 RELEASE_NAMESPACE = "deepseekjob-system"
-VALUES = "chaos.allowed=true,trainerImage=ciuic/deepseek-train:dev"
+VALUES = "chaos.allowed=true,trainerImage=ciuic/deepseek-train:dev,resources.requests.cpu=100m"
 SELECTOR = f"app.kubernetes.io/instance={RELEASE}"
 
 

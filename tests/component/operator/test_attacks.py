@@ -28,7 +28,7 @@ HOSTILE_JOBS, HOSTILE_PODS = 2, 8
 LARGE_PODS, JOBS_PER_KIND = 12, 1
 KILLS = 3
 OPERATOR_NICENESS = -15
-"""Gives the operator's event loop a core, as a CPU request of 1 does in a cluster.
+"""Gives the operator's event loop a core, as the chart's CPU request does in a cluster.
 
 The attacks need most of one. If the attacker and the API server take half of it, a restart takes 3 to 6 s.
 """
