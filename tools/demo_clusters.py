@@ -195,6 +195,10 @@ class NamedCluster(Cluster):
             engine = _require_engine()
             return Loader(engine, partial(_load_archive, engine, ["minikube", f"--profile={profile}", "image", "load"]))
         if kind := re.fullmatch(r"kind://(\w+)/([^/]+)/.+", node["spec"].get("providerID", "")):
+            if kind[1] not in release.ENGINES:
+                raise Failure(
+                    f"This kind cluster uses {kind[1]}, which has no BuildKit. Create one with Docker or nerdctl."
+                )
             engine, name = _require_engine(kind[1]), kind[2]
             if names[0].startswith("desktop-"):  # Docker Desktop runs kind's nodes, but has no `kind` command.
                 imports = [[engine, "exec", "-i", container, "ctr", *IMPORT_IMAGE] for container in names]

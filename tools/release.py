@@ -41,7 +41,8 @@ DIGESTS_FILE = "digests.json"
 """This file of a release has the digest of each repository's artifact, so that signing never trusts a tag."""
 BUILD_ARGUMENTS = ("BASE", "CUDA", "CUDA_OPS", "CONDA_CHANNEL", "TORCH_CUDA_ARCH_LIST")
 """These environment variables are passed to the image builds."""
-ENGINES = ("docker", "podman", "nerdctl")
+ENGINES = ("docker", "nerdctl")
+"""The container engines that build with BuildKit, which the Dockerfiles need."""
 ORAS = conda_forge.Package(
     "oras-1.2.3-ha770c72_0.conda", "29a6081af527826232fa3c2cb7379279060c1ffd4088caba855cbc4961325ce1", ("oras",)
 )

@@ -55,7 +55,7 @@ class Programs:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.directory, self._monkeypatch = directory, monkeypatch
         (directory / "log").touch()
-        for name in ("kubectl", "helm", "docker", "podman", "nerdctl", "kind", "minikube", "plugin"):
+        for name in ("kubectl", "helm", "docker", "nerdctl", "kind", "minikube", "plugin"):
             (directory / name).write_text(STAND_IN)
             (directory / name).chmod(0o755)
 
@@ -90,7 +90,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Programs:
     ("nodes", "variables", "command", "deliveries"),
     [
         ([KIND, KIND], {}, "kind load image-archive --name=lab", 3),
-        ([describe_node(provider="kind://podman/lab/node")], {}, "podman save --output", 3),
+        ([describe_node(provider="kind://nerdctl/lab/node")], {}, "nerdctl save --output", 3),
         (
             [describe_node(labels={"minikube.k8s.io/name": "lab"})],
             {"BROKEN": "docker"},
@@ -107,7 +107,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Programs:
         ([describe_node(kubeletVersion="v1.33.4+k3s1")], {}, "kube-system delete pod/loader", 3),
         ([describe_node()], {"REGISTRY": "example.com/ml"}, "docker push example.com/ml/deepseek-train:", 0),
     ],
-    ids=["kind", "kind on Podman", "minikube", "Docker Desktop with kind", "Docker Desktop", "k3s", "registry"],
+    ids=["kind", "kind on nerdctl", "minikube", "Docker Desktop with kind", "Docker Desktop", "k3s", "registry"],
 )
 def test_named_cluster_gets_the_images_that_the_chart_uses(
     programs: Programs, nodes: list[dict[str, Any]], variables: dict[str, str], command: str, deliveries: int
