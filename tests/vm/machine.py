@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tools.localcluster import locking, packages
+from tools.localcluster import images, locking, packages
 from tools.localcluster.layout import BRIDGE_IP, POD_CIDR, Layout
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -38,11 +38,9 @@ HOST_ADDRESS = "10.88.0.2"
 """A guest with a network device reaches the loopback ports of the host at this address."""
 TIMEOUT_SECONDS = 2400
 CONSOLE_LINES = 40
-IS_SUPPORTED = (
-    platform.machine() == "x86_64" and sys.platform == "linux" and platform.freedesktop_os_release()["ID"] == "debian"
-)
+IS_SUPPORTED = platform.machine() == "x86_64" and shutil.which("apt-get") is not None
 REQUIREMENTS = [
-    pytest.mark.skipif(not IS_SUPPORTED, reason="the guest needs the kernel and programs of x86-64 Debian"),
+    pytest.mark.skipif(not IS_SUPPORTED, reason="the guest needs the programs of x86-64 Debian or Ubuntu"),
     pytest.mark.timeout(2 * TIMEOUT_SECONDS),
 ]
 MARKS = [pytest.mark.suite("host"), *REQUIREMENTS]
@@ -105,17 +103,11 @@ def install_system(layout: Layout) -> Path:
     with locking.exclusive(layout, "vm.lock"), tempfile.TemporaryDirectory(dir=layout.cache) as temporary:
         if system.exists():
             return system
-        downloads, staging = Path(temporary), Path(temporary, "system")
-        packages.update_index(layout)
-        kernel = _run(
-            "dpkg-deb", "--field", packages.download(layout, "linux-image-amd64", downloads), "Depends"
-        ).split()[0]
-        for name in (kernel, "busybox-static"):
-            _run("dpkg-deb", "--extract", packages.download(layout, name, downloads), staging)
-        for name in ("bin", "lib"):  # Debian 13 has moved these directories.
-            if not (staging / name).exists():
-                (staging / name).symlink_to(f"usr/{name}")
-        _run("depmod", "--basedir", staging, kernel.removeprefix("linux-image-"))
+        downloads, staging = Path(temporary, "downloads"), Path(temporary, "system")
+        archives = images.download_debian_packages(layout, "amd64", ("linux-image-amd64", "busybox-static"), downloads)
+        for archive in (*archives.glob("linux-image-*.deb"), *archives.glob("busybox-static_*.deb")):
+            _run("dpkg-deb", "--extract", archive, staging)
+        _run("depmod", "--basedir", staging, next(staging.glob("lib/modules/*")).name)
         return staging.rename(system)
 
 

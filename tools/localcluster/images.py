@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import tarfile
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +84,23 @@ def base_name() -> str:
     """Return the name of the base image. Its tag changes with the Debian release and the package list."""
     key = hashlib.sha256(repr((SUITE, BASE_PACKAGES)).encode()).hexdigest()[:12]
     return f"localhost/deepseekjob-base:{key}"
+
+
+def download_debian_packages(layout: Layout, architecture: str, names: Sequence[str], directory: Path) -> Path:
+    """Download packages with their dependencies and a minimal system, and return the directory of the archives.
+
+    They come from Debian's archive on any host. Ubuntu's has another kernel, and keeps arm64 on another server.
+    """
+    packages.ensure(layout, packages.BASE_IMAGE_TOOLS)
+    log = layout.cache / "debian-download.log"
+    command = [
+        "debootstrap", "--download-only", "--variant=minbase", f"--arch={architecture}", f"--include={','.join(names)}",
+        SUITE, str(directory), *registries.find_debian_mirror(),
+    ]  # fmt: skip
+    with progress(f"Downloading {', '.join(names)} for {architecture}") as step:
+        if status := run_logged(command, log, step, cwd=Path("/")):
+            raise Failure(f"debootstrap exited with code {status}. Check that the Debian mirror is reachable.", log)
+    return directory / "var/cache/apt/archives"
 
 
 def ensure_base(layout: Layout) -> str:

@@ -16,7 +16,7 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import request_start
 from tests.support import ROOT
 from tests.support.fakes.agent_server import FakeAgentServer
-from tools.localcluster import packages
+from tools.localcluster import images, packages
 from tools.localcluster.layout import Layout
 from tools.python_environment import cache_directory, run_uv
 
@@ -36,25 +36,18 @@ runpy.run_module("ciuic_agent", run_name="__main__")
 
 @pytest.fixture(scope="module")
 def system_root() -> Path:
-    """Unpack Python and the agent's packages for arm64 into the cache. apt gets a state of its own."""
+    """Unpack Python and the agent's packages for arm64 into the cache."""
     packages.ensure(Layout.from_environment(), {"qemu-user": "qemu-aarch64"})
     root = cache_directory() / f"arm64-{hashlib.sha256(AGENT_LOCK.read_bytes()).hexdigest()[:12]}"
     if root.exists():
         return root
     staging = root.with_suffix(".partial")
     shutil.rmtree(staging, ignore_errors=True)
-    state = staging / "apt"
-    for name in ("lists/partial", "archives/partial"):
-        (state / name).mkdir(parents=True)
-    (state / "status").touch()
-    settings = {"APT::Architecture": "arm64", "APT::Architectures": "arm64", "Acquire::Languages": "none"}
-    settings |= {"Dir::State": str(state), "Dir::State::status": str(state / "status"), "Dir::Cache": str(state)}
-    apt = ["apt-get", "-qq", *(f"-o{name}={value}" for name, value in settings.items())]
-    subprocess.run([*apt, "update"], check=True)
-    subprocess.run([*apt, "install", "--download-only", "--no-install-recommends", *DEBIAN_PACKAGES], check=True)
-    for archive in state.glob("archives/*.deb"):
+    downloads = staging / "downloads"
+    archives = images.download_debian_packages(Layout.from_environment(), "arm64", DEBIAN_PACKAGES, downloads)
+    for archive in archives.glob("*.deb"):
         subprocess.run(["dpkg-deb", "--extract", archive, staging], check=True)
-    shutil.rmtree(state)
+    shutil.rmtree(downloads)
     options = [f"--target={staging / 'site-packages'}", "--require-hashes", f"--requirements={AGENT_LOCK}"]
     run_uv("install the agent's packages for arm64", "pip", "install", *TARGET, *options)
     return staging.rename(root)
