@@ -1,4 +1,4 @@
-"""Checks that the CRDs, the wire messages and the stored formats have changed only by addition since the baseline."""
+"""Checks that the wire messages and the stored formats have changed only by addition since the baseline."""
 
 from typing import Annotated, Any, Literal
 
@@ -13,7 +13,7 @@ SHORT, LONG = (Annotated[str, msgspec.Meta(max_length=length)] for length in (8,
 
 def test_interfaces_are_compatible_with_themselves() -> None:
     current = baseline.describe_interfaces()
-    assert list(baseline.find_breaking_changes(baseline.abbreviate_rules(current), current)) == []
+    assert list(baseline.find_breaking_changes(current, current)) == []
 
 
 def test_changes_since_the_baseline_are_additive() -> None:
@@ -61,10 +61,3 @@ def test_positional_fields_can_be_added_only_at_the_end() -> None:
 def test_new_field_of_a_strict_format_must_be_absent_by_default() -> None:
     assert "older readers reject" in compare([], [("a", int, 0)], "store.manifest")
     assert not compare([], [("a", int | msgspec.UnsetType, msgspec.UNSET)], "store.manifest")
-
-
-def test_new_rule_must_concern_a_new_field() -> None:
-    old: baseline.Description = {"spec": {"rules": ["self.a > 0"]}, "spec.a": {}}
-    recorded = baseline.abbreviate_rules(old)
-    assert not list(baseline.find_breaking_changes(recorded, old | {"spec": {"rules": ["has(self.b)"]}, "spec.b": {}}))
-    assert list(baseline.find_breaking_changes(recorded, old | {"spec": {"rules": ["self.a > 1"]}}))
