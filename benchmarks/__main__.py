@@ -20,8 +20,6 @@ class Benchmark:
 
 
 BENCHMARKS = {
-    "recovery": Benchmark("recovery", "Recovery, startup and planner times", uses_cluster=True),
-    "run": Benchmark("run_latency", "The time from `run` to the first line of output", uses_cluster=True),
     "failures": Benchmark("fault_matrix.__main__", "Each class of fault; takes hours and resumes", uses_cluster=True),
     "endurance": Benchmark(
         "endurance.__main__", "A script through an hour of faults, or ARGS=bad-state", uses_cluster=True
@@ -32,26 +30,15 @@ BENCHMARKS = {
     "compatibility": Benchmark(
         "compatibility.__main__", "Real frameworks through four faults; needs root", measures_time=False
     ),
-    "planned-moves": Benchmark("planned_moves", "The pause of a restart, a planned move and a pod deletion"),
-    "script-hangs": Benchmark("script_hangs.__main__", "Hang detection and false alarms for an unmodified script"),
     "hook-overhead": Benchmark("hook_overhead", "The CPU time that the startup hook adds"),
-    "step-times": Benchmark("step_times.__main__", "The step time compared with other training loops"),
     "fine-tuning": Benchmark("fine_tuning", "The steps, losses and time of a fine-tune compared with TRL"),
-    "lora": Benchmark("lora", "The LoRA step time compared with TRL's SFTTrainer"),
-    "data-loading": Benchmark("data_loading", "Data loading compared with PyTorch's DataLoader"),
-    "checkpoint-costs": Benchmark("checkpoint_costs", "Snapshots and uploads compared with DeepSpeed and boto3"),
     "save-pauses": Benchmark("save_pauses", "A pooled automatic save compared with an ordinary one"),
     "save-planning": Benchmark(
         "save_planning", "The CPU time of a sharded save at 64 simulated ranks", measures_time=False
     ),
-    "restore-cost": Benchmark("restore_cost", "A restart with a 2 GB shard compared with one read and one checksum"),
-    "transfers": Benchmark("transfers", "Shard transfers; ARGS is throttled, unthrottled or peer"),
-    "peer-copy": Benchmark("peer_copy", "The CPU time and GIL time of a copy to a peer", measures_time=False),
-    "memory-growth": Benchmark("memory_growth", "A rank's memory over 5,000 steps", measures_time=False),
+    "transfers": Benchmark("transfers", "The speed of a copy to a peer"),
     "simulated-ranks": Benchmark("simulated_ranks.__main__", "Host CPU time and memory of one rank of a large job"),
     "scale": Benchmark("scale", "The operator with 10,000 agents"),
-    "finished-jobs": Benchmark("finished_jobs", "The operator's memory with 10,000 finished jobs", measures_time=False),
-    "large-job": Benchmark("large_job", "The operator with 1,000 pods and with 1,000 jobs", uses_cluster=True),
     "article-tricks": Benchmark("article_tricks", "Huge pages, sample latency and layer-wise warmup"),
     "interfaces": Benchmark("interfaces", "All-reduce over a right and a wrong network interface; needs root"),
 }

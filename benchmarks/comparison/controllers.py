@@ -9,7 +9,7 @@ from pathlib import Path
 
 import yaml
 
-from benchmarks.recovery import CACHE, kubectl
+from benchmarks.cluster import CACHE, kubectl
 from tests.support import ROOT
 from tools.localcluster import binaries, builds, go_build, images
 from tools.localcluster.layout import Layout

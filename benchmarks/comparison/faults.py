@@ -15,10 +15,10 @@ from typing import Any
 
 import psutil
 
+from benchmarks.cluster import kubectl
 from benchmarks.comparison.results import Fault, Recovery, Sample
 from benchmarks.comparison.schemes import NAME, PATIENCE, TIMEOUT_SECONDS, Resource, Scheme
 from benchmarks.comparison.workloads import SAVE_STEP, Workload
-from benchmarks.recovery import kubectl
 from ciuic.hook.saves.save_requests import WARMUP_SAVES
 from ciuic_api.names import LABEL_SLOT, SPARE, slot_label
 from tests.support.cluster import jobs

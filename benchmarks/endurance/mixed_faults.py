@@ -17,11 +17,11 @@ from typing import Any
 
 import psutil
 
+from benchmarks.cluster import kubectl
 from benchmarks.endurance import training
 from benchmarks.endurance.training import SLOTS
 from benchmarks.fault_matrix.cases import node_lost, restart_nodes
 from benchmarks.fault_matrix.environments import restart_operator
-from benchmarks.recovery import kubectl
 from ciuic.protocol.units import format_bytes
 from tests.support import ROOT
 from tests.support.browsers import launch_browser, run_dashboard

@@ -9,8 +9,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from benchmarks.cluster import kubectl
 from benchmarks.fault_matrix.environments import OPERATOR, wait_for_operator
-from benchmarks.recovery import kubectl
 from tests.support import benchmark_report
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3

@@ -22,6 +22,7 @@ from typing import Any
 
 from rich.progress import Progress
 
+from benchmarks.cluster import CACHE, kubectl
 from benchmarks.fault_matrix.cases import RANK, Case, get_warnings, make_injector
 from benchmarks.fault_matrix.environments import (
     fake_gpus,
@@ -36,7 +37,6 @@ from benchmarks.fault_matrix.environments import (
 )
 from benchmarks.fault_matrix.outages import Outage
 from benchmarks.fault_matrix.report import ALL, Injection, Record, report
-from benchmarks.recovery import CACHE, kubectl
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.goodput import STAGES

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from signal import Signals
 from typing import Any, NamedTuple
 
+from benchmarks.cluster import KILL, WIPE, kubectl
 from benchmarks.fault_matrix.environments import (
     IMAGE,
     fake_gpus,
@@ -24,7 +25,6 @@ from benchmarks.fault_matrix.environments import (
     two_ranks_in_new_pods,
     two_ranks_with_removable_image,
 )
-from benchmarks.recovery import KILL, WIPE, kubectl
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.names import AGENT_PYTHON
 from ciuic_api.reasons import Reason

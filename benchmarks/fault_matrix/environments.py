@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
-from benchmarks.recovery import kubectl
+from benchmarks.cluster import kubectl
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
 from ciuic_operator.model.phase_timeouts import MIN_TIMEOUT_SECONDS
 from tests.support import ROOT, c_library

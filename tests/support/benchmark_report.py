@@ -5,9 +5,7 @@ The functions that update a page raise BusyHostError if other work has disturbed
 
 import os
 import platform
-import random
 import re
-import statistics
 import subprocess
 from pathlib import Path
 
@@ -15,7 +13,6 @@ from tests.support import ROOT, host_load
 
 FILE = ROOT / "docs/measurements/benchmarks.md"
 TRICKS_FILE = ROOT / "docs/measurements/article-tricks.md"
-BOOTSTRAP_SAMPLES = 10_000
 
 
 def write(text: str, page: Path = FILE) -> None:
@@ -39,18 +36,6 @@ def _split_sections(text: str) -> dict[str, str]:
     """Split Markdown into sections by heading. The introduction has an empty key."""
     parts = re.split(r"^(?=## )", text, flags=re.MULTILINE)
     return {part.partition("\n")[0] if part.startswith("## ") else "": part for part in parts if part.strip()}
-
-
-def bootstrap_ratio(values: list[float], others: list[float]) -> tuple[float, float, float]:
-    """Return the ratio of two means and the bounds of its 95% confidence interval, using a paired bootstrap."""
-    rounds = list(zip(values, others, strict=True))
-    rng = random.Random(0)
-    ratios = []
-    for _ in range(BOOTSTRAP_SAMPLES):
-        sample = rng.choices(rounds, k=len(rounds))
-        ratios.append(sum(value for value, _ in sample) / sum(other for _, other in sample))
-    low, high = (statistics.quantiles(ratios, n=40)[cut] for cut in (0, -1))
-    return statistics.mean(values) / statistics.mean(others), low, high
 
 
 def describe_machine() -> str:

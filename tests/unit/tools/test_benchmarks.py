@@ -6,9 +6,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.__main__ import BENCHMARKS
-from benchmarks.memory_growth import WINDOW_STEPS, estimate_growth
 from tests.support import ROOT, host_load
-from tests.support.benchmark_report import bootstrap_ratio, merge_sections, write
+from tests.support.benchmark_report import merge_sections, write
 from tests.support.host_load import Sample, find_load_before, find_load_during
 from tests.support.waiting import until
 
@@ -20,22 +19,6 @@ def test_section_replaces_the_one_with_the_same_heading() -> None:
         merge_sections(before, "# Benchmarks\n\nNew.\n\n## C\n\n3")
         == "# Benchmarks\n\nNew.\n\n## A\n\n1\n\n## B\n\n2\n\n## C\n\n3\n"
     )
-
-
-def test_shared_slowdown_does_not_widen_interval() -> None:
-    """Other load on the machine affects all measurements of a round equally."""
-    ours = [1.0, 3.0, 1.0, 2.0, 5.0, 1.0]
-    ratio, low, high = bootstrap_ratio([1.1 * seconds for seconds in ours], ours)
-    assert abs(low - 1.1) < 1e-9 and abs(ratio - 1.1) < 1e-9 and abs(high - 1.1) < 1e-9
-    _, low, high = bootstrap_ratio([1.0, 2.0, 1.0, 2.0], [1.0, 1.0, 1.0, 1.0])
-    assert low < 1.5 < high
-
-
-def test_fluctuating_memory_is_not_growth() -> None:
-    steps = range(1, 40 * WINDOW_STEPS + 1)
-    assert estimate_growth({step: 7 * step for step in steps}) == pytest.approx((7, 7, 7))
-    _, low, high = estimate_growth({step: 10**9 + 10**6 * (step // WINDOW_STEPS % 2) for step in steps})
-    assert low < 0 < high
 
 
 def test_every_benchmark_can_be_selected() -> None:
