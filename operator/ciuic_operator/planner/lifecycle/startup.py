@@ -41,6 +41,7 @@ from .directives import get_takeover_uid, lacks_takeover_annotation
 NO_CREATE_IF_ABSENT = (
     "The store has no create-if-absent. If jobs in two clusters or namespaces claim this run at the same moment, both may"
     " have to wait until you choose one. Neither can overwrite the other's checkpoints."
+    " If it is a mounted bucket, pods can also read outdated files; use the bucket's s3:// address as checkpoint.path."
 )
 STUCK_POD_GRACE_SECONDS = 1
 """This is the grace period for deleting a pod whose processes cannot be killed. A value of 0 would remove the pod object
