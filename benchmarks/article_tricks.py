@@ -121,7 +121,8 @@ def measure_huge_pages(directory: Path) -> str:
 One CPU rank trains the Tiny model, widened to a hidden size of {WIDE_MODEL["hiddenSize"]}.
 For "on", malloc requests huge pages, which approximates the node setting `always`.
 "Off" uses the same system call as `transparentHugePages: Never`; the rank keeps
-the huge pages that it inherits from the fork server. The runs alternate. Each shows the median of {TIMED_STEPS} steps in seconds.
+the huge pages that it inherits from the fork server. The runs alternate. Each shows the median of {TIMED_STEPS} \
+steps in seconds.
 
 | huge pages | MiB in huge pages | run 1 | run 2 | run 3 | mean |
 | --- | --- | --- | --- | --- | --- |

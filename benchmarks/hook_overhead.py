@@ -50,7 +50,9 @@ middle = time.process_time()
 from importlib import metadata
 metadata.entry_points()
 own, standard, count = middle - start, time.process_time() - middle, len(list(metadata.distributions()))
-print(f"Of that, finding adapters in {count} packages: {own * 1e3:.1f} ms (importlib.metadata: {standard * 1e3:.0f} ms).")
+print(
+    f"Of that, finding adapters in {count} packages: {own * 1e3:.1f} ms (importlib.metadata: {standard * 1e3:.0f} ms)."
+)
 """
 
 

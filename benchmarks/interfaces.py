@@ -28,15 +28,18 @@ Measured once with `make bench NAME=interfaces` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
 The load average was {os.getloadavg()[0]:.0f}.
 
-Two agents run the [preflight benchmark](../cluster/network.md#find-slow-nodes) with Gloo: the fastest of 8 all-reduces of 2 MiB.
-They share two virtual links. `tc` limits the pod network eth0 to {SLOW_MEGABITS:,} Mbit/s, and only the CPU limits net1.
+Two agents run the [preflight benchmark](../cluster/network.md#find-slow-nodes) with Gloo: the fastest of 8 \
+all-reduces of 2 MiB.
+They share two virtual links. `tc` limits the pod network eth0 to {SLOW_MEGABITS:,} Mbit/s, and only the CPU limits \
+net1.
 
 | `network.interface` | link used | all-reduce in Mbit/s |
 | --- | --- | --- |
 {rows}
 
 If eth0 stays far below its limit, the load of the host dominates both results, and the difference is not reliable.
-Otherwise the ratio follows from the chosen limit. It neither confirms nor refutes the article's 30%. With RDMA, NCCL uses this
+Otherwise the ratio follows from the chosen limit. It neither confirms nor refutes the article's 30%. With RDMA, \
+NCCL uses this
 interface only to set up connections.
 """
     benchmark_report.write(markdown, benchmark_report.TRICKS_FILE)

@@ -430,10 +430,13 @@ def section(
 Measured with `make bench NAME=scale ARGS={agents}` on {datetime.now(UTC):%Y-%m-%d},
 commit {get_commit()}, on {describe_machine()}.
 The load average was {load}. On the same machine, {CLIENTS} processes simulate {agents} agents of {agents // PODS} jobs
-over TLS. Each pod has {RANKS} GPUs, completes a step every {STEP_SECONDS:.0f} s and takes a snapshot every {SNAPSHOT_STEPS} steps.
-All jobs are healthy for {MEASURED_SECONDS:.0f} s. Then {len(recoveries)} jobs fail and recover within {FAILING_SECONDS:.0f} s.
+over TLS. Each pod has {RANKS} GPUs, completes a step every {STEP_SECONDS:.0f} s and takes a snapshot every \
+{SNAPSHOT_STEPS} steps.
+All jobs are healthy for {MEASURED_SECONDS:.0f} s. Then {len(recoveries)} jobs fail and recover within \
+{FAILING_SECONDS:.0f} s.
 The agent server, authenticator, reconcile loops and planner are real,
-and so is [the choice of reports](../design/control-loop.md#the-cost-follows-changes). There is no API server, so the cost of
+and so is [the choice of reports](../design/control-loop.md#the-cost-follows-changes). There is no API server, so \
+the cost of
 writing statuses and of recording curves for the dashboard is not included.
 
 | measurement | result |

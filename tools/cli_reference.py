@@ -15,14 +15,16 @@ INTRODUCTION = """\
 
 # Command-line reference
 
-`kubectl deepseek` is a kubectl plugin that submits, monitors and manages DeepSeekJobs. It uses your kubeconfig and has only
+`kubectl deepseek` is a kubectl plugin that submits, monitors and manages DeepSeekJobs. It uses your kubeconfig and \
+has only
 your permissions. Install it from a checkout with `pipx install '.[cli]'`.
 
 The exit code is 0 on success, 1 on an error, and 2 for an invalid command line.
 
 ## Global options
 
-Put these options before or after the subcommand, but after `deepseek`. kubectl does not pass earlier options to plugins.
+Put these options before or after the subcommand, but after `deepseek`. kubectl does not pass earlier options to \
+plugins.
 
 {global_options}
 
@@ -33,7 +35,8 @@ kubectl deepseek list -A -o json
 
 ## Shell completion
 
-kubectl completes the plugin's subcommands, options, job names, namespaces and contexts. It needs `kubectl_complete-deepseek`
+kubectl completes the plugin's subcommands, options, job names, namespaces and contexts. It needs \
+`kubectl_complete-deepseek`
 on your `PATH`, which is installed with the plugin, and its own completion:
 
 ```sh

@@ -22,8 +22,10 @@ HEAD = """\
 
 | Module | Use | Guide |
 | --- | --- | --- |
-| [`deepseekjob`](#deepseekjob) | Start and manage jobs from your machine. | [Start jobs from Python](../guides/python.md) |
-| [`ciuic.progress`](#ciuicprogress) | Report steps and metrics from a training script. | [Heartbeats](../scripts/heartbeats.md) |
+| [`deepseekjob`](#deepseekjob) | Start and manage jobs from your machine. | [Start jobs from \
+Python](../guides/python.md) |
+| [`ciuic.progress`](#ciuicprogress) | Report steps and metrics from a training script. | \
+[Heartbeats](../scripts/heartbeats.md) |
 | [`ciuic.saves`](#ciuicsaves) | Let a plain training loop save on request. | [Saves](../scripts/saves.md) |
 | [`ciuic.adapters`](#ciuicadapters) | Support another training framework. | [Adapters](../scripts/adapters.md) |
 

@@ -240,8 +240,10 @@ def render_inputs(rates: Rates) -> str:
 - Each rank loads at {model.LOAD_RATE:g} GB/s.
 - The published rate is one failure in {GPU_SECONDS_PER_FAILURE // 3600:,} GPU-hours, as reported for Llama 3.
 - A crash is detected in {model.CRASH_DETECTION_SECONDS} s, and a new pod starts in {model.NEW_POD_SECONDS} s.
-- DeepSeekJob detects a lost node in {model.OUR_NODE_DETECTION_SECONDS} s, and the others in {model.PEER_NODE_DETECTION_SECONDS} s.
-- The best peer stages at {model.PEER_STAGING_RATE:g} GB/s per rank, copies between pods at {model.PEER_COPY_RATE:g} GB/s, and \
+- DeepSeekJob detects a lost node in {model.OUR_NODE_DETECTION_SECONDS} s, and the others in \
+{model.PEER_NODE_DETECTION_SECONDS} s.
+- The best peer stages at {model.PEER_STAGING_RATE:g} GB/s per rank, copies between pods at \
+{model.PEER_COPY_RATE:g} GB/s, and \
 needs {100 * model.PEER_PLANNING_SHARE:.0f} % of the planning time, or ours if that is less.
 - Reusing a plan saves Megatron the same share of that time as was measured for the 70B job."""
     return f"{render_table(('Input', 'Source', *(job.name for job in model.JOBS)), rows)}\n\n{assumptions}"

@@ -133,7 +133,8 @@ def report(record: Record) -> str:
 
 `make bench NAME=failures` injects each fault into a running job and measures the recovery.
 `INJECTIONS` sets the number of injections
-per fault. One machine without a GPU runs the cluster, S3 and all ranks. [failures.json](failures.json) has one line per injection.
+per fault. One machine without a GPU runs the cluster, S3 and all ranks. [failures.json](failures.json) has one \
+line per injection.
 
 ## Results
 
@@ -160,7 +161,8 @@ All injections are counted. With fewer than 20 injections, the p95 is the slowes
 | correct attribution | 90% of injections |
 | wrong actions | none |
 
-A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes. The hang targets do not apply
+A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes. The hang targets do \
+not apply
 to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count as hangs after
 10 minutes at the earliest. See [the design](../design/fault-detection.md#hangs).
 
@@ -170,7 +172,8 @@ The tiny model trains on two pods with ZeRO-3 over Gloo, with a snapshot every 2
 Its namespace has restricted Pod Security, a quota that the job fills, and a sidecar that ignores SIGTERM.
 Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into three-pod jobs, two jobs at a time.
 
-- Faults target rank {RANK}, its pod, or the node of one pod. Rank faults are injected at the start of a step's computation.
+- Faults target rank {RANK}, its pod, or the node of one pod. Rank faults are injected at the start of a step's \
+computation.
 - Outages last 30 s, and stalled watches 90 s. An outage with an expected warning lasts until it is reported, which
   takes about a minute.
 - For `memory`, times start when the rank exits.

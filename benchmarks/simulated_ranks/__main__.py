@@ -58,7 +58,8 @@ def report_host_time() -> str:
     return f"""## Host CPU time with many ranks
 
 {describe_run()}
-The load average was {os.getloadavg()[0]:.1f}. One process runs the engine as rank 0, and its collectives do nothing. The model has
+The load average was {os.getloadavg()[0]:.1f}. One process runs the engine as rank 0, and its collectives do \
+nothing. The model has
 27 very small MoE layers, so the result is the overhead of Python and PyTorch. It is the lowest CPU time of 3
 micro-steps, in seconds.
 
@@ -81,7 +82,8 @@ def report_memory() -> str:
     return f"""## Memory estimate compared with allocations
 
 {describe_run()}
-One process runs two bf16 steps as rank 0 of {MEMORY_RANKS} at full size, and counts the peak size of its tensors in GiB.
+One process runs two bf16 steps as rank 0 of {MEMORY_RANKS} at full size, and counts the peak size of its tensors \
+in GiB.
 Large tensors are allocated but not computed. A stand-in allocates the tensors of FlashAttention.
 The workspaces of GPU libraries and the fragmentation of GPU memory are not included.
 

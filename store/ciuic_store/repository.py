@@ -2,16 +2,16 @@
 
 claims/                                       the jobs that have owned the run
 starts/<attempt>                              a new run began here, and lower attempts belong to earlier runs
-pins/                                         the checkpoints that users, forks, exports and jobs keep from being deleted
+pins/                                         the checkpoints that users, forks, exports and jobs protect
 code/                                         the code snapshots of jobs with `spec.code`, and their package versions
-fingerprint.json                              the settings with which the built-in trainer last started; it can be overwritten
-attempts/<attempt>.<uid>.json                 the attempt's parent and restored checkpoint; written before its first manifest
+fingerprint.json                              the settings of the built-in trainer's last start; it is overwritten
+attempts/<attempt>.<uid>.json                 its parent and restored checkpoint; written before its first manifest
 steps/<step>.a<attempt>.<uid>/rank-%05d       a shard, or the index of a pod's files
 steps/<step>.a<attempt>.<uid>/rank-%05d.json  the shard's size and checksums; written after the shard
-steps/<step>.a<attempt>.<uid>/batch-%05d      the digests of the batches that a pod consumed next; optional, and written later
+steps/<step>.a<attempt>.<uid>/batch-%05d      the digests of a pod's next batches; optional, and written later
 manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written after all shard records
 chunks/<slot>/<step>.a<attempt>.<uid>.<id>    contents of files; written before the first index that refers to them
-mirror/<attempt>.<uid>/<slot>.json            a pod's index of its directory since the last checkpoint; it is overwritten
+mirror/<attempt>.<uid>/<slot>.json            the index of a pod's files since the last checkpoint; it is overwritten
 outputs/a<attempt>.<uid>/                     the results of a script, as plain objects
 export/                                       the built-in trainer's model, unless `training.export.path` is set
 diagnostics/a<attempt>/                       what the pods collected about a stall or a failure

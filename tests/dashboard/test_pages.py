@@ -46,14 +46,16 @@ FIND_LOW_CONTRAST = """() => {
   const paint = (color) => {
     canvas.fillStyle = color;
     canvas.fillRect(0, 0, 1, 1);
-    const [red, green, blue] = [...canvas.getImageData(0, 0, 1, 1).data].map((byte) => ((byte / 255 + 0.055) / 1.055) ** 2.4);
+    const [red, green, blue] = [...canvas.getImageData(0, 0, 1, 1).data]
+      .map((byte) => ((byte / 255 + 0.055) / 1.055) ** 2.4);
     return 0.2126 * red + 0.7152 * green + 0.0722 * blue + 0.05;
   };
   const paintBackground = (element) => {
     if (element.parentElement) paintBackground(element.parentElement);
     return paint(getComputedStyle(element).backgroundColor);
   };
-  return [...document.querySelectorAll(".pill, .banner strong, .banner p, .choices > *, .action, mark")].filter((element) => {
+  const selector = ".pill, .banner strong, .banner p, .choices > *, .action, mark";
+  return [...document.querySelectorAll(selector)].filter((element) => {
     const ratio = paintBackground(element) / paint(getComputedStyle(element).color);
     return Math.max(ratio, 1 / ratio) < 4.5;
   }).map((element) => element.textContent);

@@ -138,7 +138,8 @@ for n in 1 2; do
     ip -n pod$n link set eth0 up
 done
 connect() {
-    ip netns exec pod1 "$0" -c "import socket; s = socket.socket(); s.settimeout($1); print(s.connect_ex(('10.88.1.2', 9)))"
+    ip netns exec pod1 "$0" -c "import socket; s = socket.socket(); s.settimeout($1)
+print(s.connect_ex(('10.88.1.2', 9)))"
 }
 iptables -P FORWARD DROP
 connect 0.5

@@ -28,7 +28,8 @@ from ciuic import progress
 from lab import data, settings
 
 rank, rate, is_endless = int(os.environ["RANK"]), float(sys.argv[1]), "--endless" in sys.argv
-print(f"{settings.VERSION} code, rate {rate}, localdep {localdep.VERSION}, files {sorted(set(os.listdir()) & {'.env', 'lab'})}")
+files = sorted(set(os.listdir()) & {".env", "lab"})
+print(f"{settings.VERSION} code, rate {rate}, localdep {localdep.VERSION}, files {files}")
 step = 0
 while step < 3 or is_endless:
     step += 1

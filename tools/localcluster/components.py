@@ -122,7 +122,8 @@ def _define_kubelet(node: Node) -> Component:
         ]  # fmt: skip
 
     return Component(
-        "kubelet" if node == FIRST_NODE else f"kubelet-{node.name}", command, lambda layout: probes.kubelet(layout, node),
+        "kubelet" if node == FIRST_NODE else f"kubelet-{node.name}", command,
+        lambda layout: probes.kubelet(layout, node),
         needs=("apiserver", _define_containerd(node).name),
         ports=(("0.0.0.0", node.kubelet_port), ("127.0.0.1", node.health_port)), config=(config,),
         node=node,

@@ -22,7 +22,7 @@ from rattler import Channel, Client
 from rattler.package_streaming import download_to_path, extract
 
 channel, filename, expected = sys.argv[1:]
-# Every path ends with os._exit, because finalizing the interpreter crashes while py-rattler's worker threads are running.
+# Every path ends with os._exit, because finalizing the interpreter crashes while py-rattler's threads run.
 try:
     url = f"{Channel(channel).base_url.rstrip('/')}/linux-64/{filename}"
     archive = pathlib.Path(filename).absolute()

@@ -7,7 +7,7 @@ The first row that applies decides:
 | Reported by a framework that owns the loop | All ranks have reported the same step. |
 | Ended by a marker | The marker is closed, and no file of the save has changed after it. |
 | Written through the hook, as by `torch.save` | All ranks have completed a later step. |
-| Matched by the pattern, or any other change | Its files are closed and unchanged, and all ranks have completed a later step. |
+| Matched by the pattern, or any other change | The same, and its files are closed and unchanged. |
 
 Without steps, a quiet period takes the place of the later step. A clean exit completes any save. After a kill, a save counts
 only if each of its files was seen to finish, and it lacks none that the previous saves had.

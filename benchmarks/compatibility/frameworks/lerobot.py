@@ -22,8 +22,10 @@ dataset.finalize()
 # The script saves only the random state of rank 0, so only a model without sampling can be repeated exactly.
 ARGUMENTS = f"""
     --policy.type=act --policy.device=cpu --policy.push_to_hub=false --policy.dim_model=16 --policy.dim_feedforward=16
-    --policy.n_heads=2 --policy.n_encoder_layers=1 --policy.chunk_size=2 --policy.n_action_steps=2 --policy.use_vae=false
-    --policy.dropout=0 --dataset.repo_id=local/tiny --batch_size=4 --num_workers=0 --steps={STEPS} --save_freq={SAVE_STEPS}
+    --policy.n_heads=2 --policy.n_encoder_layers=1 --policy.chunk_size=2 --policy.n_action_steps=2
+    --policy.use_vae=false
+    --policy.dropout=0 --dataset.repo_id=local/tiny --batch_size=4 --num_workers=0 --steps={STEPS}
+    --save_freq={SAVE_STEPS}
     --output_dir={OUTPUT}/run
 """
 RESUME_ARGUMENTS = ["--resume=true", f"--config_path={OUTPUT}/run/checkpoints/last/pretrained_model/train_config.json"]

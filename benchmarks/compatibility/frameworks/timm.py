@@ -17,7 +17,8 @@ CONFIG = "model: {model: vit_tiny_patch16_224, num_classes: 2, model_kwargs: {de
 # and gradient checkpointing, this version raises UnboundLocalError at the end of any run with several ranks.
 ARGUMENTS = f"""
     --config=config.yaml --augment.no_aug=true
-    --loader.batch_size={BATCH_SIZE} --loader.workers=1 --scheduler.epochs={STEPS // SAVE_STEPS - 1} --scheduler.warmup_epochs=1
+    --loader.batch_size={BATCH_SIZE} --loader.workers=1 --scheduler.epochs={STEPS // SAVE_STEPS - 1}
+    --scheduler.warmup_epochs=1
     --model.torchcompile=eager --model.grad_checkpointing=true
     --ema.model_ema=true --misc.log_interval=1 --misc.output={OUTPUT}
 """

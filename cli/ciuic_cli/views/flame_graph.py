@@ -20,7 +20,8 @@ h1 { font-size: 20px } h2 { font-size: 15px; margin: 24px 0 6px }
 .frame { min-width: 0 }
 .calls { display: flex }
 button { all: unset; box-sizing: border-box; display: block; width: 100%; cursor: pointer; color: #1a1a1a;
-  font: 12px/20px ui-monospace, monospace; text-indent: 4px; white-space: nowrap; overflow: hidden; text-overflow: ellipsis;
+  font: 12px/20px ui-monospace, monospace; text-indent: 4px;
+  white-space: nowrap; overflow: hidden; text-overflow: ellipsis;
   border: solid Canvas; border-width: 0 1px 1px 0 }
 button:hover, button:focus-visible { filter: brightness(.88) }
 .frame:has(.zoomed), .zoomed { width: 100% !important }

@@ -11,9 +11,9 @@ Lifecycle
 
 Cause        Trigger                              After SAVED           After IMPOSSIBLE
 Drain        a pod terminates or must move        restart               restart from an older checkpoint
-Replacement  an idle pod must be deleted          delete the pod        keep the pod if it is usable or the store may recover
+Replacement  an idle pod must be deleted          delete the pod        keep it if it works or the store may recover
 Suspension   runPolicy.suspend                    delete all pods       the same, with a warning
-Update       the pods have an older spec          delete all pods       the same; an update is deferred while uploads fail
+Update       the pods have an older spec          delete all pods       the same, but deferred while uploads fail
 Preemption   a scheduler withdraws the admission  delete all pods       the same, with a warning
 Growth       more pods are ready                  restart on more pods  restart on the same pods
 Shortage     the job lacks pods for too long      shrink or release     keep the pods and alert

@@ -149,7 +149,9 @@ value, draws = 0, [Run.started]
     "parent before the fork": "from os import getppid\nvalue = getppid() == os.getppid()",
     "process": """
 import multiprocessing
-child = multiprocessing.get_context("fork").Process(target=lambda pid: sys.exit(os.getppid() != pid), args=[os.getpid()])
+child = multiprocessing.get_context("fork").Process(
+    target=lambda pid: sys.exit(os.getppid() != pid), args=[os.getpid()]
+)
 child.start(), child.join()
 value = child.exitcode
 """,

@@ -205,11 +205,12 @@ class Module(lightning.LightningModule):
 class CheckedIO(plugins.TorchCheckpointIO):
     def save_checkpoint(self, checkpoint, path, storage_options=None):
         super().save_checkpoint(checkpoint, path)
-        assert str(pathlib.Path(path).resolve()) in checkpoints._observations.open_saves, "the save was reported too early"
+        assert str(pathlib.Path(path).resolve()) in checkpoints._observations.open_saves, "reported too early"
 
 trainer = lightning.Trainer(
     max_epochs=int(os.environ["EPOCHS"]),
-    callbacks=[callbacks.ModelCheckpoint(monitor="age", save_last=True), callbacks.ModelCheckpoint(save_weights_only=True)],
+    callbacks=[callbacks.ModelCheckpoint(monitor="age", save_last=True),
+               callbacks.ModelCheckpoint(save_weights_only=True)],
     plugins=[plugins.AsyncCheckpointIO(CheckedIO())],
     enable_progress_bar=False,
 )

@@ -30,7 +30,9 @@ class Model(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 model, data = Model(), torch.utils.data.DataLoader(torch.ones(4, 1))
-trainer = lightning.Trainer(max_epochs=1, log_every_n_steps=2, logger=False, enable_checkpointing=False, accelerator="cpu")
+trainer = lightning.Trainer(
+    max_epochs=1, log_every_n_steps=2, logger=False, enable_checkpointing=False, accelerator="cpu"
+)
 trainer.fit(model, data, data)
 progress.step(4, tensor=model.layer.weight * 0 + 2)
 """

@@ -31,7 +31,9 @@ if "CIUIC_RESUME_FROM" in os.environ:
     checkpoints.begin_stage("Test", "output")
     checkpoints.report_first_step(0)
 progress.step(10)  # The tests wait for this step, so everything that they rely on is reported before it.
-helper = subprocess.Popen(["sleep", "600"], start_new_session=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+helper = subprocess.Popen(
+    ["sleep", "600"], start_new_session=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+)
 print(f"attempt {os.environ['CIUIC_ATTEMPT']} pids {os.getpid()} {helper.pid} {os.environ['MASTER_PORT']}")
 order = pathlib.Path(f"order-{os.environ['CIUIC_ATTEMPT']}-{os.environ['RANK']}")
 while not (order.exists() and order.read_text()):

@@ -44,7 +44,9 @@ class BasePPOTrainer:
     def __init__(self, args): self.args = args
     def train_step(self, samples, global_step): return {"policy_loss": 0.5}, global_step + 1
     def save_logs_and_checkpoints(self, global_step, logs_dict=None, client_states=None):
-        print(f"logs: {global_step % self.args.logging_steps == 0}, saves: {global_step % self.args.ckpt.save_steps == 0}")
+        print(
+            f"logs: {global_step % self.args.logging_steps == 0}, saves: {global_step % self.args.ckpt.save_steps == 0}"
+        )
 """
 
 
@@ -69,7 +71,9 @@ def test_openrlhf_trainer_speaks_for_its_actors(tmp_path: Path) -> None:
     attempt.add_module("openrlhf/trainer/ppo_trainer.py", IMITATED_OPENRLHF)
     trainer = """
         from openrlhf.trainer.ppo_trainer import BasePPOTrainer
-        trainer = BasePPOTrainer(Namespace(ckpt=Namespace(path="out", save_steps=2, load_enable=False), logging_steps=1))
+        trainer = BasePPOTrainer(
+            Namespace(ckpt=Namespace(path="out", save_steps=2, load_enable=False), logging_steps=1)
+        )
         for step in range(10, 13):
             status, step = trainer.train_step([], step)
             trainer.save_logs_and_checkpoints(step, status)

@@ -102,7 +102,8 @@ class Data(lightning.LightningDataModule):
 
 def train(module=Module, data=Data, callback=Callback):
     callbacks = [ModelCheckpoint("out", every_n_epochs=4), callback()]
-    lightning.Trainer(max_epochs=4, callbacks=callbacks, logger=False, accelerator="cpu").fit(module(), datamodule=data())
+    trainer = lightning.Trainer(max_epochs=4, callbacks=callbacks, logger=False, accelerator="cpu")
+    trainer.fit(module(), datamodule=data())
 
 case = functools.partial(functools.partial, train)
 check(

@@ -68,7 +68,9 @@ def save(name, state, is_allowed=True):
     return rank_local_saves.was_used
 
 def build(tensor, placement):  # The second rank's shard of the bias is empty.
-    return {"weight": distribute_tensor(tensor, mesh, [placement]), "bias": distribute_tensor(tensor[1, :1], mesh, [Shard(0)])}
+    return {
+        "weight": distribute_tensor(tensor, mesh, [placement]), "bias": distribute_tensor(tensor[1, :1], mesh, [Shard(0)])
+    }
 
 state = build(values, Shard(0))
 assert not save("stop", state, is_allowed=False)

@@ -172,7 +172,9 @@ from openrlhf.trainer.ppo_trainer import BasePPOTrainer
 
 class Trainer(BasePPOTrainer):
     def __init__(self, directory):
-        super().__init__(types.SimpleNamespace(ckpt=types.SimpleNamespace(path=directory, save_steps=2, load_enable=True)))
+        super().__init__(
+            types.SimpleNamespace(ckpt=types.SimpleNamespace(path=directory, save_steps=2, load_enable=True))
+        )
 
     def save_logs_and_checkpoints(self, step, status):
         if step == 2:

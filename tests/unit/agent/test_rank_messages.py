@@ -14,7 +14,8 @@ from ciuic_agent.ranks.reporting import decode_rank_message
         b'["RankWarning", {"rank": 0}]',
         b'["ProfileWritten", {"rank": "0", "name": ""}]',
         b'["RollbackRequested", {"rank": 0, "rollback": {"message": "", "to_step": 9223372036854775808}}]',
-        b'["RestoreFailed", {"rank": 0, "failure": {"message": "", "checkpoint": {"step": 9223372036854775808, "attempt": 1}}}]',
+        b'["RestoreFailed", {"rank": 0, "failure": {"message": "",'
+        b' "checkpoint": {"step": 9223372036854775808, "attempt": 1}}}]',
     ],
 )
 def test_invalid_message_is_ignored(datagram: bytes) -> None:

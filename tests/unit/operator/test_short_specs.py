@@ -50,7 +50,8 @@ def test_env_and_resources_build_the_same_pod_as_the_template(monkeypatch: pytes
     ("fields", "message"),
     [
         ({"env": ENV, "podTemplate": template(env=ENV[:1])}, "both set the variable A; remove one"),
-        ({"resources": RESOURCES, "podTemplate": template(resources={"requests": {"cpu": 1}})}, "both set requests.cpu"),
+        ({"resources": RESOURCES, "podTemplate": template(resources={"requests": {"cpu": 1}})},
+         "both set requests.cpu"),
         ({"env": [{"name": "A", "value": 1}]}, "spec.env[0].value is 1; write a string in quotes"),
         ({"env": [{"name": "A", "vaule": "1"}]}, "did you mean value?"),
         ({"env": [{"value": "1"}]}, "spec.env[0].name is missing"),
@@ -58,7 +59,8 @@ def test_env_and_resources_build_the_same_pod_as_the_template(monkeypatch: pytes
         ({"resources": {"limits": {"memory": "16GB"}}}, "spec.resources.limits.memory is '16GB'; write a quantity"),
         ({"resources": {"limits": 3}}, "spec.resources.limits is 3; write a map"),
         ({"code": CODE, "podTemplate": template(workingDir="/app")}, "spec.code runs in /workspace"),
-        ({"code": CODE, "podTemplate": template(volumeMounts=[{"name": "v", "mountPath": "/workspace/"}])}, "use another path"),
+        ({"code": CODE, "podTemplate": template(volumeMounts=[{"name": "v", "mountPath": "/workspace/"}])},
+         "use another path"),
     ],
 )  # fmt: skip
 def test_mistakes_name_the_field_that_the_user_wrote(fields: Json, message: str) -> None:
