@@ -3,12 +3,13 @@
 Kubernetes requires a structural schema, so references are inlined, and titles and nullable `anyOf` wrappers are removed.
 """
 
+import re
 from typing import Any
 
 from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import MAX_JOB_NAME
 from ciuic_api.records import MAX_DATA_CHARACTERS, RECORD_KIND, RECORD_PLURAL
-from ciuic_api.schema import Schema, cel
+from ciuic_api.schema import Schema, cel, keyed_by
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.job_class import CLASS_KIND, CLASSES, FIELDS_WITHOUT_SERVER_DEFAULT, ClassSpec
 from ciuic_api.spec.mutability import TRANSITIONS
@@ -19,9 +20,10 @@ INT_OR_STRING = "x-kubernetes-int-or-string"
 COPIED_KEYWORDS = ("type", "description", "default", "enum", "pattern", "required", "format")
 BOUNDS = ("minLength", "maxLength", "minItems", "maxItems", "maxProperties", "additionalProperties")
 NUMERIC_BOUNDS = ("minimum", "maximum")
-"""The numeric range keywords that are omitted from the CRD, where a CEL rule enforces the range with a more helpful
-message."""
-EXTENSIONS = ("x-kubernetes-validations", "x-kubernetes-preserve-unknown-fields", INT_OR_STRING)
+LIST_TYPE, LIST_KEYS = "x-kubernetes-list-type", "x-kubernetes-list-map-keys"
+EXTENSIONS = ("x-kubernetes-validations", "x-kubernetes-preserve-unknown-fields", INT_OR_STRING, LIST_TYPE, LIST_KEYS)
+TIMESTAMP_NAME = re.compile(r"at|since|time|\w+(At|Since|Time)")
+"""A string field with such a name is a timestamp."""
 
 UNOBSERVED_STATUS = {"observedGeneration": 0}
 """The status of a job that the operator has not seen yet. Helm and Flux take an object without a status to be healthy."""
@@ -75,7 +77,13 @@ def to_structural_schema(node: dict[str, Any], definitions: dict[str, Any]) -> d
         result["properties"] = {
             name: to_structural_schema(child, definitions) for name, child in node["properties"].items()
         }
+        for name, child in result["properties"].items():
+            if child.get("type") == "string" and TIMESTAMP_NAME.fullmatch(name):
+                child["format"] = "date-time"
+            elif name == "conditions":
+                child.update(keyed_by("type"))
     if "items" in node:
+        result.setdefault(LIST_TYPE, "atomic")
         result["items"] = to_structural_schema(node["items"], definitions)
     return result
 
@@ -178,7 +186,7 @@ def class_resource_definition() -> dict[str, Any]:
 
 
 def _build_spec_schema(model: type[Schema]) -> dict[str, Any]:
-    schema = remove_keywords(model_schema(model), *NUMERIC_BOUNDS)
+    schema = model_schema(model)
     for dotted in FIELDS_WITHOUT_SERVER_DEFAULT:
         node = schema
         for name in dotted.split("."):

@@ -100,11 +100,14 @@ def checked(rule: str, message: str, *, max_length: int, min_length: int | None 
     return Field(min_length=min_length, max_length=max_length, json_schema_extra=rules(cel(rule, message)))
 
 
-def bounded(field: str, low: int | float, high: int | float, remedy: str) -> Any:
-    """Declare a numeric field with an inclusive range. A CEL rule enforces it, so that the error can include a remedy."""
-    message = f"{field} must be from {low} to {high}; {remedy}"
-    rule = cel(f"self >= {low} && self <= {high}", message)
-    return Field(json_schema_extra={"minimum": low, "maximum": high} | rules(rule))
+def bounded(low: int | float, high: int | float) -> Any:
+    """Declare a numeric field with an inclusive range, which the API server enforces."""
+    return Field(json_schema_extra={"minimum": low, "maximum": high})
+
+
+def keyed_by(key: str) -> dict[str, Any]:
+    """Return the schema keywords of a list whose items are merged by a required field, which must be unique."""
+    return {"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": [key]}
 
 
 def directory_field(field: str) -> Any:
@@ -116,16 +119,16 @@ def directory_field(field: str) -> Any:
     return checked("self.startsWith('/') || self.startsWith('s3://')", message, min_length=1, max_length=1024)
 
 
-def find_range_errors(value: Schema) -> Iterator[str]:
+def find_range_errors(value: Schema, path: str = "spec") -> Iterator[str]:
     """Yield an error for each out-of-range number in a model and its nested models, without using an API server."""
     for name, info in type(value).model_fields.items():
         field = getattr(value, name)
         extra: dict[str, Any] = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
         is_bounded = isinstance(field, int | float) and "minimum" in extra
         if isinstance(field, Schema):
-            yield from find_range_errors(field)
+            yield from find_range_errors(field, f"{path}.{info.alias}")
         elif is_bounded and not extra["minimum"] <= field <= extra["maximum"]:
-            yield extra["x-kubernetes-validations"][0]["message"]
+            yield f"{path}.{info.alias} must be from {extra['minimum']} to {extra['maximum']}, but is {field}"
 
 
 def format_field_path(parts: Iterable[int | str]) -> str:

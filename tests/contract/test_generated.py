@@ -70,14 +70,14 @@ def test_stale_or_edited_file_is_detected_without_helm(
 
 
 def test_model_change_regenerates_without_helm(generator: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    changed = json.loads(json.dumps(custom_resource_definition()).replace("it is the number of rank pods", "a number"))
+    changed = json.loads(json.dumps(custom_resource_definition()).replace("The number of training pods", "Pod count"))
     monkeypatch.setattr(generator, "custom_resource_definition", lambda: changed)
     assert {problem.split(" ")[0].rpartition("/")[2] for problem in generator.check(None)} == {
         "crd.yaml",
         "install.yaml",
     }
     assert generator.write(None) == []
-    assert "a number" in generator.INSTALL.read_text()
+    assert "Pod count" in generator.INSTALL.read_text()
     assert generator.check(None) == []
 
 

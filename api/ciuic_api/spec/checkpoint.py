@@ -48,9 +48,9 @@ class S3(Schema):
 class MemoryTier(Schema):
     """Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts in the same pods."""
 
-    every_steps: Annotated[int, bounded("checkpoint.memory.everySteps", 1, 10**9, "10 is common")] = 10
+    every_steps: Annotated[int, bounded(1, 10**9)] = 10
     """The number of optimizer steps between in-memory snapshots."""
-    peers: Annotated[int, bounded("checkpoint.memory.peers", 0, 1, "1 replicates snapshots to a peer pod")] = 0
+    peers: Annotated[int, bounded(0, 1)] = 0
     """Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses no more steps than a rank
     crash."""
     size_limit: Quantity | None = None
@@ -71,20 +71,18 @@ class AutomaticSaves(Schema):
     mode: AutomaticSaveMode = AutomaticSaveMode.AUTO
     """`Auto` makes them only if they call no save hook from your own code, such as `on_save_checkpoint` or an override of
     `_save_checkpoint`. `Always` calls those hooks too. With `Never`, a drain or a suspension still saves the last step."""
-    overhead_percent: Annotated[int, bounded("checkpoint.automaticSaves.overheadPercent", 1, 50, "2 is common")] = 2
+    overhead_percent: Annotated[int, bounded(1, 50)] = 2
     """The largest share of the training time that automatic saves may take. They take less if the job rarely fails."""
 
 
 class RetentionPolicy(Schema):
     """The retention policy for checkpoints in the store."""
 
-    last: Annotated[int, bounded("checkpoint.keep.last", 2, 1000, "the newest two are always kept")] = 3
+    last: Annotated[int, bounded(2, 1000)] = 3
     """The number of most recent checkpoints to keep in the store. Of the checkpoints saved right after an evaluation, the one
     with the lowest evaluation loss is also kept, and so are pinned ones. A versioned bucket needs a lifecycle rule to free the
     space of deleted checkpoints."""
-    every_steps: Annotated[
-        int, bounded("checkpoint.keep.everySteps", 0, 10**9, "0 keeps only the most recent checkpoints")
-    ] = 0
+    every_steps: Annotated[int, bounded(0, 10**9)] = 0
     """Permanently keeps the first checkpoint at or after each multiple of this number of steps. 0 disables this."""
 
 
@@ -181,11 +179,9 @@ class Checkpoint(Schema):
     environment, but any code in the trainer container can read them from the mounted Secret. Grant them only the access
     that this job needs."""
     s3: S3 = S3()
-    every_steps: Annotated[int, bounded("checkpoint.everySteps", 1, 10**9, "1000 is common")] = 100
+    every_steps: Annotated[int, bounded(1, 10**9)] = 100
     """The number of optimizer steps between checkpoints in the store."""
-    transfer_concurrency: Annotated[int, bounded("checkpoint.transferConcurrency", 1, 512, "64 is common")] = (
-        TRANSFER_CONCURRENCY
-    )
+    transfer_concurrency: Annotated[int, bounded(1, 512)] = TRANSFER_CONCURRENCY
     """The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little free memory uses fewer."""
     memory: MemoryTier = MemoryTier()
     keep: RetentionPolicy = RetentionPolicy()

@@ -110,18 +110,12 @@ class RunPolicy(Schema):
 
     suspend: bool = False
     """If true, the job saves a final checkpoint and its pods are deleted. Set it to false to resume."""
-    startup_deadline_seconds: Annotated[
-        int | None, bounded("runPolicy.startupDeadlineSeconds", 1, 10**8, "3600 allows an hour for scheduling")
-    ] = None
+    startup_deadline_seconds: Annotated[int | None, bounded(1, 10**8)] = None
     """The job fails if its first pods are not ready within this many seconds. By default, there is no limit."""
-    active_deadline_seconds: Annotated[
-        int | None, bounded("runPolicy.activeDeadlineSeconds", 1, 10**8, "86400 is a day")
-    ] = None
+    active_deadline_seconds: Annotated[int | None, bounded(1, 10**8)] = None
     """The time limit, counted from when all pods have nodes. When it is reached, the job saves a final checkpoint and fails.
     A job that is resumed, updated, retried or requeued gets the full time again. By default, there is no limit."""
-    ttl_seconds_after_finished: Annotated[
-        int | None, bounded("runPolicy.ttlSecondsAfterFinished", 0, 10**8, "86400 keeps the job for a day")
-    ] = None
+    ttl_seconds_after_finished: Annotated[int | None, bounded(0, 10**8)] = None
     """The job is deleted this many seconds after it finishes, and its run stays in the store. By default, it is kept."""
     clean_pod_policy: CleanPodPolicy = CleanPodPolicy.RUNNING
     """Selects the pods to delete when the job finishes: those that are still running, all, or none. With `Running`, a pod
@@ -216,9 +210,9 @@ class JobSpec(Schema):
     class_name: Annotated[str | None, Field(max_length=253)] = None
     """The DeepSeekJobClass that provides the settings which the job leaves out. Defaults to the default class of the namespace.
     An empty string selects no class. The job keeps the settings that the class had when the job was created."""
-    nodes: Annotated[int, bounded("nodes", 1, 4096, "it is the number of rank pods")]
+    nodes: Annotated[int, bounded(1, 4096)]
     """The number of training pods. Several pods can be scheduled on the same Kubernetes node."""
-    ranks_per_node: Annotated[int, bounded("ranksPerNode", 1, 64, "it is the number of accelerators of a pod")] = 1
+    ranks_per_node: Annotated[int, bounded(1, 64)] = 1
     """The number of training processes in each pod, one per accelerator."""
     accelerator: Accelerator = Accelerator.NVIDIA
     """The accelerator vendor, which determines the resource name, collective backend and environment variables. With

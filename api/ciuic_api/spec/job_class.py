@@ -75,9 +75,7 @@ class ClassStore(Schema):
 class ClassRunPolicy(Schema):
     """When finished jobs expire."""
 
-    ttl_seconds_after_finished: Annotated[
-        int, bounded("runPolicy.ttlSecondsAfterFinished", 0, 10**8, "604800 keeps a job for a week")
-    ]
+    ttl_seconds_after_finished: Annotated[int, bounded(0, 10**8)]
     """A job is deleted this many seconds after it finishes. Its run stays in the store."""
 
 

@@ -25,10 +25,6 @@ class LogAction(enum.StrEnum):
     RECORD = "Record"
 
 
-def _seconds_field(name: str) -> Any:
-    return bounded(f"watchdog.logRules[].{name}", 1, 10**7, "600 is ten minutes")
-
-
 def _pattern_field() -> Any:
     # No CEL rule may compile the value: one short pattern can cost the API server seconds, which CEL does not count.
     return Field(min_length=1, max_length=512)
@@ -55,9 +51,9 @@ class LogRule(Schema):
     """The action to take when the rule triggers. `Restart` restarts the ranks. `Fail` fails the job; use it for errors
     that a restart cannot fix. `Notify` only raises the warning LogRuleTriggered. `Record` only records the
     metrics of the pattern's named groups."""
-    expect_within_seconds: Annotated[int | None, _seconds_field("expectWithinSeconds")] = None
+    expect_within_seconds: Annotated[int | None, bounded(1, 10**7)] = None
     """At least one rank must print a matching line within this many seconds after the ranks start."""
-    recur_every_seconds: Annotated[int | None, _seconds_field("recurEverySeconds")] = None
+    recur_every_seconds: Annotated[int | None, bounded(1, 10**7)] = None
     """After each matching line, any rank must print another one within this many seconds."""
     stop_pattern: Annotated[str | None, _pattern_field()] = None
     """A line that matches this pattern disables the rule's timeouts, for example when training ends and an export begins."""

@@ -28,8 +28,6 @@ class Scheduling(Schema):
     queue: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """The job's queue in Volcano or KAI. Defaults to `default` in Volcano, and to `default-queue` in KAI."""
     topology: Topology | None = None
-    release_after_seconds: Annotated[
-        int, bounded("scheduling.releaseAfterSeconds", 0, 10**7, "900 is 15 minutes, and 0 keeps the pods")
-    ] = DEFAULT_RELEASE_AFTER_SECONDS
+    release_after_seconds: Annotated[int, bounded(0, 10**7)] = DEFAULT_RELEASE_AFTER_SECONDS
     """Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for this long deletes them
     and retries later, so that jobs cannot block each other. 0 keeps the pods."""

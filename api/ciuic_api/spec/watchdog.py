@@ -1,12 +1,12 @@
 """Models for `spec.watchdog`, which configures failure detection and automatic restarts."""
 
 import enum
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import Field
 
 from ciuic.protocol.phases import Phase
-from ciuic_api.schema import Schema, bounded, cel, with_rules
+from ciuic_api.schema import Schema, bounded, cel, keyed_by, with_rules
 
 from .log_rules import MAX_LOG_RULES, LogRule
 
@@ -17,7 +17,7 @@ class Restarts(Schema):
     """Limits the restarts after failures. Lost nodes and failed init containers count. Drains, preemptions and requested
     restarts do not."""
 
-    max: Annotated[int, bounded("watchdog.restarts.max", 0, MAX_RESTARTS, "6 is the default")] = 6
+    max: Annotated[int, bounded(0, MAX_RESTARTS)] = 6
     """The maximum number of restarts since the last newer checkpoint. One more failure fails the job. If no checkpoints are
     seen, this limits all restarts, like the backoffLimit of a Job. The default outlasts an outage of 30 minutes."""
 
@@ -34,15 +34,6 @@ class Detector(enum.StrEnum):
     LOG_RULE = "LogRule"
 
 
-def _timeout_field(name: str) -> Any:
-    return bounded(
-        f"watchdog.timeouts.{name}",
-        5,
-        10**7,
-        "1800 is half an hour; omit it to derive the timeout from observed durations",
-    )
-
-
 class Timeouts(Schema):
     """The time that all ranks can spend in one training phase without progress before the job counts as stalled. By
     default, a timeout is 4 times the observed p99 phase duration, and at least 30 s (10 minutes for the data phase and
@@ -51,19 +42,19 @@ class Timeouts(Schema):
     If log output is its only signal, the longest timeout that is set applies. A timeout that is set here also overrides
     the timeout of the script's process group."""
 
-    init_seconds: Annotated[int | None, _timeout_field("initSeconds")] = None
+    init_seconds: Annotated[int | None, bounded(5, 10**7)] = None
     """The timeout for starting the process and initializing the process group and the training engine."""
-    compile_seconds: Annotated[int | None, _timeout_field("compileSeconds")] = None
+    compile_seconds: Annotated[int | None, bounded(5, 10**7)] = None
     """The timeout for the first step after each start, which can include compilation."""
-    restore_seconds: Annotated[int | None, _timeout_field("restoreSeconds")] = None
+    restore_seconds: Annotated[int | None, bounded(5, 10**7)] = None
     """The timeout for loading a snapshot or pretrained weights."""
-    step_seconds: Annotated[int | None, _timeout_field("stepSeconds")] = None
+    step_seconds: Annotated[int | None, bounded(5, 10**7)] = None
     """The timeout for one micro-step or one optimizer update."""
-    eval_seconds: Annotated[int | None, _timeout_field("evalSeconds")] = None
+    eval_seconds: Annotated[int | None, bounded(5, 10**7)] = None
     """The timeout for one evaluation."""
-    checkpoint_seconds: Annotated[int | None, _timeout_field("checkpointSeconds")] = None
+    checkpoint_seconds: Annotated[int | None, bounded(5, 10**7)] = None
     """The timeout for one in-memory snapshot, or for one save of a script, including an automatic save."""
-    data_seconds: Annotated[int | None, _timeout_field("dataSeconds")] = None
+    data_seconds: Annotated[int | None, bounded(5, 10**7)] = None
     """The timeout for reading or waiting for training data."""
 
     def get_seconds(self, phase: Phase) -> int | None:
@@ -76,11 +67,9 @@ class ReplaceStragglers(Schema):
     """Moves the pod of a persistent straggler to another node, regardless of `notifyOnly`. Training continues until the new pod
     is ready. Without this field, stragglers are only reported."""
 
-    after_seconds: Annotated[
-        int, bounded("watchdog.replaceStragglers.afterSeconds", 60, 10**7, "600 is 10 minutes")
-    ] = 600
+    after_seconds: Annotated[int, bounded(60, 10**7)] = 600
     """How long a rank must be slow before its pod is replaced."""
-    max_per_day: Annotated[int, bounded("watchdog.replaceStragglers.maxPerDay", 1, 8, "2 is the default")] = 2
+    max_per_day: Annotated[int, bounded(1, 8)] = 2
     """The maximum number of nodes that are excluded for stragglers within 24 hours."""
 
 
@@ -114,10 +103,6 @@ class Watchdog(Schema):
 
     model_config = with_rules(
         cel(
-            "!has(self.logRules) || self.logRules.all(a, self.logRules.exists_one(b, b.name == a.name))",
-            "watchdog.logRules must have different names; rename one",
-        ),
-        cel(
             "!has(self.exitCodeRules) || self.exitCodeRules.all(a,"
             " a.codes.all(code, self.exitCodeRules.exists_one(b, code in b.codes)))",
             "watchdog.exitCodeRules has the same code in two rules; remove it from one",
@@ -131,7 +116,7 @@ class Watchdog(Schema):
     health monitor of the cluster flags a pod's node or device. `LogRule`: a log
     rule with the action Restart triggers. Ranks that crash are always restarted."""
     timeouts: Timeouts = Timeouts()
-    log_rules: Annotated[tuple[LogRule, ...], Field(max_length=MAX_LOG_RULES)] = ()
+    log_rules: Annotated[tuple[LogRule, ...], Field(max_length=MAX_LOG_RULES, json_schema_extra=keyed_by("name"))] = ()
     """Rules that detect failures in the ranks' logs, in addition to the built-in rules for fatal CUDA, NCCL and CANN
     errors."""
     exit_code_rules: Annotated[tuple[ExitCodeRule, ...], Field(max_length=8)] = ()
@@ -145,7 +130,7 @@ class Watchdog(Schema):
     all cases with `notifyOnly: [All]`."""
     replace_stragglers: ReplaceStragglers | None = None
     restarts: Restarts = Restarts()
-    spares: Annotated[int, bounded("watchdog.spares", 0, 64, "1 or 2 are common")] = 0
+    spares: Annotated[int, bounded(0, 64)] = 0
     """The number of warm standby pods in addition to `nodes`. A spare has pulled the image, passed the preflight checks
     and done the imports of the built-in trainer or of a direct command such as `torchrun train.py`, so it can replace a lost
     pod immediately. It requests the same resources as a training pod."""

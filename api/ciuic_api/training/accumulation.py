@@ -24,13 +24,9 @@ class RateScaling(enum.StrEnum):
 class Stage(Schema):
     """One stage of a gradient accumulation schedule."""
 
-    from_step: Annotated[
-        int, bounded("training.accumulation.stages[].fromStep", 1, 10**9, "earlier steps use accumulation.steps")
-    ]
+    from_step: Annotated[int, bounded(1, 10**9)]
     """The number of completed optimizer steps after which this stage applies."""
-    factor: Annotated[
-        float, bounded("training.accumulation.stages[].factor", 0.001, 1000, "2 doubles accumulation.steps")
-    ]
+    factor: Annotated[float, bounded(0.001, 1000)]
     """The multiplier for accumulation.steps in this stage. The result is rounded down and is at least 1."""
 
 
@@ -82,9 +78,7 @@ class Accumulation(Schema):
         ),
     )
 
-    steps: Annotated[
-        int | None, bounded("training.accumulation.steps", 1, 65536, "1 disables gradient accumulation")
-    ] = None
+    steps: Annotated[int | None, bounded(1, 65536)] = None
     """The number of micro-steps per optimizer step. Defaults to 1, or to 8 in the mode ByStep."""
     mode: AccumulationMode = AccumulationMode.FIXED
     """`Fixed` always uses accumulation.steps micro-steps. `ByStep` multiplies that number according to `stages`.

@@ -39,21 +39,13 @@ class ReduceOnPlateau(Schema):
     """Reduces the learning rate when the loss plateaus. After every two consecutive windows in which the mean loss
     improves by less than minImprovement, the rate is multiplied by factor. Skipped steps are ignored."""
 
-    window_steps: Annotated[
-        int, bounded("training.learningRate.reduceOnPlateau.windowSteps", 2, 10**9, "100 smooths out noise in the loss")
-    ] = 100
+    window_steps: Annotated[int, bounded(2, 10**9)] = 100
     """The number of optimizer steps over which the loss is averaged for plateau detection."""
-    min_improvement: Annotated[
-        float,
-        bounded("training.learningRate.reduceOnPlateau.minImprovement", 0, 1, "0.002 is 0.2 percent"),
-    ] = 0.002
+    min_improvement: Annotated[float, bounded(0, 1)] = 0.002
     """The minimum relative decrease of the mean loss between two windows that counts as an improvement."""
-    factor: Annotated[
-        float,
-        bounded("training.learningRate.reduceOnPlateau.factor", 0.01, 1, "0.9 lowers the learning rate by 10%"),
-    ] = 0.9
+    factor: Annotated[float, bounded(0.01, 1)] = 0.9
     """The factor by which the learning rate is multiplied at each reduction."""
-    floor: Annotated[float, bounded("training.learningRate.reduceOnPlateau.floor", 0, 1, "0.1 is common")] = 0.1
+    floor: Annotated[float, bounded(0, 1)] = 0.1
     """The lower bound for the product of all learning rate reductions."""
 
 
@@ -62,22 +54,20 @@ class MultiStep(Schema):
 
     milestones: Annotated[
         tuple[
-            Annotated[
-                float, bounded("training.learningRate.multiStep.milestones[]", 0, 1, "0.8 means after 80% of the steps")
-            ],
+            Annotated[float, bounded(0, 1)],
             ...,
         ],
         Field(min_length=1, max_length=16),
     ] = (0.8, 0.9)
     """The fractions of all steps after which the learning rate drops."""
-    factor: Annotated[float, bounded("training.learningRate.multiStep.factor", 0, 1, "0.316 is common")] = 0.316
+    factor: Annotated[float, bounded(0, 1)] = 0.316
     """The factor by which the learning rate is multiplied at each milestone. The rate does not fall below minRatio."""
 
 
 class Decay(Schema):
     """Configures the final phase of the WarmupStableDecay schedule."""
 
-    fraction: Annotated[float, bounded("training.learningRate.decay.fraction", 0, 1, "0.1 to 0.2 is common")] = 0.1
+    fraction: Annotated[float, bounded(0, 1)] = 0.1
     """The fraction of all steps during which the learning rate decays."""
     shape: DecayShape = DecayShape.LINEAR
     """The curve from the peak to minRatio."""
@@ -102,13 +92,11 @@ class LearningRate(Schema):
         ),
     )
 
-    peak: Annotated[float, bounded("training.learningRate.peak", 0, 10, "6e-3 suits the tiny model")] = 6e-3
+    peak: Annotated[float, bounded(0, 10)] = 6e-3
     """The learning rate at the end of warmup."""
-    warmup_steps: Annotated[int, bounded("training.learningRate.warmupSteps", 0, 10**9, "1000 is common")] = 10
+    warmup_steps: Annotated[int, bounded(0, 10**9)] = 10
     """The number of optimizer steps for learning rate warmup."""
-    warmup_ratio: Annotated[
-        float | None, bounded("training.learningRate.warmupRatio", 0, 1, "0.03 to 0.1 is common")
-    ] = None
+    warmup_ratio: Annotated[float | None, bounded(0, 1)] = None
     """The length of the warmup as a fraction of all steps, rounded up. It is an alternative to warmupSteps."""
     warmup: Warmup = Warmup.UNIFORM
     """`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted from 1) for warmupSteps * i /
@@ -121,7 +109,7 @@ class LearningRate(Schema):
     milestones in `multiStep`. `WarmupStableDecay` stays at the peak, then falls to minRatio as set in `decay`."""
     multi_step: MultiStep | None = None
     decay: Decay | None = None
-    min_ratio: Annotated[float, bounded("training.learningRate.minRatio", 0, 1, "0.1 is common")] = 0.1
+    min_ratio: Annotated[float, bounded(0, 1)] = 0.1
     """The minimum scheduled learning rate, as a fraction of peak."""
     reduce_on_plateau: ReduceOnPlateau | None = None
 

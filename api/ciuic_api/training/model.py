@@ -231,17 +231,11 @@ class TransformersConfig(Schema):
 
     model_type: Annotated[str | None, Field(min_length=1, max_length=64)] = None
     """The Hugging Face model type, such as llama, qwen3 or deepseek_v3."""
-    vocab_size: Annotated[
-        int | None, bounded("training.model.config.vocab_size", 1, 4194304, "use the tokenizer's vocabulary size")
-    ] = None
+    vocab_size: Annotated[int | None, bounded(1, 4194304)] = None
     """The vocabulary size of the model."""
-    hidden_size: Annotated[
-        int | None, bounded("training.model.config.hidden_size", 1, 1048576, "copy it from config.json")
-    ] = None
+    hidden_size: Annotated[int | None, bounded(1, 1048576)] = None
     """The dimension of the hidden states."""
-    num_hidden_layers: Annotated[
-        int | None, bounded("training.model.config.num_hidden_layers", 1, 512, "copy it from config.json")
-    ] = None
+    num_hidden_layers: Annotated[int | None, bounded(1, 512)] = None
     """The number of decoder layers."""
 
     def get_size(self, *names: str) -> int:
@@ -366,10 +360,6 @@ def _extend_schema(schema: dict[str, Any]) -> None:
         schema["properties"][to_camel(name)]["description"] += f" Presets: {preset_values}."
 
 
-def _size_field(name: str, low: float, high: float) -> Any:
-    return bounded(f"training.model.{name}", low, high, "omit it to use the preset's value")
-
-
 class Model(Schema):
     """The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose a DeepSeek preset and
     optionally override individual sizes, which are named as in config.json but in camelCase. For any other causal language
@@ -380,48 +370,46 @@ class Model(Schema):
     preset: Preset | None = None
     """A published DeepSeek architecture, with multi-head latent attention and mixture-of-experts (MoE) layers. Defaults
     to Tiny, a test model that trains on two CPU cores."""
-    vocab_size: Annotated[int | None, _size_field("vocabSize", 256, 4194304)] = None
+    vocab_size: Annotated[int | None, bounded(256, 4194304)] = None
     """The vocabulary size of the model. It must be at least that of the data's tokenizer."""
-    hidden_size: Annotated[int | None, _size_field("hiddenSize", 8, 65536)] = None
+    hidden_size: Annotated[int | None, bounded(8, 65536)] = None
     """The dimension of the hidden states."""
-    num_hidden_layers: Annotated[int | None, _size_field("numHiddenLayers", 1, 512)] = None
+    num_hidden_layers: Annotated[int | None, bounded(1, 512)] = None
     """The total number of decoder layers, both dense and MoE."""
-    first_k_dense_replace: Annotated[int | None, _size_field("firstKDenseReplace", 0, 512)] = None
+    first_k_dense_replace: Annotated[int | None, bounded(0, 512)] = None
     """The number of initial layers that use a dense MLP instead of experts."""
-    num_attention_heads: Annotated[int | None, _size_field("numAttentionHeads", 1, 1024)] = None
+    num_attention_heads: Annotated[int | None, bounded(1, 1024)] = None
     """The number of attention heads per layer."""
-    q_lora_rank: Annotated[int | None, bounded("training.model.qLoraRank", 0, 65536, "0 selects a full projection")] = (
-        None
-    )
+    q_lora_rank: Annotated[int | None, bounded(0, 65536)] = None
     """The rank of the low-rank query projection. 0 selects a full projection."""
-    kv_lora_rank: Annotated[int | None, _size_field("kvLoraRank", 1, 65536)] = None
+    kv_lora_rank: Annotated[int | None, bounded(1, 65536)] = None
     """The rank of the low-rank key and value projection."""
-    qk_rope_head_dim: Annotated[int | None, _size_field("qkRopeHeadDim", 2, 1024)] = None
+    qk_rope_head_dim: Annotated[int | None, bounded(2, 1024)] = None
     """The number of dimensions per query and key head that use rotary position embeddings."""
-    qk_nope_head_dim: Annotated[int | None, _size_field("qkNopeHeadDim", 1, 1024)] = None
+    qk_nope_head_dim: Annotated[int | None, bounded(1, 1024)] = None
     """The number of dimensions per query and key head that have no position embedding."""
-    v_head_dim: Annotated[int | None, _size_field("vHeadDim", 1, 1024)] = None
+    v_head_dim: Annotated[int | None, bounded(1, 1024)] = None
     """The dimension of each value head."""
-    intermediate_size: Annotated[int | None, _size_field("intermediateSize", 1, 1048576)] = None
+    intermediate_size: Annotated[int | None, bounded(1, 1048576)] = None
     """The intermediate dimension of a dense MLP."""
-    moe_intermediate_size: Annotated[int | None, _size_field("moeIntermediateSize", 1, 1048576)] = None
+    moe_intermediate_size: Annotated[int | None, bounded(1, 1048576)] = None
     """The intermediate dimension of each expert."""
-    n_routed_experts: Annotated[int | None, _size_field("nRoutedExperts", 2, 4096)] = None
+    n_routed_experts: Annotated[int | None, bounded(2, 4096)] = None
     """The number of experts per MoE layer that the router chooses from."""
-    n_shared_experts: Annotated[int | None, _size_field("nSharedExperts", 1, 64)] = None
+    n_shared_experts: Annotated[int | None, bounded(1, 64)] = None
     """The number of experts per MoE layer that process every token."""
-    num_experts_per_tok: Annotated[int | None, _size_field("numExpertsPerTok", 1, 64)] = None
+    num_experts_per_tok: Annotated[int | None, bounded(1, 64)] = None
     """The number of routed experts that are selected for each token."""
-    n_group: Annotated[int | None, _size_field("nGroup", 1, 256)] = None
+    n_group: Annotated[int | None, bounded(1, 256)] = None
     """The number of groups that the routed experts are divided into."""
-    topk_group: Annotated[int | None, _size_field("topkGroup", 1, 256)] = None
+    topk_group: Annotated[int | None, bounded(1, 256)] = None
     """The number of expert groups that each token can be routed to."""
     scoring_func: ScoringFunc | None = None
     """The scoring function of the expert router. With `sigmoid` (DeepSeek-V3), a per-expert bias balances the load; see
     biasUpdateRate. With `softmax` (DeepSeek-V2), only training.auxLossCoefficient balances it."""
-    routed_scaling_factor: Annotated[float | None, _size_field("routedScalingFactor", 0.01, 1000)] = None
+    routed_scaling_factor: Annotated[float | None, bounded(0.01, 1000)] = None
     """The factor by which the output of the routed experts is scaled."""
-    bias_update_rate: Annotated[float | None, bounded("training.model.biasUpdateRate", 0, 1, "0 turns it off")] = None
+    bias_update_rate: Annotated[float | None, bounded(0, 1)] = None
     """The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free load balancing). It
     applies to routers that have such a bias, as in DeepSeek-V3 and later. Defaults to 0.001 when training from scratch. A
     pretrained model keeps its published bias by default."""
@@ -474,7 +462,7 @@ class Model(Schema):
                 if missing := set(SIZES) - fields.keys():
                     raise ValueError(f"config.json has no {min(missing)}")
         model = Model.model_validate(fields | {"pretrained": self.pretrained})
-        if errors := list(find_range_errors(model)):
+        if errors := list(find_range_errors(model, "training.model")):
             raise ValueError(errors[0])
         return model
 

@@ -112,8 +112,8 @@ class Source(Schema):
     revision: HubName = None
     """The branch, tag or commit of a dataset ID."""
     columns: Columns | None = None
-    weight: Annotated[int, bounded("training.data.sources[].weight", 0, 1000, "0 disables a source")] = 1
-    """The relative sampling weight of this dataset in the mixture."""
+    weight: Annotated[int, bounded(0, 1000)] = 1
+    """The relative sampling weight of this dataset in the mixture. 0 disables it."""
 
     def is_on_hub(self) -> bool:
         return not self.path.startswith(("/", "s3://"))
@@ -211,9 +211,7 @@ class Data(Schema):
     prompt_format: PromptFormat = PromptFormat.CHAT
     """How raw records with a string `prompt` and `completion` are rendered. `Chat` applies the chat template, and
     fails without one. `Plain` joins the two strings and appends the end token, as TRL does."""
-    held_out_every: Annotated[
-        int, bounded("training.data.heldOutEvery", 0, 10**9, "20 holds out 5%, and 0 holds out nothing")
-    ] = 20
+    held_out_every: Annotated[int, bounded(0, 10**9)] = 20
     """One in this many raw records is held out for evaluation. With 0, all records are used for training, and there is
     no evaluation."""
     overlong_records: OverlongRecords = OverlongRecords.TRUNCATE
@@ -270,18 +268,16 @@ class Evaluation(Schema):
     with the settings of `training.data`. To train on all records, also set `training.data.heldOutEvery` to 0."""
     split: HubName = None
     """The split of a dataset ID in `path`. Defaults to validation."""
-    every_epochs: Annotated[
-        float | None, bounded("training.eval.everyEpochs", 0.001, 10**6, "0.5 evaluates twice per epoch")
-    ] = None
+    every_epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
     """The number of epochs between evaluations, which may be a fraction. It is an alternative to everySteps."""
     full: bool | None = None
     """If true, each evaluation uses every held-out or validation sample once, instead of a number of batches."""
     save_best: bool | None = None
     """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. It is skipped if
     an earlier upload is still running. Defaults to false, unless the best checkpoint is exported."""
-    every_steps: Annotated[int, bounded("training.eval.everySteps", 0, 10**9, "0 turns evaluation off")] = 20
+    every_steps: Annotated[int, bounded(0, 10**9)] = 20
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
-    batches: Annotated[int, bounded("training.eval.batches", 1, 10**6, "4 is the default")] = 4
+    batches: Annotated[int, bounded(1, 10**6)] = 4
     """The number of batches per evaluation. A batch has microBatchSize samples per rank, or accumulation.steps samples
     if microBatchSize is `auto`. For conversations and prompts, it has as many records as an optimizer step."""
 
@@ -289,11 +285,11 @@ class Evaluation(Schema):
 class Adam(Schema):
     """The hyperparameters of the AdamW optimizer. The defaults are those of the DeepSeek papers."""
 
-    beta1: Annotated[float, bounded("training.adam.beta1", 0, 0.999999, "0.9 is common")] = 0.9
+    beta1: Annotated[float, bounded(0, 0.999999)] = 0.9
     """The decay rate of the gradient's moving average."""
-    beta2: Annotated[float, bounded("training.adam.beta2", 0, 0.999999, "0.95 and 0.999 are common")] = 0.95
+    beta2: Annotated[float, bounded(0, 0.999999)] = 0.95
     """The decay rate of the squared gradient's moving average. The default in transformers is 0.999."""
-    epsilon: Annotated[float, bounded("training.adam.epsilon", 1e-30, 1, "1e-8 is common")] = 1e-8
+    epsilon: Annotated[float, bounded(1e-30, 1)] = 1e-8
     """The term that is added to the denominator of the update."""
 
 
@@ -301,9 +297,9 @@ class Profile(Schema):
     """Profiles a range of steps on rank 0 with torch.profiler. A summary of time and memory use is logged, and a Chrome
     trace is uploaded to `diagnostics/profiles/` under the run's S3 prefix. Profiled steps are slower."""
 
-    from_step: Annotated[int, bounded("training.profile.fromStep", 1, 10**9, "10 skips the slow first steps")]
+    from_step: Annotated[int, bounded(1, 10**9)]
     """The first optimizer step to profile."""
-    steps: Annotated[int, bounded("training.profile.steps", 1, 100, "2 is usually enough")] = 2
+    steps: Annotated[int, bounded(1, 100)] = 2
     """The number of optimizer steps to profile."""
 
 
@@ -351,12 +347,10 @@ class Guards(Schema):
     """Skips and reports optimizer steps with a loss or gradient spike. Steps with a NaN or infinite loss or gradient are
     always skipped."""
 
-    spike_sigma: Annotated[float, bounded("training.guards.spikeSigma", 0, 1000, "0 turns spike detection off")] = 6.0
+    spike_sigma: Annotated[float, bounded(0, 1000)] = 6.0
     """A step is skipped if its loss or log gradient norm is this many standard deviations above the recent mean. 0
     disables spike detection. At the default of 6, a norm below 4.5 times the typical norm is never a spike."""
-    spike_window_steps: Annotated[
-        int, bounded("training.guards.spikeWindowSteps", 8, 512, "128 gives a stable baseline")
-    ] = 128
+    spike_window_steps: Annotated[int, bounded(8, 512)] = 128
     """The number of recent steps used as the baseline for spike detection. Detection starts when the window is half full."""
 
 
@@ -375,11 +369,11 @@ class Lora(Schema):
     """Freezes the pretrained model and trains low-rank adapters (LoRA) on its linear layers. Checkpoints contain only the
     adapters, so `model.pretrained` must stay available."""
 
-    rank: Annotated[int, bounded("training.lora.rank", 1, 1024, "8 to 64 is common")] = 16
+    rank: Annotated[int, bounded(1, 1024)] = 16
     """The inner dimension of each adapter."""
-    alpha: Annotated[int | None, bounded("training.lora.alpha", 1, 65536, "twice the rank is common")] = None
+    alpha: Annotated[int | None, bounded(1, 65536)] = None
     """The output of each adapter is multiplied by alpha / rank. Defaults to twice the rank."""
-    dropout: Annotated[float, bounded("training.lora.dropout", 0, 0.9, "0 turns it off")] = 0.0
+    dropout: Annotated[float, bounded(0, 0.9)] = 0.0
     """The dropout probability for the input of each adapter."""
     target_modules: Annotated[Patterns | None, Field(min_length=1)] = None
     """The linear layers that get an adapter, such as `q_proj` or `self_attn`, in the same format as `training.freeze`.
@@ -394,9 +388,7 @@ class RankWeightsMode(enum.StrEnum):
     AUTO = "Auto"
 
 
-RankWeight = Annotated[
-    int, bounded("training.rankWeights.values[]", 1, 1000, "a rank with twice the weight gets twice the samples")
-]
+RankWeight = Annotated[int, bounded(1, 1000)]
 
 
 class RankWeights(Schema):
@@ -427,10 +419,7 @@ def _number_or_auto(value: Any) -> Any:
 
 def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
     """Declare a field that is either `auto` or an integer in an inclusive range."""
-    rule = cel(
-        f"type(self) == int ? self >= {low} && self <= {high} : self == 'auto'",
-        f"{field} must be from {low} to {high}, or auto; {remedy}",
-    )
+    rule = cel("type(self) == int || self == 'auto'", f"{field} must be a number or auto; {remedy}")
     return Field(json_schema_extra={"x-kubernetes-int-or-string": True, "minimum": low, "maximum": high} | rules(rule))
 
 
@@ -527,11 +516,9 @@ class Training(Schema):
         ),
     )
 
-    steps: Annotated[int | None, bounded("training.steps", 1, 10**9, "it is the number of optimizer steps")] = None
+    steps: Annotated[int | None, bounded(1, 10**9)] = None
     """The total number of optimizer steps to train for. Set either this or `epochs`."""
-    epochs: Annotated[
-        float | None, bounded("training.epochs", 0.001, 10**6, "it is the number of passes over the data")
-    ] = None
+    epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
     """The number of passes over the training data, which may be a fraction. The trainer converts it to steps when it has
     read the data, and reports them in `status.progress.totalSteps`."""
     model: Model = Model()
@@ -575,39 +562,32 @@ class Training(Schema):
     fp32."""
     linear_precision: LinearPrecision = LinearPrecision()
     learning_rate: LearningRate = LearningRate()
-    weight_decay: Annotated[float, bounded("training.weightDecay", 0, 1, "0.1 is common")] = 0.1
+    weight_decay: Annotated[float, bounded(0, 1)] = 0.1
     """The weight decay of the AdamW optimizer."""
     adam: Adam = Adam()
-    gradient_clipping: Annotated[float, bounded("training.gradientClipping", 0, 1e6, "0 turns clipping off")] = 1.0
+    gradient_clipping: Annotated[float, bounded(0, 1e6)] = 1.0
     """The maximum global gradient norm. 0 disables clipping."""
     aux_loss_coefficient: Annotated[
         float | None,
-        bounded("training.auxLossCoefficient", 0, 1, "0 turns it off"),
+        bounded(0, 1),
         Field(
             description="The coefficient of the sequence-level auxiliary loss that balances the load of the experts. The reported"
             " loss does not include it. Defaults to the value that the preset was trained with:"
             f" {', '.join(f'{preset} {factor}' for preset, factor in AUX_LOSS_COEFFICIENTS.items())}. 0 turns it off."
         ),
     ] = None
-    expert_parallel: Annotated[
-        int,
-        bounded(
-            "training.expertParallel", 1, 4096, "8 is common; it must divide the world size and the number of experts"
-        ),
-    ] = 1
+    expert_parallel: Annotated[int, bounded(1, 4096)] = 1
     """The expert-parallel size: the experts of each layer are split across this many ranks, and tokens are sent to their
     experts. With 1, every rank gathers all experts of a layer, which is faster for small models. Checkpoints are
     compatible with any value."""
     guards: Guards = Guards()
-    seed: Annotated[int, bounded("training.seed", 0, 2**31 - 1, "42 is the default")] = 42
+    seed: Annotated[int, bounded(0, 2**31 - 1)] = 42
     """The random seed for weight initialization and data order."""
     deterministic: bool = False
     """If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic cuBLAS, cuDNN
     and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always deterministic."""
     eval: Evaluation = Evaluation()
-    checkpoint_every_epochs: Annotated[
-        float | None, bounded("training.checkpointEveryEpochs", 0.001, 10**6, "1 saves at the end of each epoch")
-    ] = None
+    checkpoint_every_epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
     """The number of epochs between checkpoints, which may be a fraction. These are in addition to those of
     `checkpoint.everySteps`."""
     export: Export | None = None

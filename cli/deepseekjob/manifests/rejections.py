@@ -61,6 +61,7 @@ def _format_cause(field: str, message: str, document: Json) -> str:
     head, _, rest = message.partition(": ")
     if head == "Invalid value" and rest:
         value, separator, detail = rest.partition(": ")
+        detail = detail.replace(f"{field} in body should", "it must")
         if separator and value in ('"integer"', '"number"', '"string"', '"boolean"', '"array"', '"object"'):
             # Kubernetes 1.34 and older report the field's type instead of its value.
             value = _format_value(document, field)

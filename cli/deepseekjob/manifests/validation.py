@@ -232,7 +232,7 @@ def resolve_training(job: Json) -> Training | None:
     settings = spec.training
     if settings is None:
         return None
-    if errors := list(find_range_errors(settings)):
+    if errors := list(find_range_errors(settings, "training")):
         raise ClientError("\n".join(errors))
     return settings.with_deepspeed_overrides(spec.world_size)
 

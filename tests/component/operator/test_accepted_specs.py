@@ -205,7 +205,10 @@ def test_status_writes_keep_unknown_fields() -> None:
 
 @pytest.mark.parametrize(
     "status",
-    [{"state": "Next"}, {"checkpoints": {"lastCommitted": {"step": 5, "attempt": 1, "tier": "next", "at": ""}}}],
+    [
+        {"state": "Next"},
+        {"checkpoints": {"lastCommitted": {"step": 5, "attempt": 1, "tier": "next", "at": "2026-01-01T00:00:00Z"}}},
+    ],
 )
 def test_unreadable_essential_status_is_reported_and_not_overwritten(status: dict[str, Any]) -> None:
     parsed = parse(job_body(status=status))

@@ -70,10 +70,10 @@ SCRIPT: Json = {"training": None, "checkpoint": None, "command": ["python", "tra
 REFUSED: dict[str, tuple[Json, str]] = {
     "negative nodes": (
         job(nodes=-1),
-        "spec.nodes: Invalid value: -1: nodes must be from 1 to 4096; it is the number of rank pods",
+        "spec.nodes: Invalid value: -1: spec.nodes in body should be greater than or equal to 1",
     ),
     "nodes missing": (job(nodes=None), "spec.nodes: Required value"),
-    "too many ranks": (job(ranksPerNode=65), "ranksPerNode must be from 1 to 64"),
+    "too many ranks": (job(ranksPerNode=65), "ranksPerNode in body should be less than or equal to 64"),
     "command and training": (
         job(command=["python", "train.py"]),
         "exactly one of training and command must be given: training for the built-in trainer, command for a custom script",
@@ -93,11 +93,11 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "zero expert groups": (
         job(training={"steps": 10, "model": {"nGroup": 0}}),
-        "training.model.nGroup must be from 1 to 256",
+        "training.model.nGroup in body should be greater than or equal to 1",
     ),
     "duplicate log rule names": (
         job(watchdog={"logRules": [{"name": "steps", "pattern": "a"}, {"name": "steps", "pattern": "b"}]}),
-        "watchdog.logRules must have different names; rename one",
+        "spec.watchdog.logRules[1]: Duplicate value",
     ),
     "one exit code in two rules": (
         job(watchdog={"exitCodeRules": [{"codes": [2, 3], "action": "Fail"}, {"codes": [3], "action": "Restart"}]}),
@@ -123,7 +123,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "zero snapshot interval": (
         job(checkpoint={"path": "s3://ckpt/tests", "memory": {"everySteps": 0}}),
-        "checkpoint.memory.everySteps must be from 1 to 1000000000",
+        "checkpoint.memory.everySteps in body should be greater than or equal to 1",
     ),
     "endpoint": (
         job(checkpoint={"path": "s3://ckpt/tests", "s3": {"endpoint": "minio:9000"}}),
@@ -507,7 +507,7 @@ def test_submit_prints_concise_validation_errors(
     stored = json.loads(kubectl("get", "deepseekjob", "bad-input", "-n", namespace, "-o", "json").stdout)
     assert stored["metadata"]["annotations"]["ciuic.io/owner"] == cluster_user
     for spec, message in (
-        ({"checkpoint": None, "nodes": -1}, "spec.nodes is -1: nodes must be from 1 to 4096"),
+        ({"checkpoint": None, "nodes": -1}, "spec.nodes is -1: it must be greater than or equal to 1"),
         ({"checkpoint": None, "className": "other"}, "className cannot be changed after the job has its class; delete"),
         (
             {"checkpoint": None, "training": {"steps": 10, "model": {"hidenSize": 64}}},

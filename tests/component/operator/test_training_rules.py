@@ -67,7 +67,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
         ({"learningRate": {"multiStep": {}}}, "multiStep has no effect without schedule MultiStep"),
         ({"learningRate": {"decay": {}}}, "decay has no effect without schedule WarmupStableDecay"),
         ({"expertParallel": 2}, "training.expertParallel must divide nodes x ranksPerNode"),
-        ({"learningRate": {"peak": 11}}, "training.learningRate.peak must be from 0 to 10"),
+        ({"learningRate": {"peak": 11}}, "training.learningRate.peak in body should be less than or equal to 10"),
         ({"model": {"pretrained": "/models/mine"}, "sequenceLength": None}, "training.sequenceLength is required"),
         ({"model": {"pretrained": "/models/mine"}}, "training.data is required for this model"),
         ({"model": {"preset": "DeepSeek-V2-Lite"}}, "its default is for the tiny model; set a lower value"),
@@ -76,16 +76,19 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
         ({"learningRate": {"schedul": "Cosine"}}, 'unknown field "spec.training.learningRate.schedul"'),
         (
             {"learningRate": {"reduceOnPlateau": {"factor": 0}}},
-            "training.learningRate.reduceOnPlateau.factor must be from 0.01 to 1",
+            "training.learningRate.reduceOnPlateau.factor in body should be less than or equal to 1",
         ),
         (
             {"learningRate": {"reduceOnPlateau": {"windowSteps": 1}}},
-            "training.learningRate.reduceOnPlateau.windowSteps must be from 2",
+            "training.learningRate.reduceOnPlateau.windowSteps in body should be greater than or equal to 2",
         ),
-        ({"guards": {"spikeWindowSteps": 1000}}, "training.guards.spikeWindowSteps must be from 8 to 512"),
+        (
+            {"guards": {"spikeWindowSteps": 1000}},
+            "training.guards.spikeWindowSteps in body should be less than or equal to 512",
+        ),
         (
             {"guards": {"spikeSigma": -1}},
-            "training.guards.spikeSigma must be from 0 to 1000; 0 turns spike detection off",
+            "training.guards.spikeSigma in body should be greater than or equal to 0",
         ),
         (
             {"accumulation": {"stages": [{"fromStep": 9, "factor": 2}, {"fromStep": 8, "factor": 3}]}},
@@ -93,7 +96,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
         ),
         (
             {"accumulation": {"stages": [{"fromStep": 0, "factor": 2}]}},
-            "training.accumulation.stages[].fromStep must be from 1",
+            "training.accumulation.stages[0].fromStep in body should be greater than or equal to 1",
         ),
         (
             {
@@ -124,11 +127,12 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
             {"microBatchSize": "auto", "accumulation": {"steps": 8}, "rankWeights": {"values": [1, 2]}},
             "training.rankWeights requires a microBatchSize above 1",
         ),
-        ({"sequenceLength": 4}, "training.sequenceLength must be from 8 to 1048576, or auto; 4096 is common"),
-        ({"sequenceLength": "long"}, "training.sequenceLength must be from 8 to 1048576, or auto"),
+        ({"eval": {"everyEpochs": 0}}, "must not be 0; use at least 0.001"),
+        ({"sequenceLength": 4}, "training.sequenceLength in body should be greater than or equal to 8"),
+        ({"sequenceLength": "long"}, "training.sequenceLength must be a number or auto"),
         ({"microBatchSize": "auto"}, "requires accumulation.steps above 1; set it to the number of samples"),
-        ({"microBatchSize": "all"}, "training.microBatchSize must be from 1 to 65536, or auto"),
-        ({"microBatchSize": 0}, "training.microBatchSize must be from 1 to 65536, or auto"),
+        ({"microBatchSize": "all"}, "training.microBatchSize must be a number or auto"),
+        ({"microBatchSize": 0}, "training.microBatchSize in body should be greater than or equal to 1"),
         (
             {"microBatchSize": "auto", "accumulation": {"steps": 8, "mode": "ByStep"}},
             "training.microBatchSize auto requires a fixed number of samples per step",

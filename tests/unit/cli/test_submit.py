@@ -221,8 +221,8 @@ def test_label_without_the_webhook_is_explained() -> None:
     ("causes", "message"),
     [
         (
-            [("spec.nodes", "Invalid value: -1: nodes must be from 1 to 4096; it is the number of rank pods")],
-            "spec.nodes is -1: nodes must be from 1 to 4096; it is the number of rank pods",
+            [("spec.nodes", "Invalid value: -1: spec.nodes in body should be greater than or equal to 1")],
+            "spec.nodes is -1: it must be greater than or equal to 1",
         ),
         (
             [("spec", "Invalid value: exactly one of training and command must be given: training for x")],

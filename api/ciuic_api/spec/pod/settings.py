@@ -58,7 +58,7 @@ class Rdma(Schema):
     node's network namespace, or through dynamic resource allocation. See docs/cluster/network.md."""
     resource_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """Name of the device plugin's resource, for example rdma/hca_shared_devices_a."""
-    count: Annotated[int, bounded("network.rdma.count", 1, 64, "1 is enough for a shared device")] = 1
+    count: Annotated[int, bounded(1, 64)] = 1
     """The number of units of the RDMA resource to request per pod."""
     networks: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
     """The pod's secondary networks, as a value for the k8s.v1.cni.cncf.io/networks annotation."""
@@ -167,6 +167,6 @@ class PreflightPolicy(Schema):
     benchmark: bool = False
     """Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce between pairs of pods. The
     image must include PyTorch."""
-    max_replacements: Annotated[int, bounded("preflight.maxReplacements", 0, 8, "0 only reports slow nodes")] = 2
+    max_replacements: Annotated[int, bounded(0, 8)] = 2
     """How many slow nodes may be replaced during the job's lifetime, in mode Require. A node is slow if the benchmark says
-    so, or if it has fewer or slower RDMA ports than the others."""
+    so, or if it has fewer or slower RDMA ports than the others. With 0, slow nodes are only reported."""

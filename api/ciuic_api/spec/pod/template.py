@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ciuic_api.names import CONTAINER, RESERVED_ENV
-from ciuic_api.schema import cel, without_nulls
+from ciuic_api.schema import cel, keyed_by, without_nulls
 
 _MAP: dict[str, Any] = {
     "type": "object",
@@ -23,7 +23,7 @@ _CONTAINER: dict[str, Any] = {
     "properties": {
         "name": {"type": "string", "maxLength": 63},
         "image": {"type": "string", "maxLength": 1024},
-        "env": {"type": "array", "maxItems": 128, "items": _ENV_ITEM},
+        "env": {"type": "array", "maxItems": 128, "items": _ENV_ITEM, **keyed_by("name")},
         "command": _ARGUMENTS,
         "args": _ARGUMENTS,
     },
@@ -37,7 +37,7 @@ _POD_SPEC: dict[str, Any] = {
         "shareProcessNamespace": {"type": "boolean"},
         "restartPolicy": {"type": "string", "maxLength": 16},
         "terminationGracePeriodSeconds": {"type": "integer"},
-        "containers": {"type": "array", "maxItems": 16, "items": _CONTAINER},
+        "containers": {"type": "array", "maxItems": 16, "items": _CONTAINER, **keyed_by("name")},
     },
     "x-kubernetes-preserve-unknown-fields": True,
 }
@@ -93,6 +93,7 @@ fields under x-kubernetes-preserve-unknown-fields."""
 ENV_SCHEMA: dict[str, Any] = {
     "maxItems": 128,
     "items": _ENV_ITEM,
+    **keyed_by("name"),
     "x-kubernetes-validations": [
         cel(
             f"self.all(e, !(e.name in [{_RESERVED_NAMES}]))",
