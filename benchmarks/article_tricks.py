@@ -120,7 +120,7 @@ def measure_huge_pages(directory: Path) -> str:
 
 One CPU rank trains the Tiny model, widened to a hidden size of {WIDE_MODEL["hiddenSize"]}.
 For "on", malloc requests huge pages, which approximates the node setting `always`.
-"Off" uses the same system call as `transparentHugePages: Never`; the rank keeps
+"Off" uses the same system call as `transparentHugePages: Disabled`; the rank keeps
 the huge pages that it inherits from the fork server. The runs alternate. Each shows the median of {TIMED_STEPS} \
 steps in seconds.
 

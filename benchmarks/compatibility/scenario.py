@@ -197,7 +197,7 @@ async def start_run(
     }
     checkpoint = {**program.spec.get("checkpoint", {}), **store}
     if not has_automatic_saves:
-        checkpoint["automaticSaves"] = {"mode": "Never"}
+        checkpoint["automaticSaves"] = {"mode": "Disabled"}
     job.apply(**{**program.spec, "checkpoint": checkpoint, "watchdog": {"timeouts": {"stepSeconds": 600}}})
     kubelet = asyncio.create_task(pods.run())
     try:

@@ -61,7 +61,7 @@ spec:
 
   memory:
     shm: 64Gi # NCCL's and the data loader's shared memory
-    transparentHugePages: Never # overrides the node's setting for the training processes
+    transparentHugePages: Disabled # overrides the node's setting for the training processes
 
   cache: # mounted at /cache; a HostPath cache outlives the pod
     medium: HostPath

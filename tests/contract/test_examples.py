@@ -139,7 +139,7 @@ def test_pretraining_example_matches_the_article_configuration() -> None:
     spec = example("pretrain.yaml")
     assert (spec.nodes, spec.ranks_per_node, spec.image) == (8, 8, None)
     assert spec.network.interface == "ib0" and spec.network.rdma.mode is RdmaMode.HOST_NETWORK
-    assert spec.memory.transparent_huge_pages is HugePages.NEVER
+    assert spec.memory.transparent_huge_pages is HugePages.DISABLED
     assert spec.training is not None
     assert 15.5e9 < spec.training.model.dimensions().parameters < 16.5e9
 

@@ -34,7 +34,7 @@ def test_pod_settings_reach_the_ranks(apply: Apply, deepseek: Command) -> None:
             "look",
             PRINT_SETTINGS,
             network={"interface": "auto"},
-            memory={"shm": "96Mi", "transparentHugePages": "Never"},
+            memory={"shm": "96Mi", "transparentHugePages": "Disabled"},
             cache={"medium": "EmptyDir"},
         )
     )

@@ -124,7 +124,7 @@ def test_trainer_under_torchrun_matches_an_uninterrupted_run_after_four_faults(
     kubectl("apply", "-n", namespace, "-f", "-", stdin=build_reference_pod())
     body = build_job(run_name, "step-6", "step-10", "step-14", "save-16", "step-18")
     # An automatic save would be due after the pause in step 14, and would be restored instead of checkpoint 12.
-    body["spec"]["checkpoint"]["automaticSaves"] = {"mode": "Never"}
+    body["spec"]["checkpoint"]["automaticSaves"] = {"mode": "Disabled"}
     job = apply(body)
 
     job.execute(1, "sh", "-c", f"kill -KILL {wait_until_blocked(job, 'step-6', 4)}")

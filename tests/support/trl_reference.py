@@ -77,7 +77,7 @@ def train_with_trl(training: Training, records: list[dict[str, Any]]) -> tuple[l
             per_device_train_batch_size=training.get_micro_batch_size(),
             train_sampling_strategy="sequential",
             assistant_only_loss="messages" in records[0],
-            activation_checkpointing=training.activation_checkpointing is not ActivationCheckpointing.NEVER,
+            activation_checkpointing=training.activation_checkpointing is not ActivationCheckpointing.DISABLED,
             use_cpu=True,
             bf16=False,
             save_strategy="no",

@@ -157,7 +157,7 @@ def _build_partitioned_model(
     if training.expert_parallel > 1:
         with skip_matrix_initialization():
             distribute_experts(model, training.expert_parallel)
-    if training.activation_checkpointing is ActivationCheckpointing.NEVER:
+    if training.activation_checkpointing is ActivationCheckpointing.DISABLED:
         model.activation_checkpointing_disable()
     return model
 

@@ -579,7 +579,7 @@ class Trainer:
         self.log.info(
             f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()},"
             f" sequence length {training.get_sequence_length()}"
-            f" and activationCheckpointing: {training.activation_checkpointing or 'always'}"
+            f" and activationCheckpointing: {training.activation_checkpointing or 'Always'}"
         )
 
     def _log_start(self) -> None:

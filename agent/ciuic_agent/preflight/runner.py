@@ -182,8 +182,8 @@ class PreflightRunner:
             self._gpu_task.cancel()
         if self._config.accelerator == "nvidia" and (after_device_error or self.gpu_faults or self._gpus is None):
             self._is_gpu_probe_due = True
-        if self._is_gpu_probe_due and mode is PreflightMode.OFF:
-            self._gpus = describe_unknown("preflight.mode is Off")
+        if self._is_gpu_probe_due and mode is PreflightMode.DISABLED:
+            self._gpus = describe_unknown("preflight.mode is Disabled")
         elif self._is_gpu_probe_due:
             self._gpus = None
             self._gpu_task = spawn(self._probe_gpus_until_passed(is_waiting), name="GPU probe")

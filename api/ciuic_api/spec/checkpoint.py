@@ -61,7 +61,7 @@ class MemoryTier(Schema):
 class AutomaticSaveMode(enum.StrEnum):
     AUTO = "Auto"
     ALWAYS = "Always"
-    NEVER = "Never"
+    DISABLED = "Disabled"
 
 
 class AutomaticSaves(Schema):
@@ -70,7 +70,7 @@ class AutomaticSaves(Schema):
 
     mode: AutomaticSaveMode = AutomaticSaveMode.AUTO
     """`Auto` makes them only if they call no save hook from your own code, such as `on_save_checkpoint` or an override of
-    `_save_checkpoint`. `Always` calls those hooks too. With `Never`, a drain or a suspension still saves the last step."""
+    `_save_checkpoint`. `Always` calls those hooks too. With `Disabled`, a drain or a suspension still saves the last step."""
     overhead_percent: Annotated[int, bounded(1, 50)] = 2
     """The largest share of the training time that automatic saves may take. They take less if the job rarely fails."""
 
@@ -194,4 +194,4 @@ class Checkpoint(Schema):
     def save_overhead_fraction(self) -> float:
         """The share of the training time that automatic saves may take, or 0 if they are turned off."""
         settings = self.automatic_saves or AutomaticSaves()
-        return 0.0 if settings.mode is AutomaticSaveMode.NEVER else settings.overhead_percent / 100
+        return 0.0 if settings.mode is AutomaticSaveMode.DISABLED else settings.overhead_percent / 100

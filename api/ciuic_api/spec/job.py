@@ -91,7 +91,7 @@ CUSTOM_ACCELERATOR_RULE = cel(
 
 class Prefork(enum.StrEnum):
     AUTO = "Auto"
-    NEVER = "Never"
+    DISABLED = "Disabled"
 
 
 class StartupHook(enum.StrEnum):
@@ -246,7 +246,7 @@ class JobSpec(Schema):
     if the command turns out to need the other mode."""
     prefork: Prefork = Prefork.AUTO
     """`Auto` restarts warm where that is safe: each worker is forked again from the point after its imports and before its own
-    code, so the shell, the launcher and the imports are not repeated. `Never` runs the whole command again."""
+    code, so the shell, the launcher and the imports are not repeated. `Disabled` runs the whole command again."""
     startup_hook: StartupHook = StartupHook.ENABLED
     """`Enabled` loads a hook into the Python processes of a `command`. It reports steps and exceptions without changes to
     the script, finds the workers below a launcher, and resumes the Hugging Face Trainer. `Disabled` turns all of this off.

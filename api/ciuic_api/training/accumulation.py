@@ -16,7 +16,7 @@ class AccumulationMode(enum.StrEnum):
 
 
 class RateScaling(enum.StrEnum):
-    NONE = "None"
+    DISABLED = "Disabled"
     SQUARE_ROOT = "SquareRoot"
     LINEAR = "Linear"
 
@@ -89,7 +89,7 @@ class Accumulation(Schema):
     prometheus: LoadQueries | None = None
     """The Prometheus queries that measure GPU load for the Dynamic mode. By default, the load is read from the NVIDIA
     driver."""
-    rate_scaling: RateScaling = RateScaling.NONE
+    rate_scaling: RateScaling = RateScaling.DISABLED
     """Scales the learning rate when a step has f times as many micro-steps as accumulation.steps. `Linear` multiplies
     it by f. `SquareRoot` multiplies it by the square root of f, which suits AdamW."""
 
@@ -108,7 +108,7 @@ def compute_micro_steps(base: int, accumulation: Accumulation, completed: int, l
 def compute_rate_factor(base: int, accumulation: Accumulation, count: int) -> float:
     """Return the learning rate multiplier for an optimizer step that has `count` micro-steps instead of `base`."""
     match accumulation.rate_scaling:
-        case RateScaling.NONE:
+        case RateScaling.DISABLED:
             return 1.0
         case RateScaling.SQUARE_ROOT:
             return math.sqrt(count / base)

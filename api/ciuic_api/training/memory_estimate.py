@@ -54,9 +54,9 @@ GIB = 2**30
 
 class ActivationCheckpointing(enum.StrEnum):
     # YAML would read `on` and `off` as booleans.
-    ALWAYS = "always"
-    NEVER = "never"
-    AUTO = "auto"
+    ALWAYS = "Always"
+    DISABLED = "Disabled"
+    AUTO = "Auto"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -254,7 +254,7 @@ def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: 
 
 def _estimate_kept_bytes(training: "Training", element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
     """Return the memory that activation checkpointing would save, or 0 if it is on or `auto` is not resolved yet."""
-    if training.activation_checkpointing is not ActivationCheckpointing.NEVER:
+    if training.activation_checkpointing is not ActivationCheckpointing.DISABLED:
         return 0
     model = training.model.dimensions(training.expert_parallel)
     if cpu and training.model.config is None:  # CPUs have no fused kernel for latent attention, so its scores are kept.
@@ -326,9 +326,11 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
             [_regroup_batches(training, micro_steps) for micro_steps in divisors], world_size, usable
         )
     if training.activation_checkpointing is ActivationCheckpointing.AUTO:
-        choices = [ActivationCheckpointing.NEVER, ActivationCheckpointing.ALWAYS]
+        choices = [ActivationCheckpointing.DISABLED, ActivationCheckpointing.ALWAYS]
         if training.rank_weights is not None and training.get_rank_weights() is None:
-            choices.remove(ActivationCheckpointing.NEVER)  # The largest micro-batch is not known before it is measured.
+            choices.remove(
+                ActivationCheckpointing.DISABLED
+            )  # The largest micro-batch is not known before it is measured.
         training = _select_first_fit([_with_checkpointing(training, choice) for choice in choices], world_size, usable)
     return training
 
@@ -358,9 +360,9 @@ def suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget
         return training.model_copy(update={"micro_batch_size": samples, "sequence_length": length})
 
     suggestions = []
-    is_off = training.activation_checkpointing is ActivationCheckpointing.NEVER
+    is_off = training.activation_checkpointing is ActivationCheckpointing.DISABLED
     if is_off and _fits(_with_checkpointing(training, ActivationCheckpointing.ALWAYS), world_size, budget):
-        suggestions.append("activationCheckpointing: auto")
+        suggestions.append("activationCheckpointing: Auto")
     samples, length = training.get_micro_batch_size(), training.get_sequence_length()
     while samples > 1 and not _fits(sized(samples, length), world_size, budget):
         samples //= 2

@@ -547,8 +547,8 @@ class Training(Schema):
     prompts, a sample is one record, as in TRL and LLaMA-Factory."""
     activation_checkpointing: ActivationCheckpointing | None = None
     """Whether each layer is computed again in the backward pass, which saves memory and adds about a third to the
-    computation. With `never`, a rank keeps the activations and gathered weights of all layers. `auto` selects `never` at
-    each start if the memory estimate allows it. If omitted, it is `always`. The setting does not affect the results or the
+    computation. With `Disabled`, a rank keeps the activations and gathered weights of all layers. `Auto` selects `Disabled` at
+    each start if the memory estimate allows it. If omitted, it is `Always`. The setting does not affect the results or the
     checkpoints."""
     document_masking: bool = True
     """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each sample

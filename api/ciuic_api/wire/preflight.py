@@ -20,7 +20,7 @@ Rate = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 class PreflightMode(enum.StrEnum):
     REQUIRE = "Require"
     WARN = "Warn"
-    OFF = "Off"
+    DISABLED = "Disabled"
 
 
 class Severity(enum.StrEnum):
@@ -144,7 +144,7 @@ class Preflight(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def apply_mode(findings: tuple[PreflightProblem, ...], mode: PreflightMode) -> tuple[PreflightProblem, ...]:
-    """Return the findings unchanged for Require, as warnings for Warn, and only the enforced ones for Off."""
+    """Return the findings unchanged for Require, as warnings for Warn, and only the enforced ones for Disabled."""
     if mode is PreflightMode.REQUIRE:
         return findings
     applied = []

@@ -133,7 +133,7 @@ class SelfTest:
             return Result(CheckResult.WARN, "The collective library did not report its transport.")
         if transport == "RDMA":
             return _judge_gpu_direct(self._job["status"].get("gpuDirectRdma"))
-        if spec.get("network", {}).get("rdma", {}).get("mode", "None") != "None":
+        if spec.get("network", {}).get("rdma", {}).get("mode", "Disabled") != "Disabled":
             return Result(
                 CheckResult.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/cluster/network.md."
             )

@@ -23,7 +23,7 @@ spec:
     microBatchSize: 1
     accumulation: {steps: 4} # 32 records per step
     learningRate: {peak: 1.0e-5, warmupRatio: 0.05}
-    activationCheckpointing: auto
+    activationCheckpointing: Auto
     export: {} # kubectl deepseek download r1-distill-7b model
   checkpoint:
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY

@@ -274,7 +274,7 @@ def _add_rdma(job: Job, pod: PodBody) -> None:
     rdma = job.spec.network.rdma
     if rdma.networks:  # Secondary networks are also useful without RDMA.
         pod["metadata"]["annotations"]["k8s.v1.cni.cncf.io/networks"] = rdma.networks
-    if rdma.mode is RdmaMode.NONE:
+    if rdma.mode is RdmaMode.DISABLED:
         return
     trainer = _get_trainer_container(pod)
     if rdma.mode is RdmaMode.HOST_NETWORK:
@@ -304,7 +304,7 @@ def _needs_root(job: Job) -> bool:
     if not job.uses_trainer_image or selects_non_root_user(job.spec.effective_template):
         return False
     # IPC_LOCK has no effect for other users, and the kubelet creates host directories that only root can write.
-    return rdma.mode is not RdmaMode.NONE or (cache is not None and cache.medium is CacheMedium.HOST_PATH)
+    return rdma.mode is not RdmaMode.DISABLED or (cache is not None and cache.medium is CacheMedium.HOST_PATH)
 
 
 # ---- Settings that depend on the pod template

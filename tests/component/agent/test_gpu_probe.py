@@ -149,9 +149,9 @@ async def test_mode_decides_what_a_failed_probe_does(
 ) -> None:
     (tmp_path / "fault").write_text("802")
     agent = new_agent(accelerator="nvidia", command=rank_command("sleep"), environment=environ)
-    report = await quiesce(agent_server, agent, 1, preflight_mode=PreflightMode.OFF)
+    report = await quiesce(agent_server, agent, 1, preflight_mode=PreflightMode.DISABLED)
     assert report.preflight is not None and not list_signatures(report)
-    assert report.preflight.facts[GpuFact.TEST] == "unknown: preflight.mode is Off"
+    assert report.preflight.facts[GpuFact.TEST] == "unknown: preflight.mode is Disabled"
     report = await quiesce(agent_server, agent, 2, preflight_mode=PreflightMode.WARN)
     assert report.preflight is not None and not list_signatures(report)
     assert ("FabricManagerDown", Severity.WARNING) in [

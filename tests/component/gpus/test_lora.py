@@ -17,7 +17,7 @@ def test_lora_resumes_exactly(tmp_path: Path) -> None:
     write_model(tmp_path / "model")
     changes = {"steps": STEPS, "microBatchSize": 1, "documentMasking": True, "expertParallel": 2}
     fields = describe_training(tmp_path / "model", corpus.tokens(tmp_path, 257), **changes)
-    first = train(tmp_path, 1, fields | {"activationCheckpointing": "never"})
+    first = train(tmp_path, 1, fields | {"activationCheckpointing": "Disabled"})
     resumed = train(tmp_path, 2, fields | {"export": {"path": str(tmp_path / "export")}}, CheckpointId(STEPS - 1, 1))
     assert "adapter parameters are trained" in first.outputs[0]
     assert len(first.read_losses()) == STEPS and resumed.read_losses() == first.read_losses()[-1:]

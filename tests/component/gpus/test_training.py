@@ -96,8 +96,8 @@ def test_v3_resumes_exactly_and_rarely_waits_for_the_device(tmp_path: Path, expe
         "expertParallel": expert_parallel,
     }
     first = train(tmp_path, 1, fields)
-    resumed = train(tmp_path, 2, fields | {"activationCheckpointing": "auto"}, CheckpointId(STEPS - 1, 1))
-    assert "activationCheckpointing: never" in resumed.outputs[0]
+    resumed = train(tmp_path, 2, fields | {"activationCheckpointing": "Auto"}, CheckpointId(STEPS - 1, 1))
+    assert "activationCheckpointing: Disabled" in resumed.outputs[0]
     assert len(first.read_losses()) == STEPS and resumed.read_losses() == first.read_losses()[-1:]
     assert resumed.digests == first.digests
 

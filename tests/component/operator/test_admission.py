@@ -161,7 +161,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "rdma required without a mode": (
         job(network={"rdma": {"require": True}}),
-        "network.rdma.require and runAsRoot have no effect with mode None",
+        "network.rdma.require and runAsRoot have no effect with mode Disabled",
     ),
     "rdma without resource": (
         job(network={"rdma": {"mode": "SharedDevice"}}),

@@ -107,7 +107,9 @@ async def test_drained_pod_stores_the_results_and_the_completion_before_the_job_
     )
     checkpoint = {"path": "pvc://shared/runs", "directory": str(output)}
     try:
-        job.apply(nodes=1, prefork="Never", launchMode="PerRank", command=["sh", "-c", script], checkpoint=checkpoint)
+        job.apply(
+            nodes=1, prefork="Disabled", launchMode="PerRank", command=["sh", "-c", script], checkpoint=checkpoint
+        )
         await eventually("the script runs", lambda: "] started" in pods.log())
         unmounted = volume.rename(tmp_path / "unmounted")
         volume.touch()  # Every write to the store fails now.

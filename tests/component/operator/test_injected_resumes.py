@@ -30,7 +30,7 @@ async def run(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> AsyncI
 
     async def complete(case: str, *, has_store: bool = True) -> tuple[dict[str, Any], list[str]]:
         """Return the final status, and the checkpoints that are both pinned and in the store."""
-        checkpoint: dict[str, Any] = {"directory": str(tmp_path / "output"), "automaticSaves": {"mode": "Never"}}
+        checkpoint: dict[str, Any] = {"directory": str(tmp_path / "output"), "automaticSaves": {"mode": "Disabled"}}
         if has_store:
             store = {"endpoint": s3.endpoint, "region": "us-east-1"}
             checkpoint |= {"path": f"s3://{s3.bucket}/runs", "s3": store, "keep": {"last": 2}}

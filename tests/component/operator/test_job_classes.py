@@ -41,7 +41,7 @@ async def test_job_keeps_its_class_and_its_spec_is_never_written(operator: Opera
     settings = {"accelerator": "ascend", "memory": {"shm": "8Gi"}, "network": {"rdma": {"mode": "HostNetwork"}}}
     set_class(job, checkpoint=STORE, image="shared:1", podTemplate=template, **settings)
     await operator.start()
-    apply_as_helm(job, network={"rdma": {"mode": "None"}})
+    apply_as_helm(job, network={"rdma": {"mode": "Disabled"}})
     await job.wait_for_pods("tiny-0-0", "tiny-1-1")
     assert job.body()["metadata"]["generation"] == 1 and job.status()["className"] == job.namespace
 

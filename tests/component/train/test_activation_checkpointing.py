@@ -30,7 +30,7 @@ def print_recomputation() -> None:
 
 def test_results_do_not_depend_on_checkpointing(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     results = []
-    for value, recomputes in (("always", True), ("auto", False)):
+    for value, recomputes in (("Always", True), ("Auto", False)):
         fields = training(data, **SHORT_RUN | {"steps": 3}, activationCheckpointing=value, auxLossCoefficient=0.001)
         with job(context, tmp_path / value, fields, patch=print_recomputation) as running:
             attempt = running.start(1)
@@ -66,6 +66,6 @@ def measure_saved_bytes(settings: Training) -> int:
 @pytest.mark.parametrize("model", [{}, {"config": LIKE_QWEN}], ids=["deepseek", "qwen"])
 def test_estimate_covers_what_autograd_saves(context: ForkServerContext, model: dict[str, Any]) -> None:
     sizes = {"steps": 1, "microBatchSize": 1, "sequenceLength": 256, "precision": "bf16"}
-    settings = Training.model_validate(sizes | {"model": model, "activationCheckpointing": "never"})
+    settings = Training.model_validate(sizes | {"model": model, "activationCheckpointing": "Disabled"})
     saved = call(context, measure_saved_bytes, settings)
     assert saved <= estimate_memory(settings, 2, cpu=True).activations <= 2 * saved

@@ -282,5 +282,5 @@ def test_patterns_select_whole_name_components(context: ForkServerContext) -> No
 def test_adapters_train_equally_without_activation_checkpointing(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path, finished: tuple[Job, Attempt]
 ) -> None:
-    with job(context, tmp_path, describe_training(model, data, activationCheckpointing="never")) as running:
+    with job(context, tmp_path, describe_training(model, data, activationCheckpointing="Disabled")) as running:
         assert run(running).losses() == finished[1].losses()

@@ -35,7 +35,7 @@ CASES: dict[str, dict[str, Any]] = {
             "interface": "ib0",
             "rdma": {"mode": "SharedDevice", "resourceName": "rdma/hca", "networks": "ib-net"},
         },
-        "memory": {"shm": "64Gi", "transparentHugePages": "Never"},
+        "memory": {"shm": "64Gi", "transparentHugePages": "Disabled"},
         "cache": {"medium": "HostPath", "path": "/mnt/nvme0/cache"},
     },
     "custom-script": {"command": ["python", "train.py"], "cache": {"medium": "EmptyDir", "size": "10Gi"}},

@@ -56,7 +56,7 @@ def test_by_step_defaults_to_eight_micro_steps() -> None:
     assert Training(steps=1).get_micro_steps() == 1
 
 
-@pytest.mark.parametrize(("scaling", "factor"), [("None", 1.0), ("SquareRoot", 2.0), ("Linear", 4.0)])
+@pytest.mark.parametrize(("scaling", "factor"), [("Disabled", 1.0), ("SquareRoot", 2.0), ("Linear", 4.0)])
 def test_learning_rate_scales_with_accumulation(scaling: str, factor: float) -> None:
     assert compute_rate_factor(8, accumulation(rateScaling=scaling), 32) == factor
     assert compute_rate_factor(8, accumulation(rateScaling=scaling), 8) == 1.0

@@ -258,10 +258,10 @@ def test_large_moe_models_need_expert_parallelism() -> None:
 @pytest.mark.parametrize(
     ("fields", "device", "expected"),
     [
-        ({"activationCheckpointing": "auto"}, 96, "never"),
-        ({"activationCheckpointing": "auto"}, 40, "always"),
-        ({"activationCheckpointing": "auto", "microBatchSize": 2, "rankWeights": {"mode": "Auto"}}, 999, "always"),
-        ({"activationCheckpointing": "never"}, 40, "never"),
+        ({"activationCheckpointing": "Auto"}, 96, "Disabled"),
+        ({"activationCheckpointing": "Auto"}, 40, "Always"),
+        ({"activationCheckpointing": "Auto", "microBatchSize": 2, "rankWeights": {"mode": "Auto"}}, 999, "Always"),
+        ({"activationCheckpointing": "Disabled"}, 40, "Disabled"),
         ({}, 999, None),
     ],
 )
@@ -277,11 +277,11 @@ def test_auto_checkpointing_does_not_change_the_automatic_sizes(device: int) -> 
     sizes = {"microBatchSize": "auto", "sequenceLength": "auto", "accumulation": {"steps": 8}}
     auto, always = (
         resolve_auto_sizes(training(activationCheckpointing=value, **sizes), 64, make_budget(device), 4096)
-        for value in ("auto", "always")
+        for value in ("Auto", "Always")
     )
     assert (auto.micro_batch_size, auto.sequence_length) == (always.micro_batch_size, always.sequence_length)
 
 
 def test_checkpointing_is_suggested_if_the_job_does_not_fit_without_it() -> None:
-    message = find_memory_error(training(activationCheckpointing="never", microBatchSize=1), 64, make_budget(40))
-    assert message and "it would fit with activationCheckpointing: auto" in message
+    message = find_memory_error(training(activationCheckpointing="Disabled", microBatchSize=1), 64, make_budget(40))
+    assert message and "it would fit with activationCheckpointing: Auto" in message

@@ -10,7 +10,7 @@ from ciuic_api.wire.preflight import PreflightMode
 
 
 class RdmaMode(enum.StrEnum):
-    NONE = "None"
+    DISABLED = "Disabled"
     SHARED_DEVICE = "SharedDevice"
     SRIOV = "SRIOV"
     HOST_NETWORK = "HostNetwork"
@@ -32,8 +32,8 @@ class Rdma(Schema):
             " functions and their NetworkAttachmentDefinition",
         ),
         cel(
-            "!(self.mode in ['None', 'DRA']) || !has(self.resourceName)",
-            "network.rdma.resourceName has no effect with mode None or DRA; set mode: SharedDevice or remove it",
+            "!(self.mode in ['Disabled', 'DRA']) || !has(self.resourceName)",
+            "network.rdma.resourceName has no effect with mode Disabled or DRA; set mode: SharedDevice or remove it",
         ),
         cel(
             "has(self.resourceName) || self.count == 1",
@@ -48,12 +48,12 @@ class Rdma(Schema):
             "network.rdma.networks has no effect with mode HostNetwork; remove it",
         ),
         cel(
-            "self.mode != 'None' || !self.require && !has(self.runAsRoot)",
-            "network.rdma.require and runAsRoot have no effect with mode None; set a mode or remove them",
+            "self.mode != 'Disabled' || !self.require && !has(self.runAsRoot)",
+            "network.rdma.require and runAsRoot have no effect with mode Disabled; set a mode or remove them",
         ),
     )
 
-    mode: RdmaMode = RdmaMode.NONE
+    mode: RdmaMode = RdmaMode.DISABLED
     """How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions through Multus, in the
     node's network namespace, or through dynamic resource allocation. See docs/cluster/network.md."""
     resource_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
@@ -91,7 +91,7 @@ class Network(Schema):
 
 class HugePages(enum.StrEnum):
     INHERIT = "Inherit"
-    NEVER = "Never"
+    DISABLED = "Disabled"
 
 
 class NumaBinding(enum.StrEnum):
@@ -105,7 +105,7 @@ class Memory(Schema):
     shm: Quantity = "1Gi"
     """The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit."""
     transparent_huge_pages: HugePages = HugePages.INHERIT
-    """`Never` disables transparent huge pages for the training processes. `Inherit` uses the node's setting."""
+    """`Disabled` turns off transparent huge pages for the training processes. `Inherit` uses the node's setting."""
     numa_binding: NumaBinding = NumaBinding.AUTO
     """`Auto` runs each rank on the CPUs of its NVIDIA GPU's NUMA node, if the pod has enough CPUs there. `Disabled` leaves
     the ranks on all of the pod's CPUs."""
@@ -156,14 +156,14 @@ class PreflightPolicy(Schema):
 
     model_config = with_rules(
         cel(
-            "!has(self.mode) || self.mode != 'Off' || !has(self.benchmark) || !self.benchmark",
-            "preflight.benchmark has no effect with mode Off; set mode: Warn or remove it",
+            "!has(self.mode) || self.mode != 'Disabled' || !has(self.benchmark) || !self.benchmark",
+            "preflight.benchmark has no effect with mode Disabled; set mode: Warn or remove it",
         )
     )
 
     mode: PreflightMode = PreflightMode.REQUIRE
-    """With `Require`, ranks do not start while a check reports an error. `Warn` only reports findings, and `"Off"` (quote
-    it in YAML) ignores them."""
+    """With `Require`, ranks do not start while a check reports an error. `Warn` only reports findings, and `Disabled`
+    ignores them."""
     benchmark: bool = False
     """Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce between pairs of pods. The
     image must include PyTorch."""

@@ -106,7 +106,7 @@ def get_selected_interface(status: JobStatus) -> Interface | None:
 
 def check_preflight(world: World, status: JobStatus) -> Notice | None:
     """Report the findings that do not prevent training."""
-    if status.preflight is None or world.job.spec.preflight.mode is PreflightMode.OFF:
+    if status.preflight is None or world.job.spec.preflight.mode is PreflightMode.DISABLED:
         return None
     warnings = [finding for finding in status.preflight.findings if finding.severity is Severity.WARNING]
     if not warnings:

@@ -48,8 +48,8 @@ def choose_start(world: World, status: JobStatus) -> JobStatus:
 def _find_setting(world: World, status: JobStatus) -> str | None:
     """Return the setting or property of the job that rules out a warm restart, or None."""
     spec = world.job.spec
-    if spec.prefork is Prefork.NEVER:
-        return "prefork is Never."
+    if spec.prefork is Prefork.DISABLED:
+        return "prefork is Disabled."
     if spec.command is not None and spec.startup_hook is StartupHook.DISABLED:
         return "startupHook is Disabled."
     if spec.command is not None and has_run_out_of_memory(status):

@@ -43,7 +43,7 @@ def update_transport(world: World, plan: Plan) -> Plan:
 
 def check_transport(world: World, status: JobStatus) -> Detection:
     """Report a job that requested RDMA and uses sockets."""
-    if world.job.spec.network.rdma.mode is RdmaMode.NONE:
+    if world.job.spec.network.rdma.mode is RdmaMode.DISABLED:
         return None
     if status.transport is Transport.RDMA or status.state in INACTIVE_STATES:
         return None

@@ -46,7 +46,7 @@ def list_codes(result: JobStatus) -> list[str]:
     [
         ("torch", {}, False, ["VersionMismatch"]),
         ("torch", {"preflight": {"mode": "Warn"}}, True, ["VersionMismatch"]),
-        ("torch", {"preflight": {"mode": "Off"}}, True, []),
+        ("torch", {"preflight": {"mode": "Disabled"}}, True, []),
         ("driver", {}, True, ["DriverMismatch"]),
         ("THP", {}, True, ["HugePagesMismatch"]),
         ("MTU", {}, True, ["MtuMismatch"]),
