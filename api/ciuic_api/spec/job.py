@@ -94,9 +94,25 @@ class Prefork(enum.StrEnum):
     DISABLED = "Disabled"
 
 
-class StartupHook(enum.StrEnum):
+class HookMode(enum.StrEnum):
     ENABLED = "Enabled"
     DISABLED = "Disabled"
+
+
+class Hook(Schema):
+    """Controls the startup hook, and how the training processes are started again."""
+
+    mode: HookMode = HookMode.ENABLED
+    """`Enabled` loads a hook into the Python processes of a `command`. It reports steps and exceptions without changes
+    to the script, finds the workers below a launcher, and resumes the Hugging Face Trainer. `Disabled` turns all of
+    this off. The built-in trainer never uses the hook."""
+    prefork: Prefork = Prefork.AUTO
+    """`Auto` restarts warm where that is safe: each worker is forked again from the point after its imports and before
+    its own code, so the shell, the launcher and the imports are not repeated. `Disabled` runs the whole command again.
+    This also applies to the built-in trainer."""
+    disabled_adapters: Annotated[tuple[AdapterName, ...] | None, Field(min_length=1, max_length=MAX_ADAPTERS)] = None
+    """The adapters that the hook does not load, such as `lightning` or `transformers`. Their frameworks are then
+    neither observed nor resumed. An unknown name raises the warning `SpecIgnored`."""
 
 
 class CleanPodPolicy(enum.StrEnum):
@@ -190,14 +206,14 @@ class JobSpec(Schema):
             " training.accumulation.prometheus",
         ),
         cel(
-            "has(self.training) || self.startupHook != 'Disabled' || !has(self.watchdog)"
+            "has(self.training) || self.hook.mode != 'Disabled' || !has(self.watchdog)"
             " || !has(self.watchdog.replaceStragglers)",
-            "watchdog.replaceStragglers has no effect with startupHook: Disabled, because the hook measures the"
+            "watchdog.replaceStragglers has no effect with hook.mode: Disabled, because the hook measures the"
             " ranks of a command; remove one of them",
         ),
         cel(
-            "!has(self.disabledAdapters) || has(self.command) && self.startupHook != 'Disabled'",
-            "disabledAdapters has no effect with training or startupHook: Disabled, which load no adapter; remove it",
+            "!has(self.hook.disabledAdapters) || has(self.command) && self.hook.mode != 'Disabled'",
+            "hook.disabledAdapters has no effect with training or hook.mode: Disabled, which load no adapter; remove it",
         ),
         CUSTOM_ACCELERATOR_RULE,
         cel(
@@ -244,16 +260,7 @@ class JobSpec(Schema):
     `Ray` starts a Ray cluster in the pods and runs `command` once, as its driver.
     `Auto` starts a Python program as PerRank and any other command as PerNode. It switches once, before the first step,
     if the command turns out to need the other mode."""
-    prefork: Prefork = Prefork.AUTO
-    """`Auto` restarts warm where that is safe: each worker is forked again from the point after its imports and before its own
-    code, so the shell, the launcher and the imports are not repeated. `Disabled` runs the whole command again."""
-    startup_hook: StartupHook = StartupHook.ENABLED
-    """`Enabled` loads a hook into the Python processes of a `command`. It reports steps and exceptions without changes to
-    the script, finds the workers below a launcher, and resumes the Hugging Face Trainer. `Disabled` turns all of this off.
-    The built-in trainer never uses the hook."""
-    disabled_adapters: Annotated[tuple[AdapterName, ...] | None, Field(min_length=1, max_length=MAX_ADAPTERS)] = None
-    """The adapters that the startup hook does not load, such as `lightning` or `transformers`. Their frameworks are then neither
-    observed nor resumed. `status.adapters` lists the job's adapters. An unknown name raises the warning `SpecIgnored`."""
+    hook: Hook = Hook()
     checkpoint: Checkpoint | None = None
     watchdog: Watchdog | None = None
     elastic: Elastic | None = None
@@ -297,7 +304,7 @@ class JobSpec(Schema):
         if find_launcher(self.full_command):
             return LaunchMode.PER_NODE
         # Without the hook, a launcher is still noticed at run time, but a worker that trains alone is not.
-        if is_rank_command(self.full_command) or self.startup_hook is not StartupHook.ENABLED:
+        if is_rank_command(self.full_command) or self.hook.mode is not HookMode.ENABLED:
             return LaunchMode.PER_RANK
         return LaunchMode.PER_NODE
 

@@ -103,8 +103,8 @@ starts the job over in new pods."""
 
 REPLACES_PODS = (
     "elastic.minNodes",
-    *("code", "datasets", "packageIndex", "env", "resources", "disabledAdapters"),
-    *("image", "podTemplate", "command", "args", "launchMode", "prefork", "startupHook", "network", "memory", "cache"),
+    *("code", "datasets", "packageIndex", "env", "resources"),
+    *("image", "podTemplate", "command", "args", "launchMode", "hook", "network", "memory", "cache"),
     *(f"checkpoint.{name}" for name in ("everySteps", "transferConcurrency", "secretName", "memory")),
     *(f"checkpoint.{name}" for name in ("pattern", "exclude", "completionMarker", "resumeArgs", "automaticSaves")),
     *(

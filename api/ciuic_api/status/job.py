@@ -301,7 +301,7 @@ class NamedMetric(Schema):
 
 
 class AdapterStatus(Schema):
-    """An adapter of the startup hook whose framework the command has imported, or that `disabledAdapters` names."""
+    """An adapter of the startup hook whose framework the command has imported, or that `hook.disabledAdapters` names."""
 
     name: Annotated[str, Truncated(MAX_ADAPTER_NAME_CHARACTERS)]
     """The name of the framework's module."""

@@ -18,7 +18,7 @@ from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import PVC_SCHEME, AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.datasets import parse_dataset
 from ciuic_api.spec.fingerprint import build_fingerprint
-from ciuic_api.spec.job import JobSpec, Prefork, StartupHook
+from ciuic_api.spec.job import HookMode, JobSpec, Prefork
 from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
@@ -123,9 +123,9 @@ def build_agent_config(
         volume_limits=_find_volume_limits(pod_spec, trainer),
         private_shm_directory=SHM_PATH if _has_private_shm(pod_spec, trainer) else None,
         interface=spec.network.interface,
-        prefork=spec.prefork is Prefork.AUTO and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
-        startup_hook=spec.startup_hook is StartupHook.ENABLED,
-        disabled_adapters=spec.disabled_adapters or (),
+        prefork=spec.hook.prefork is Prefork.AUTO and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
+        startup_hook=spec.hook.mode is HookMode.ENABLED,
+        disabled_adapters=spec.hook.disabled_adapters or (),
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.DISABLED,
         numa_binding=spec.memory.numa_binding is NumaBinding.AUTO and spec.vendor.device == "cuda",
         rdma=spec.network.rdma.mode is not RdmaMode.DISABLED,

@@ -34,7 +34,7 @@ def log(message: str) -> None:
 
 
 def _log_error(name: str, error: BaseException) -> None:
-    log(f"the startup hook ignored {error!r} in {name}; set spec.startupHook: Disabled to turn it off")
+    log(f"the startup hook ignored {error!r} in {name}; set spec.hook.mode: Disabled to turn it off")
 
 
 def guarded(function: Callable[..., Result]) -> Callable[..., Result | None]:

@@ -158,7 +158,7 @@ class AdapterState(str, enum.Enum):
 
 @dataclass(frozen=True)
 class AdapterUse:
-    """An adapter whose framework a process has imported, or that `disabledAdapters` names."""
+    """An adapter whose framework a process has imported, or that `hook.disabledAdapters` names."""
 
     name: str
     state: AdapterState

@@ -55,7 +55,7 @@ def test_hook_survives_an_overwritten_python_path(attempt: HookedAttempt, on_vol
 
 def test_script_runs_when_the_hook_fails(attempt: HookedAttempt) -> None:
     output = attempt.run("print('trained')", LOCAL_RANK="0", CIUIC_ATTEMPT_DIR="/nonexistent")
-    assert "startupHook: Disabled" in output and output.endswith("trained\n")
+    assert "hook.mode: Disabled" in output and output.endswith("trained\n")
 
 
 def test_unknown_library_version_imports_normally(attempt: HookedAttempt) -> None:

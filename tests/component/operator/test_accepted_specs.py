@@ -29,7 +29,7 @@ from tests.support.kube_objects import job_body
 OVERSIZED: dict[str, Any] = {"args": ["x" * 50_000] * 2}
 BAD_TEMPLATE = {"podTemplate": {"spec": {"nodeSelecter": {"a": "b"}}}}
 UNUSABLE_EDITS = pytest.mark.parametrize(
-    "edit", [OVERSIZED, BAD_TEMPLATE, {"prefork": "Sometimes"}], ids=lambda edit: next(iter(edit))
+    "edit", [OVERSIZED, BAD_TEMPLATE, {"hook": {"prefork": "Sometimes"}}], ids=lambda edit: next(iter(edit))
 )
 
 

@@ -39,7 +39,7 @@ async def test_example_resumes_in_a_new_pod(operator: OperatorProcess, job: Live
         (tmp_path / "train.py").write_text(PAUSE + EXAMPLE["train.py"].replace('"output"', repr(str(output))))
         store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
         command = [sys.executable, str(tmp_path / "train.py")]
-        job.apply(nodes=1, command=command, checkpoint=store, disabledAdapters=["torch", "lightening"])
+        job.apply(nodes=1, command=command, checkpoint=store, hook={"disabledAdapters": ["torch", "lightening"]})
         await eventually(
             "step 20 is stored", lambda: job.status().get("checkpoints", {}).get("lastCommitted", {}).get("step") == 20
         )

@@ -108,7 +108,11 @@ async def test_drained_pod_stores_the_results_and_the_completion_before_the_job_
     checkpoint = {"path": "pvc://shared/runs", "directory": str(output)}
     try:
         job.apply(
-            nodes=1, prefork="Disabled", launchMode="PerRank", command=["sh", "-c", script], checkpoint=checkpoint
+            nodes=1,
+            hook={"prefork": "Disabled"},
+            launchMode="PerRank",
+            command=["sh", "-c", script],
+            checkpoint=checkpoint,
         )
         await eventually("the script runs", lambda: "] started" in pods.log())
         unmounted = volume.rename(tmp_path / "unmounted")

@@ -40,7 +40,7 @@ async def train_and_stop_store(
         tasks.append(asyncio.create_task(operator.supervise()))
         job.apply(
             training={"steps": 100},
-            prefork="Disabled",
+            hook={"prefork": "Disabled"},
             checkpoint={
                 "path": f"s3://{s3.bucket}/run",
                 "s3": {"endpoint": s3.endpoint, "region": "us-east-1"},

@@ -11,7 +11,7 @@ The built-in trainer forks every attempt from the same state, including the firs
 from ciuic_api.launchers import LaunchMode, can_start_alone
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY
-from ciuic_api.spec.job import Prefork, StartupHook
+from ciuic_api.spec.job import HookMode, Prefork
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.status.resume import START_CAUSE_MAX, Start, StartKind
 from ciuic_api.status.waits import StopCause
@@ -48,10 +48,10 @@ def choose_start(world: World, status: JobStatus) -> JobStatus:
 def _find_setting(world: World, status: JobStatus) -> str | None:
     """Return the setting or property of the job that rules out a warm restart, or None."""
     spec = world.job.spec
-    if spec.prefork is Prefork.DISABLED:
-        return "prefork is Disabled."
-    if spec.command is not None and spec.startup_hook is StartupHook.DISABLED:
-        return "startupHook is Disabled."
+    if spec.hook.prefork is Prefork.DISABLED:
+        return "hook.prefork is Disabled."
+    if spec.command is not None and spec.hook.mode is HookMode.DISABLED:
+        return "hook.mode is Disabled."
     if spec.command is not None and has_run_out_of_memory(status):
         return "The job has run out of memory, so its workers run without parents."
     if not spec.vendor.forkable:

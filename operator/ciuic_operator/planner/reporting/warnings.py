@@ -147,23 +147,25 @@ def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
     messages += quota.list_unapplied_settings(world)
     remedy = None
     if any(report.hook_missing for report in world.attempt_reports):
-        messages.append("startupHook is not loaded, so hang detection is limited and the Trainer is not resumed.")
+        messages.append("The startup hook is not loaded, so hang detection is limited and the Trainer is not resumed.")
         remedy = (
             "If a script sets PYTHONPATH, keep the existing value: `export PYTHONPATH=$PYTHONPATH:.`. Use Python 3.9 or"
             " later without -I, -E or -S."
         )
-    disabled = job.spec.disabled_adapters or ()
+    disabled = job.spec.hook.disabled_adapters or ()
     for adapter in status.adapters:
         if adapter.state is AdapterState.UNKNOWN and adapter.name in disabled:
-            messages.append(f"disabledAdapters names {adapter.name}, but there is no such adapter. {adapter.message}")
+            messages.append(
+                f"hook.disabledAdapters names {adapter.name}, but there is no such adapter. {adapter.message}"
+            )
             remedy = "Correct the name, or remove it."
         elif adapter.state is AdapterState.FAILED and adapter.name not in disabled:
             messages.append(adapter.message)
-            remedy = f"Correct the adapter, or add {adapter.name} to disabledAdapters."
+            remedy = f"Correct the adapter, or add {adapter.name} to hook.disabledAdapters."
         elif adapter.state is AdapterState.UNSUPPORTED and adapter.name not in disabled:
             if adapter.message not in messages:  # An old PyTorch affects several adapters.
                 messages.append(adapter.message)
-            remedy = f"Upgrade it, or add {adapter.name} to disabledAdapters and resume in the script."
+            remedy = f"Upgrade it, or add {adapter.name} to hook.disabledAdapters and resume in the script."
     if not messages:
         return None
     return Notice(join_sentences(*messages[:MAX_FINDINGS]), remedy=remedy)

@@ -65,7 +65,7 @@ def test_vendor_settings_reach_pods_and_ranks(
 
 @pytest.mark.parametrize(
     ("fields", "forks"),
-    [({}, True), ({"prefork": "Disabled"}, False), ({"accelerator": "ascend"}, False)],
+    [({}, True), ({"hook": {"prefork": "Disabled"}}, False), ({"accelerator": "ascend"}, False)],
     ids=["default", "disabled", "unsupported-vendor"],
 )
 def test_prefork_depends_on_spec_and_vendor(fields: dict[str, Any], forks: bool) -> None:

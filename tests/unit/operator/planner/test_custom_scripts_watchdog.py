@@ -233,8 +233,8 @@ def test_missing_startup_hook_is_reported_with_the_remedy() -> None:
         (AdapterState.ACTIVE, None, None),
         (AdapterState.UNSUPPORTED, None, "Upgrade it"),
         (AdapterState.DISABLED, ["mine"], None),
-        (AdapterState.UNKNOWN, ["mine"], "disabledAdapters names mine, but there is no such adapter. Details."),
-        (AdapterState.FAILED, None, "add mine to disabledAdapters"),
+        (AdapterState.UNKNOWN, ["mine"], "hook.disabledAdapters names mine, but there is no such adapter. Details."),
+        (AdapterState.FAILED, None, "add mine to hook.disabledAdapters"),
     ],
 )
 def test_adapters_are_shown_and_only_mistakes_warn(
@@ -242,6 +242,8 @@ def test_adapters_are_shown_and_only_mistakes_warn(
 ) -> None:
     uses = {0: (), 1: (AdapterUse("mine", state, "Details."),)}
     reports = {slot: training_report(slot, adapters=uses[slot]) for slot in uses}
-    result = plan(world(job(status(), command=["bash", "run.sh"], disabledAdapters=disabled), PODS, reports)).status
+    result = plan(
+        world(job(status(), command=["bash", "run.sh"], hook={"disabledAdapters": disabled}), PODS, reports)
+    ).status
     assert [(adapter.name, adapter.state) for adapter in result.adapters] == [("mine", state)]
     assert warning in get_warning_text(result, "SpecIgnored") if warning else not find_warning(result, "SpecIgnored")

@@ -64,7 +64,7 @@ CASES: tuple[Case, ...] = (
             ("a user of LOCAL_RANK runs per rank", starting_world(None, command=["./a", "$(LOCAL_RANK)"]), PER_RANK),
             (
                 "a script without the hook runs per rank",
-                starting_world(None, command=SCRIPT, startupHook="Disabled"),
+                starting_world(None, command=SCRIPT, hook={"mode": "Disabled"}),
                 PER_RANK,
             ),
             (
