@@ -855,8 +855,8 @@ class Reason(enum.StrEnum):
             "训练继续，但此时若丢失 Pod，将丢失上次上传检查点之后的全部进度。",
         ),
         remedy=Text(
-            "Raise checkpoint.memory.everySteps, or check the network between the pods.",
-            "请调大 checkpoint.memory.everySteps，或检查 Pod 之间的网络。",
+            "Raise training.snapshots.everySteps, or check the network between the pods.",
+            "请调大 training.snapshots.everySteps，或检查 Pod 之间的网络。",
         ),
         command=_ALL_LOGS,
         alert=Alerting.UNTIL_RESOLVED,

@@ -92,7 +92,7 @@ def fake_gpus() -> Iterator[SpecFields]:
             {"name": "LD_LIBRARY_PATH", "value": "/fakes"},
         ]
         with advertised_gpus(NODES):
-            yield spec | {"accelerator": "nvidia", "checkpoint": {"memory": {"sizeLimit": "16Mi"}}}
+            yield spec | {"accelerator": "nvidia", "checkpoint": {}}  # The target keeps its own run.
 
 
 def reset_gpus() -> None:

@@ -25,11 +25,11 @@ spec:
     learningRate: {peak: 5.0e-5, warmupRatio: 0.05}
     deepspeed:
       zero_optimization: {stage: 3, offload_optimizer: {device: cpu}}
+    checkpointEverySteps: 500
+    snapshots: {everySteps: 250}
     export: {} # kubectl deepseek download r1-distill model
   checkpoint:
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
-    everySteps: 500
-    memory: {everySteps: 250}
   cache: {} # local disk for the model and the data
   resources:
     limits: {memory: 54Gi} # snapshots use what training leaves, or else the disk

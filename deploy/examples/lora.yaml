@@ -17,10 +17,10 @@ spec:
     sequenceLength: 512
     microBatchSize: 2
     learningRate: {peak: 1.0e-3, warmupSteps: 0}
+    snapshots: {everySteps: 2}
     export: {format: Adapter} # or Merged
   checkpoint:
     path: s3://ckpt/lora
     secretName: tiny-s3 # from tiny-secret.yaml
     s3: {endpoint: "http://10.88.0.1:7070"} # the local cluster's store
-    memory: {everySteps: 2}
   cache: {} # local disk for the model and the data

@@ -40,14 +40,14 @@ spec:
     eval:
       everySteps: 500
       batches: 16
+    snapshots:
+      everySteps: 10 # in-memory snapshots for fast restarts: 66 GiB per pod for this model
+    checkpointEverySteps: 200 # checkpoints are uploaded to S3 in the background
 
   checkpoint:
     path: s3://my-bucket/deepseek-ckpts
     run: research/deepseek-moe-16b # a new job with the same run resumes from this job's checkpoints
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
-    memory:
-      everySteps: 10 # in-memory snapshots for fast restarts: 66 GiB per pod for this model
-    everySteps: 200 # checkpoints are uploaded to S3 in the background
     keep:
       last: 5
       everySteps: 20000 # permanently keep one checkpoint per 20,000 steps

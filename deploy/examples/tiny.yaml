@@ -21,6 +21,9 @@ spec:
     steps: 120
     eval:
       everySteps: 20
+    snapshots:
+      everySteps: 5
+    checkpointEverySteps: 20
   checkpoint:
     path: s3://ckpt/demo
     secretName: tiny-s3
@@ -29,9 +32,6 @@ spec:
       endpoint: http://10.88.0.1:7070
       region: us-east-1
       pathStyle: true
-    memory:
-      everySteps: 5
-    everySteps: 20
   memory:
     shm: 256Mi
   env:

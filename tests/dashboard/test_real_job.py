@@ -54,9 +54,8 @@ def viewer(operator: e2e.Operator, kubectl: Command, tmp_path: Path) -> Iterator
 def test_hang_is_found_within_two_clicks(
     page: Page, viewer: Path, kubectl: Command, deepseek: Command, operator: e2e.Operator, screenshots: Path
 ) -> None:
-    training = {"eval": {"everySteps": 50}}
-    checkpoint = {"everySteps": 50, "memory": {"everySteps": 10}}
-    body = jobs.tiny("tiny", "dashboard", STEPS, training=training, checkpoint=checkpoint)
+    training = {"eval": {"everySteps": 50}, "checkpointEverySteps": 50, "snapshots": {"everySteps": 10}}
+    body = jobs.tiny("tiny", "dashboard", STEPS, training=training)
     script = jobs.script("script", SCRIPT, nodes=1)
     del script["metadata"]["labels"]
     for namespace, manifest in (

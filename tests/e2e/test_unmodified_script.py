@@ -35,7 +35,7 @@ def build_job(run_name: str, *block_points: str) -> dict[str, Any]:
         "accelerator": "cpu",
         "image": IMAGE,
         "command": ["torchrun", SCRIPT, *block_points],
-        "checkpoint": jobs.merge(jobs.checkpoint(run_name), {"everySteps": None, "memory": None}),
+        "checkpoint": jobs.checkpoint(run_name),
         "podTemplate": {"spec": {"volumes": [VOLUME], "containers": [CONTAINER | {"imagePullPolicy": "Never"}]}},
     }
     return jobs.job("unmodified", spec | build_watchdog())

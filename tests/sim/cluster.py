@@ -236,7 +236,7 @@ class Cluster:
 
     @property
     def replicates(self) -> bool:
-        has_peers = self.spec.checkpoint is not None and self.spec.checkpoint.memory.peers > 0
+        has_peers = self.spec.training is not None and self.spec.training.snapshots.peers > 0
         return self.spec.nodes > 1 and has_peers and not self.has_directory
 
     def _collectives(self) -> None:
@@ -706,6 +706,6 @@ def make_spec(nodes: int, steps: int, peers: int = 0, workload: Workload = Workl
     """Build a spec. The steps of a script are not part of it; set `Cluster.script_steps` too."""
     checkpoint: dict[str, Any] = {"path": "s3://ckpt/runs", "run": "team/tiny"}
     if workload is Workload.TRAINER:
-        checkpoint["memory"] = {"peers": peers}
-        return builders.spec(nodes, training={"steps": steps}, checkpoint=checkpoint, **fields)
+        training = {"steps": steps, "snapshots": {"peers": peers}}
+        return builders.spec(nodes, training=training, checkpoint=checkpoint, **fields)
     return builders.spec(nodes, command=["python", "train.py"], checkpoint=checkpoint, **fields)

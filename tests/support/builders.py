@@ -152,11 +152,7 @@ def as_kind(base: World, kind: str) -> World:
     other = spec(**KINDS[kind])
     if base.job.spec.training is None or other.training is not None:
         return base
-    checkpoint = base.job.spec.checkpoint
-    if checkpoint is not None and other.checkpoint is not None:
-        checkpoint = checkpoint.model_copy(update={"memory": other.checkpoint.memory})
-    else:
-        checkpoint = None
+    checkpoint = base.job.spec.checkpoint if other.checkpoint is not None else None
     changes = {"training": None, "elastic": None, "command": other.command, "checkpoint": checkpoint}
     return replace(base, job=replace(base.job, spec=base.job.spec.model_copy(update=changes)))
 

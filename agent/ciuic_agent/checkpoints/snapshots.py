@@ -151,7 +151,9 @@ def fetch_checkpoint(
             if isinstance(error, OSError) and error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             if repository is None:
-                raise MemoryTierFull(f"the memory tier is full ({error}): raise checkpoint.memory.sizeLimit") from error
+                raise MemoryTierFull(
+                    f"the memory tier is full ({error}): raise training.snapshots.sizeLimit"
+                ) from error
             logger.info("rank %s: reads checkpoint %s from the store itself: %s", rank, checkpoint, error)
             tiers[rank].bypass()
 

@@ -1,4 +1,4 @@
-"""Models for `spec.checkpoint`, which configures checkpoint storage, frequency and retention."""
+"""Models for `spec.checkpoint`, which configures checkpoint storage and retention."""
 
 import enum
 from typing import Annotated
@@ -6,7 +6,7 @@ from typing import Annotated
 from pydantic import Field
 
 from ciuic.protocol.records import AutomaticResume
-from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, with_rules
+from ciuic_api.schema import Schema, bounded, cel, checked, with_rules
 from ciuic_api.wire.agent_config import TRANSFER_CONCURRENCY
 
 S3_URI_PATTERN = "s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?"
@@ -45,19 +45,6 @@ class S3(Schema):
     Defaults to path style if `endpoint` is set, and to the AWS default otherwise."""
 
 
-class MemoryTier(Schema):
-    """Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts in the same pods."""
-
-    every_steps: Annotated[int, bounded(1, 10**9)] = 10
-    """The number of optimizer steps between in-memory snapshots."""
-    peers: Annotated[int, bounded(0, 1)] = 0
-    """Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses no more steps than a rank
-    crash."""
-    size_limit: Quantity | None = None
-    """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
-    with `peers`. With less, the built-in trainer keeps 2 snapshots, uses the disk, or takes none."""
-
-
 class AutomaticSaveMode(enum.StrEnum):
     AUTO = "Auto"
     ALWAYS = "Always"
@@ -87,16 +74,10 @@ class RetentionPolicy(Schema):
 
 
 class Checkpoint(Schema):
-    """Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies to the
+    """Checkpoint storage and retention. Required with `training`. With `command`, it applies to the
     checkpoints that the script saves in `directory`."""
 
     model_config = with_rules(
-        cel(
-            "!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps)"
-            " || self.memory.everySteps < 1 || self.everySteps % self.memory.everySteps == 0",
-            "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;"
-            " change one of the two",
-        ),
         cel(
             "!has(self.pattern) || has(self.directory)",
             "checkpoint.pattern names the checkpoints in checkpoint.directory; set that too, or remove the pattern",
@@ -179,11 +160,8 @@ class Checkpoint(Schema):
     environment, but any code in the trainer container can read them from the mounted Secret. Grant them only the access
     that this job needs."""
     s3: S3 = S3()
-    every_steps: Annotated[int, bounded(1, 10**9)] = 100
-    """The number of optimizer steps between checkpoints in the store."""
     transfer_concurrency: Annotated[int, bounded(1, 512)] = TRANSFER_CONCURRENCY
     """The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little free memory uses fewer."""
-    memory: MemoryTier = MemoryTier()
     keep: RetentionPolicy = RetentionPolicy()
 
     @property

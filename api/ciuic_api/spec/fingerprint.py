@@ -28,6 +28,8 @@ OMITTED_TRAINING_FIELDS = frozenset(
         "epochs",
         "rankWeights",
         "eval",
+        "snapshots",
+        "checkpointEverySteps",
         "checkpointEveryEpochs",
         "export",
         "profile",

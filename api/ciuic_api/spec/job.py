@@ -151,14 +151,6 @@ class JobSpec(Schema):
             "args and launchMode: PerNode or Ray require command; set it (the image's ENTRYPOINT is not used), or remove them",
         ),
         cel(
-            "!has(self.checkpoint) || has(self.training)"
-            " || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps == 100)"
-            " && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10"
-            " && self.checkpoint.memory.peers == 0 && !has(self.checkpoint.memory.sizeLimit))",
-            "checkpoint.everySteps and checkpoint.memory apply only to training, because a command decides when it"
-            " saves; remove them",
-        ),
-        cel(
             "!has(self.checkpoint) || !has(self.checkpoint.directory) || !has(self.training)",
             "checkpoint.directory cannot be combined with training, which saves checkpoints to memory; remove it",
         ),
@@ -175,7 +167,7 @@ class JobSpec(Schema):
         cel(
             "!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)",
             "checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set"
-            " checkpoint.memory.everySteps instead",
+            " training.snapshots.everySteps instead",
         ),
         cel(
             "!has(self.training) || !has(self.checkpoint) || self.checkpoint.automaticResume != 'Disabled'",

@@ -105,7 +105,7 @@ REPLACES_PODS = (
     "elastic.minNodes",
     *("code", "datasets", "packageIndex", "env", "resources"),
     *("image", "podTemplate", "command", "args", "launchMode", "hook", "network", "memory", "cache"),
-    *(f"checkpoint.{name}" for name in ("everySteps", "transferConcurrency", "secretName", "memory")),
+    *(f"checkpoint.{name}" for name in ("transferConcurrency", "secretName")),
     *(f"checkpoint.{name}" for name in ("pattern", "exclude", "completionMarker", "resumeArgs", "automaticSaves")),
     *(
         f"training.{name}"

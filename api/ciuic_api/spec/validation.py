@@ -175,7 +175,7 @@ def _find_training_errors(spec: JobSpec, training: Training) -> Iterator[str]:
     if (training.steps is None) == (training.epochs is None):
         yield LENGTH_REQUIRED
     checkpoint = spec.checkpoint
-    uploads = checkpoint is not None and checkpoint.path is not None and checkpoint.every_steps > 0
+    uploads = checkpoint is not None and checkpoint.path is not None
     if error := training.find_checkpoint_error(uploads=uploads):
         yield error
     elif training.exports_best() and training.data.held_out_every == 0 and training.eval.path is None:

@@ -38,7 +38,7 @@ class SnapshotSpace:
     has_peer: bool = False
     """Whether the pod also holds replicas of another pod's snapshots."""
     volume_bytes: int | None = None
-    """The rank's share of `checkpoint.memory.sizeLimit`."""
+    """The rank's share of `training.snapshots.sizeLimit`."""
     disk_bytes: int | None = None
     margin_bytes: int = 0
     """The host memory that training may use, but that snapshots leave to the node."""
@@ -84,8 +84,8 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
         causes.append(f"training leaves {format_bytes(free_bytes)} of host memory")
         remedies.append("give the pods more memory")
     if space.volume_bytes is not None and space.volume_bytes < wanted_bytes:
-        causes.append(f"checkpoint.memory.sizeLimit allows {format_bytes(space.volume_bytes)}")
-        remedies.append("raise checkpoint.memory.sizeLimit")
+        causes.append(f"training.snapshots.sizeLimit allows {format_bytes(space.volume_bytes)}")
+        remedies.append("raise training.snapshots.sizeLimit")
     if not layout.buffers:
         causes.append(
             "the pod's ephemeral-storage limit or its disk, of which a fifth must stay free,"
@@ -93,7 +93,7 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
         )
         remedies.append("give them a larger disk with spec.cache")
     if space.has_peer:
-        remedies.append("set checkpoint.memory.peers to 0")
+        remedies.append("set training.snapshots.peers to 0")
     cause = f"{format_bytes(wanted_bytes)} per rank, but {', and '.join(causes)}"
     remedy = f"{', '.join(remedies)}, or use more pods"
     if not layout.buffers:
@@ -103,7 +103,7 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
         )
     effects = []
     if layout.is_on_disk:
-        effects.append("pause training for longer, so consider a higher checkpoint.memory.everySteps")
+        effects.append("pause training for longer, so consider a higher training.snapshots.everySteps")
     if layout.buffers < BUFFERS:
         effects.append("can be skipped during an upload")
     return (

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field
 
-from ciuic_api.schema import Schema, bounded, cel, checked, directory_field, rules, with_rules
+from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, directory_field, rules, with_rules
 
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
@@ -343,6 +343,19 @@ class Export(Schema):
         return self.path or f"{RUN_SCHEME}{EXPORT_DIRECTORY}"
 
 
+class Snapshots(Schema):
+    """Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts in the same pods."""
+
+    every_steps: Annotated[int, bounded(1, 10**9)] = 10
+    """The number of optimizer steps between in-memory snapshots. Each checkpoint also takes one."""
+    peers: Annotated[int, bounded(0, 1)] = 0
+    """Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses no more steps than a rank
+    crash."""
+    size_limit: Quantity | None = None
+    """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
+    with `peers`. With less, the built-in trainer keeps 2 snapshots, uses the disk, or takes none."""
+
+
 class Guards(Schema):
     """Skips and reports optimizer steps with a loss or gradient spike. Steps with a NaN or infinite loss or gradient are
     always skipped."""
@@ -587,9 +600,12 @@ class Training(Schema):
     """If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic cuBLAS, cuDNN
     and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always deterministic."""
     eval: Evaluation = Evaluation()
+    snapshots: Snapshots = Snapshots()
+    checkpoint_every_steps: Annotated[int, bounded(1, 10**9)] = 100
+    """The number of optimizer steps between checkpoints in the store."""
     checkpoint_every_epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
     """The number of epochs between checkpoints, which may be a fraction. These are in addition to those of
-    `checkpoint.everySteps`."""
+    `checkpointEverySteps`."""
     export: Export | None = None
     profile: Profile | None = None
     trackers: Annotated[tuple[TrackerKind, ...], Field(max_length=5)] = ()
@@ -632,7 +648,7 @@ class Training(Schema):
         }
         for name, value in settings.items():
             if value and not uploads:
-                return f"training.{name} needs checkpoints in the store; set checkpoint.path and checkpoint.everySteps"
+                return f"training.{name} needs checkpoints in the store; set checkpoint.path"
         return None
 
     def get_micro_batch_size(self) -> int:

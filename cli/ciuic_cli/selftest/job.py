@@ -47,8 +47,13 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
     # A snapshot must outlive a heartbeat interval to appear in the status, and steps on GPUs are fast.
     snapshot_steps = 5 if spec.get("accelerator") == "cpu" else 50
     spec |= {
-        "training": {"steps": 10**6, "eval": {"everySteps": 0}, "learningRate": {"peak": 0.002}},
-        "checkpoint": store | {"memory": {"everySteps": snapshot_steps}},
+        "training": {
+            "steps": 10**6,
+            "eval": {"everySteps": 0},
+            "learningRate": {"peak": 0.002},
+            "snapshots": {"everySteps": snapshot_steps},
+        },
+        "checkpoint": store,
         "alerts": [],  # Its failures are deliberate.
         "preflight": {"benchmark": True, "maxReplacements": 0},
         "watchdog": {

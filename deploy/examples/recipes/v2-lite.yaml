@@ -24,11 +24,11 @@ spec:
     accumulation: {steps: 4} # 32 records per step
     learningRate: {peak: 1.0e-5, warmupRatio: 0.05}
     expertParallel: 8 # each GPU computes 8 of the 64 experts
+    checkpointEverySteps: 500
+    snapshots: {everySteps: 50}
     export: {} # kubectl deepseek download v2-lite model
   checkpoint:
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
-    everySteps: 500
-    memory: {everySteps: 50}
   memory: {shm: 8Gi}
   cache: {} # local disk for the model and the data
   resources:

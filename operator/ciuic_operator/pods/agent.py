@@ -162,6 +162,12 @@ def _add_checkpoint_settings(config: AgentConfig, job: Job, checkpoint: Checkpoi
             checkpoint_directory=checkpoint.directory or "",
             save_overhead_fraction=checkpoint.save_overhead_fraction,
         )
+    if (training := job.spec.training) is not None:
+        config = replace(
+            config,
+            checkpoint_every_steps=training.checkpoint_every_steps,
+            memory_every_steps=training.snapshots.every_steps,
+        )
     return replace(
         config,
         runs_user_hooks=checkpoint.automatic_save_mode is AutomaticSaveMode.ALWAYS,
@@ -169,8 +175,6 @@ def _add_checkpoint_settings(config: AgentConfig, job: Job, checkpoint: Checkpoi
         checkpoint_pattern=checkpoint.pattern,
         excluded_paths=checkpoint.exclude or (),
         resume_args=build_resume_args(job.spec),
-        checkpoint_every_steps=checkpoint.every_steps,
-        memory_every_steps=checkpoint.memory.every_steps,
         memory_tier_bytes=sizing.memory_tier_bytes(job),
         memory_peers=sizing.memory_peers(job),
     )

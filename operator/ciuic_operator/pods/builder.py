@@ -352,7 +352,7 @@ def _reserve_memory_tier(job: Job, pod: PodBody) -> None:
     tier_bytes = sizing.memory_tier_bytes(job)
     if not tier_bytes:
         return
-    is_estimate = job.spec.checkpoint is None or job.spec.checkpoint.memory.size_limit is None
+    is_estimate = job.spec.training is None or job.spec.training.snapshots.size_limit is None
 
     def add_tier(stated_bytes: int) -> str:
         room_bytes = max(0, MAX_MEMORY_BYTES_PER_RANK * job.spec.ranks_per_node - stated_bytes)

@@ -62,20 +62,21 @@ def estimate_unreserved_bytes(job: Job) -> int:
 
 def memory_tier_bytes(job: Job) -> int:
     """Return the size in bytes of a pod's in-memory checkpoint volume, or 0 if it is unused or its size is unknown."""
-    checkpoint = job.spec.checkpoint
-    if checkpoint is None:
+    training = job.spec.training
+    if training is None or job.spec.checkpoint is None:
         return 0
-    if checkpoint.memory.size_limit is not None:
-        return quantity_bytes(checkpoint.memory.size_limit)
+    if training.snapshots.size_limit is not None:
+        return quantity_bytes(training.snapshots.size_limit)
     return _count_buffers(job) * shard_bytes(job)
 
 
 def memory_peers(job: Job) -> int:
     """Return the number of peers whose snapshot replicas each pod stores, which is 0 for a single-pod job."""
-    checkpoint = job.spec.checkpoint
-    if checkpoint is None or job.spec.nodes == 1:
+    if job.spec.checkpoint is None or job.spec.nodes == 1:
         return 0
-    return 1 if job.makes_automatic_saves else checkpoint.memory.peers
+    if job.spec.training is not None:
+        return job.spec.training.snapshots.peers
+    return 1 if job.makes_automatic_saves else 0
 
 
 def read_limit_bytes(owner: dict[str, Any], resource: str) -> int:

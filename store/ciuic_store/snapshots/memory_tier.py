@@ -533,5 +533,5 @@ def _allocate(descriptor: int, size_bytes: int) -> None:
         free, total = volume.f_bavail * volume.f_frsize, volume.f_blocks * volume.f_frsize
         raise MemoryTierFull(
             f"a memory-tier buffer needs {size_bytes} bytes, the volume has {free} of {total} free:"
-            " raise spec.checkpoint.memory.sizeLimit, or free the node's disk if the snapshots are there"
+            " raise spec.training.snapshots.sizeLimit, or free the node's disk if the snapshots are there"
         ) from error

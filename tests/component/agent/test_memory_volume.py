@@ -50,7 +50,7 @@ def test_buffers_are_divided_evenly_between_ranks(volume: Path, buffers: int) ->
 @pytest.mark.parametrize("volume", [3], indirect=True)
 def test_fewer_than_two_buffers_per_rank_is_an_error(volume: Path) -> None:
     tier(volume, 0).prepare(SHARD_BYTES, RANKS)
-    with pytest.raises(MemoryTierFull, match=r"raise spec.checkpoint.memory.sizeLimit"):
+    with pytest.raises(MemoryTierFull, match=r"raise spec.training.snapshots.sizeLimit"):
         tier(volume, 1).prepare(SHARD_BYTES, RANKS)
 
 

@@ -116,14 +116,9 @@ REFUSED: dict[str, tuple[Json, str]] = {
         job(checkpoint={"path": "/data/ckpts"}),
         "checkpoint.path must begin with s3:// and name a bucket",
     ),
-    "checkpoint interval not a multiple of the snapshot interval": (
-        job(checkpoint={"path": "s3://ckpt/tests", "everySteps": 25, "memory": {"everySteps": 10}}),
-        "checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots; change one of"
-        " the two",
-    ),
     "zero snapshot interval": (
-        job(checkpoint={"path": "s3://ckpt/tests", "memory": {"everySteps": 0}}),
-        "checkpoint.memory.everySteps in body should be greater than or equal to 1",
+        job(training={"steps": 10, "snapshots": {"everySteps": 0}}),
+        "training.snapshots.everySteps in body should be greater than or equal to 1",
     ),
     "endpoint": (
         job(checkpoint={"path": "s3://ckpt/tests", "s3": {"endpoint": "minio:9000"}}),
@@ -142,10 +137,6 @@ REFUSED: dict[str, tuple[Json, str]] = {
     "credentials in an index URL": (
         script(packageIndex={"url": "https://me:secret@mirror/simple"}),
         "put a user name and password in packageIndex.secretName",
-    ),
-    "a checkpoint interval for a script that saves to a directory": (
-        job(training=None, command=["python", "train.py"], checkpoint={"path": "s3://ckpt/tests", "everySteps": 50}),
-        "checkpoint.everySteps and checkpoint.memory apply only to training",
     ),
     "a checkpoint directory for the built-in trainer": (
         job(checkpoint={"path": "s3://ckpt/tests", "directory": "/output"}),
@@ -232,6 +223,7 @@ ACCEPTED: dict[str, Json] = {
     "annotation and path equal": annotated("s3://ckpt/tests", job()),
     "label and path equal": labeled("s3://ckpt/tests", job()),
     "label with other checkpoint fields": labeled("s3://ckpt/tests", job(checkpoint={"keep": {"last": 5}})),
+    "a checkpoint between snapshots": job(training={"steps": 100, "checkpointEverySteps": 25}),
     "watchdog on twice": with_metadata(job(watchdog={}), labels={"ciuic.io/watchdog": "true"}),
     "watchdog off": with_metadata(job(), labels={"ciuic.io/watchdog": "false"}),
     "the longest name": with_metadata(job(), name="n" * 50),
@@ -333,7 +325,7 @@ REPLACES_PODS = {
     "training.steps": 20,
     "training.learningRate.peak": 0.001,
     "podTemplate.metadata.labels.team": "b",
-    "checkpoint.everySteps": 200,
+    "training.checkpointEverySteps": 200,
 }
 MUTABLE = {
     "runPolicy.suspend": False,

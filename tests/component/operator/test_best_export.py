@@ -38,6 +38,7 @@ async def test_best_checkpoint_is_saved_and_exported(
         "data": {"path": str(tmp_path / "tokens")},
         "learningRate": {"warmupRatio": 0.1},
         "eval": {"path": str(tmp_path / "validation"), "everyEpochs": 0.25, "full": True},
+        "snapshots": memory,
         "export": {"path": f"s3://{s3.bucket}/model", "checkpoint": "Best"},
     }
     store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
@@ -45,7 +46,7 @@ async def test_best_checkpoint_is_saved_and_exported(
         await operator.start()
         job.apply(
             training=training,
-            checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store, "memory": memory},
+            checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store},
         )
         await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         pods.start()

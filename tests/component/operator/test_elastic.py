@@ -100,12 +100,12 @@ async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
                 "sequenceLength": 32,
                 "microBatchSize": 1,
                 "eval": {"everySteps": 5, "batches": 1},
+                "checkpointEverySteps": STEPS,
+                "snapshots": {"everySteps": 8, "peers": 1},
             },
             checkpoint={
                 "path": f"s3://{s3.bucket}/run",
                 "s3": {"endpoint": s3.endpoint, "region": "us-east-1"},
-                "everySteps": STEPS,
-                "memory": {"everySteps": 8, "peers": 1},
             },
         )
         await train_for(job, logs, 20, "3/3")

@@ -97,6 +97,6 @@ async def test_request_for_small_snapshots_gives_way_to_the_minimum_of_a_limit_r
     body = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "team"}, "spec": spec}
     job.api.kubectl("apply", "-n", job.namespace, "-f", "-", stdin=body)
     await operator.start()
-    job.apply(training={"steps": 10}, checkpoint={"path": "s3://ckpt/runs", "memory": {"sizeLimit": "16Mi"}})
+    job.apply(training={"steps": 10, "snapshots": {"sizeLimit": "16Mi"}}, checkpoint={"path": "s3://ckpt/runs"})
     await job.wait_for_pods("tiny-0-0", "tiny-1-1")
     assert job.pods()["tiny-0-0"]["spec"]["containers"][0]["resources"]["requests"] == {"memory": "256Mi"}

@@ -39,13 +39,15 @@ async def train_and_stop_store(
         await operator.start()
         tasks.append(asyncio.create_task(operator.supervise()))
         job.apply(
-            training={"steps": 100},
+            training={
+                "steps": 100,
+                "checkpointEverySteps": 10,
+                "snapshots": {"sizeLimit": "16Mi", "peers": peers, **interval},
+            },
             hook={"prefork": "Disabled"},
             checkpoint={
                 "path": f"s3://{s3.bucket}/run",
                 "s3": {"endpoint": s3.endpoint, "region": "us-east-1"},
-                "everySteps": 10,
-                "memory": {"sizeLimit": "16Mi", "peers": peers, **interval},
             },
         )
         await job.wait_for_status("the ranks idle", state="Running", highestStep=FINAL["step"])

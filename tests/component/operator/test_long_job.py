@@ -67,9 +67,10 @@ async def test_long_phases_are_not_detected_as_hangs(
             "steps": 1_000_000,
             "data": {"path": str(tmp_path / "tokens")},
             "eval": {"everySteps": every, "batches": 1},
+            "checkpointEverySteps": every // 2,
         }
         store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
-        checkpoint = {"path": f"s3://{s3.bucket}/soak", "secretName": "s3", "s3": store, "everySteps": every // 2}
+        checkpoint = {"path": f"s3://{s3.bucket}/soak", "secretName": "s3", "s3": store}
         job.apply(training=training, checkpoint=checkpoint)
         await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         pods.start()

@@ -54,12 +54,12 @@ class Run:
                 "sequenceLength": 32,
                 "accumulation": {"steps": 1},
                 "eval": {"everySteps": STEPS},
+                "checkpointEverySteps": 50,
             },
             "checkpoint": {
                 "path": f"s3://{self.s3.bucket}/run",
                 "secretName": "s3",
                 "s3": store,
-                "everySteps": 50,
             },
             "watchdog": {"restarts": {"max": 20}},
         }

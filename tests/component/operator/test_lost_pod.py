@@ -53,10 +53,8 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         await operator.start()
         training = {"steps": 1_000_000, "data": {"path": str(tmp_path / "tokens")}, "eval": {"everySteps": 0}}
         store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
-        often = {"everySteps": 4, "memory": {"everySteps": 1, "peers": 1}}
-        job.apply(
-            training=training, checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store, **often}
-        )
+        training |= {"checkpointEverySteps": 4, "snapshots": {"everySteps": 1, "peers": 1}}
+        job.apply(training=training, checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store})
         await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         pods.start()
         survivor, lost = pods.agents["tiny-0-0"], pods.agents["tiny-1-1"]

@@ -102,8 +102,8 @@ def test_checkpoint_path_annotation_and_default_run_are_applied() -> None:
     assert by_spec.spec.checkpoint is not None and by_spec.spec.checkpoint.run == "team/moe"
     both = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, checkpoint={"path": "s3://my-bucket/x"})).job
     assert not both.problems
-    joined = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, checkpoint={"everySteps": 50})).job
-    assert joined.spec.checkpoint is not None and joined.spec.checkpoint.every_steps == 50 and not joined.problems
+    joined = parse(body({"annotations": {ANNOTATION: "s3://my-bucket/x"}}, checkpoint={"run": "a"})).job
+    assert joined.spec.checkpoint is not None and joined.spec.checkpoint.run == "a" and not joined.problems
 
 
 @pytest.mark.parametrize(

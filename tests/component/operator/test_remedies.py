@@ -173,8 +173,10 @@ async def test_corrected_job_trains_and_loses_no_checkpoint(s3: S3Server, job: L
         data = {"path": str(tmp_path / file), "tokenizer": str(tokenizer), "onInvalid": "Skip"}
         training = {"steps": steps, "sequenceLength": 128, "model": {"numHiddenLayers": 2}, "data": data}
         store = {"path": f"s3://{bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
-        saves = {"everySteps": 10**6, "memory": {"everySteps": 10**6}, "keep": {"last": 2}}
-        job.apply(nodes=nodes, hook={"prefork": "Disabled"}, training=training, checkpoint=store | saves)
+        training |= {"checkpointEverySteps": 10**6, "snapshots": {"everySteps": 10**6}}
+        job.apply(
+            nodes=nodes, hook={"prefork": "Disabled"}, training=training, checkpoint=store | {"keep": {"last": 2}}
+        )
 
     apply("typo", "typo.jsonl", nodes=2)
     await job.wait_for_status("the bucket is missing", reason="StoreRefused")

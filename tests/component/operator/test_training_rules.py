@@ -259,11 +259,9 @@ def test_api_server_defaults_match_trainer_defaults(api: ApiServer, training: Js
     [
         ({}, ""),
         ({"directory": "/output"}, ""),
-        ({"memory": {"sizeLimit": "1Gi"}}, "apply only to training"),
         ({"directory": "output"}, "must be an absolute path"),
-        ({"memory": {"peers": 1}}, "apply only to training"),
     ],
 )
-def test_script_cannot_use_the_memory_tier(api: ApiServer, checkpoint: Json, message: str) -> None:
+def test_checkpoint_directory_must_be_absolute(api: ApiServer, checkpoint: Json, message: str) -> None:
     result = applied(api, None, command=["python", "train.py"], checkpoint={"path": "s3://ckpt/x", **checkpoint})
     assert bool(result.error) == bool(message) and message in result.error, result.error

@@ -79,13 +79,14 @@ class Team:
         job = LiveJob(self.api, self.namespace, name)
         job.labels |= {LABEL_QUEUE: "default"} | ({LABEL_PRIORITY_CLASS: priority_class} if priority_class else {})
         store = {"endpoint": self.s3.endpoint, "region": "us-east-1", "pathStyle": True}
-        checkpoint: dict[str, Any] = {"path": f"s3://{self.s3.bucket}/runs", "s3": store, "everySteps": 1000}
+        checkpoint: dict[str, Any] = {"path": f"s3://{self.s3.bucket}/runs", "s3": store}
         environment, script = {"OMP_NUM_THREADS": "1"}, None
         if "training" in spec:
             script = WORKLOADS / "poisoned_rank.py"
         else:
             environment |= build_fake_trainer_environ("train-per-attempt", 13)
             spec["training"] = {"steps": 100}
+        spec["training"] = spec["training"] | {"checkpointEverySteps": 1000}
         containers = [{"name": "trainer", "resources": {"limits": {GPU: gpus}}}]
         job.apply(checkpoint=checkpoint, podTemplate={"spec": {"containers": containers}}, **spec)
         if name not in self.kubelets:

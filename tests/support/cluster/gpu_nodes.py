@@ -89,7 +89,7 @@ def gpu_job(node_fields: dict[str, Any], *, has_free_node: bool, has_node_faults
             "accelerator": "nvidia",
             "image": node_fields["image"],
             "command": ["python", f"{MOUNT}/cuda_ddp.py", str(jobs.ENDLESS_STEPS), OUTPUT_DIRECTORY],
-            "checkpoint": {"directory": OUTPUT_DIRECTORY, "everySteps": None, "memory": None},
+            "checkpoint": {"directory": OUTPUT_DIRECTORY},
             "training": None,
             "memory": {"shm": "64Mi"},
             "podTemplate": {"spec": pod},

@@ -306,7 +306,13 @@ def tiny(name: str, run: str, steps: int = STEPS, **changes: Any) -> dict[str, A
     spec: dict[str, Any] = {
         "nodes": 2,
         "accelerator": "cpu",
-        "training": {"steps": steps, "eval": {"everySteps": 20, "batches": 2}, "trackers": ["JsonStdout"]},
+        "training": {
+            "steps": steps,
+            "eval": {"everySteps": 20, "batches": 2},
+            "trackers": ["JsonStdout"],
+            "checkpointEverySteps": 10,
+            "snapshots": {"everySteps": 2},
+        },
         "checkpoint": checkpoint(run),
         "memory": {"shm": "256Mi"},
     }
@@ -314,12 +320,7 @@ def tiny(name: str, run: str, steps: int = STEPS, **changes: Any) -> dict[str, A
 
 
 def checkpoint(run: str) -> dict[str, Any]:
-    return {
-        **copy.deepcopy(STORE),
-        "run": run,
-        "everySteps": 10,
-        "memory": {"everySteps": 2},
-    }
+    return {**copy.deepcopy(STORE), "run": run}
 
 
 def fake_training(name: str, run: str, program: str, steps: int = STEPS, **changes: Any) -> dict[str, Any]:
@@ -330,9 +331,9 @@ def fake_training(name: str, run: str, program: str, steps: int = STEPS, **chang
     spec: dict[str, Any] = {
         "nodes": 2,
         "accelerator": "cpu",
-        "training": {"steps": steps},
+        "training": {"steps": steps, "checkpointEverySteps": 10, "snapshots": {"everySteps": 2, "sizeLimit": "16Mi"}},
         "env": [{"name": "FAKE_TRAINER", "value": program}],
-        "checkpoint": merge(checkpoint(run), {"memory": {"sizeLimit": "16Mi"}}),
+        "checkpoint": checkpoint(run),
         "memory": {"shm": "64Mi"},
         "podTemplate": {"spec": {"volumes": [volume], "containers": [container]}},
     }
@@ -346,8 +347,8 @@ def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (),
 
 def counting_forever(name: str, run: str) -> dict[str, Any]:
     """Build a counting job that does not finish. It saves only when it is stopped, because checkpoints use the most CPU time."""
-    intervals = {"everySteps": ENDLESS_STEPS, "memory": {"everySteps": ENDLESS_STEPS}}
-    return counting(name, run, steps=ENDLESS_STEPS, checkpoint=intervals)
+    intervals = {"checkpointEverySteps": ENDLESS_STEPS, "snapshots": {"everySteps": ENDLESS_STEPS}}
+    return counting(name, run, steps=ENDLESS_STEPS, training=intervals)
 
 
 def script(name: str, code: str, nodes: int = 2, **changes: Any) -> dict[str, Any]:

@@ -216,7 +216,7 @@ def test_memory_tier_follows_the_trainable_parameters() -> None:
 
 def test_memory_tier_includes_peer_replicas() -> None:
     def with_peers(nodes: int, **memory: Any) -> Job:
-        return job(nodes=nodes, checkpoint={"path": "s3://ckpt/a", "memory": {"peers": 1, **memory}})
+        return job(nodes=nodes, training={"steps": 100, "snapshots": {"peers": 1, **memory}})
 
     assert 3 * memory_tier_bytes(with_peers(2)) == 5 * memory_tier_bytes(job())
     assert memory_tier_bytes(with_peers(1)) == memory_tier_bytes(job(nodes=1)), "a single pod has no peer"
@@ -356,7 +356,9 @@ def test_only_the_chart_allows_chaos() -> None:
 )
 def test_memory_tier_is_always_requested(resources: dict[str, Any], expected: dict[str, Any]) -> None:
     template = {"spec": {"containers": [{"name": "trainer", "resources": resources}]}}
-    pod = build_rank_pod(job(podTemplate=template, checkpoint={"memory": {"sizeLimit": "1k"}}), 0, 0, PLATFORM)
+    pod = build_rank_pod(
+        job(podTemplate=template, training={"steps": 100, "snapshots": {"sizeLimit": "1k"}}), 0, 0, PLATFORM
+    )
     assert pod["spec"]["containers"][0]["resources"] == expected
 
 

@@ -201,7 +201,7 @@ def _check_slow_uploads(world: World, status: JobStatus, *, was_slow: bool) -> N
             cause = "The script saves checkpoints faster than they are uploaded to the store."
             return Notice(cause, findings=(UploadHealth.SLOW,))
         return None
-    checkpoint, steps_behind = world.job.spec.checkpoint, status.step or 0
+    training, steps_behind = world.job.spec.training, status.step or 0
     if status.last_committed is not None:
         steps_behind -= status.last_committed.step
     # One late upload does not clear the warning. The store must have the newest checkpoint or be less than a minute behind.
@@ -210,7 +210,7 @@ def _check_slow_uploads(world: World, status: JobStatus, *, was_slow: bool) -> N
         steps_per_second = leader.metrics.steps_per_second or 0.0
     is_still_slow = was_slow and steps_behind >= STALE_SECONDS * steps_per_second
     tolerated_intervals = 1 if is_still_slow else 2
-    if checkpoint is None or steps_behind < tolerated_intervals * checkpoint.every_steps:
+    if training is None or steps_behind < tolerated_intervals * training.checkpoint_every_steps:
         return None
     waiting = max(upload.waiting_seconds for upload in uploads)
     if waiting > STALE_SECONDS or is_still_slow:

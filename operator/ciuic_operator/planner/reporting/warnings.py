@@ -123,7 +123,7 @@ def _check_replication(world: World, status: JobStatus) -> Notice | None:
     )
     remedy = "The pod's log shows the cause."
     if not world.job.capabilities.has_checkpoint_directory:
-        remedy += " If snapshots are overwritten, raise checkpoint.memory.everySteps."
+        remedy += " If snapshots are overwritten, raise training.snapshots.everySteps."
     return Notice(cause, min(slots), remedy=remedy)
 
 

@@ -16,7 +16,6 @@ from ciuic_operator.model.plan import CreatePod, DeletePod
 from ciuic_operator.model.world import Agent, Node, Pod, World
 from ciuic_operator.pods.sizing import grace_seconds, termination_grace_seconds
 from tests.support.builders import (
-    PATH,
     PODS,
     AgentFailure,
     checkpoint,
@@ -226,7 +225,7 @@ def test_terminating_nodes_beyond_the_exclusion_list_limit_are_drained() -> None
 
 def test_default_grace_period_grows_with_the_checkpoint() -> None:
     unknown_size = {"steps": 100, "model": {"pretrained": "/model"}}
-    large = job(training=unknown_size, checkpoint={"path": PATH, "memory": {"sizeLimit": "75G"}})
+    large = job(training=unknown_size | {"snapshots": {"sizeLimit": "75G"}})
     assert [(termination_grace_seconds(item), grace_seconds(item)) for item in (job(), large)] == [
         (300, 30),
         (800, 280),

@@ -180,9 +180,9 @@ def without_agent(base: World, slot: int) -> World:
 
 
 def test_restarted_operator_keeps_pods_that_may_hold_snapshots() -> None:
-    peers = {"path": "s3://ckpt/runs", "run": "a/b", "memory": {"peers": 1}}
+    peers = {"steps": 100, "snapshots": {"peers": 1}}
     persisted = NODE_EXCLUDED.model_copy(update={"last_checkpoint": MEMORY, "last_committed": committed(1)})
-    base = world(job(persisted, nodes=3, checkpoint=peers), PODS, {}, server_uptime_seconds=1.0)
+    base = world(job(persisted, nodes=3, training=peers), PODS, {}, server_uptime_seconds=1.0)
     plan = planner.plan(base)
     assert not deletes("tiny-1-1")(plan) and plan.status.last_checkpoint == MEMORY
 

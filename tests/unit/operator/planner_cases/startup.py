@@ -525,7 +525,7 @@ CASES: tuple[Case, ...] = (
             job(
                 restarting(),
                 command=["python", "x.py"],
-                checkpoint={"path": "s3://ckpt/a", "memory": {"sizeLimit": "9Mi"}},
+                checkpoint={"path": "s3://ckpt/a"},
             ),
             PODS,
             {
