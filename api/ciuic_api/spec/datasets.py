@@ -12,14 +12,14 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from ciuic_api import names
-from ciuic_api.wire.agent_config import DATASETS_PATH, Dataset
+from ciuic_api.schema import Schema, keyed_by
+from ciuic_api.wire.agent_config import DATASETS_PATH
 
 from .checkpoint import S3_URI_PATTERN
 from .pod.validation import find_trainer_container
 from .project import DIGEST_PREFIX
 
 MAX_DATASETS = 40
-DatasetEntries = Annotated[tuple[Annotated[str, Field(max_length=1024)], ...] | None, Field(max_length=MAX_DATASETS)]
 _SOURCE = re.compile(rf"{DIGEST_PREFIX}[0-9a-f]{{64}}|{S3_URI_PATTERN}")
 _SYSTEM_DIRECTORY = re.compile(
     rf"/|/(cache|home|opt|root|tmp|var)|(/(bin|dev|etc|lib|lib64|proc|sbin|sys|usr)|{names.AGENT_PATH})(/.*)?"
@@ -27,31 +27,43 @@ _SYSTEM_DIRECTORY = re.compile(
 """A volume here would hide files that the image or the agent needs."""
 
 
-def parse_dataset(entry: str) -> Dataset:
-    source, _, path = entry.rpartition(":")
-    return Dataset(source=source, path=path)
+class DatasetEntry(Schema):
+    """A file or a directory that each pod downloads."""
+
+    source: Annotated[str, Field(max_length=1024)]
+    """An object or a prefix as `s3://bucket/key`, which is read with the endpoint and credentials of `checkpoint`, or
+    the digest of an uploaded dataset."""
+    path: Annotated[str, Field(max_length=1024)]
+    """The absolute path in the pod. It ends with a slash if it is a directory."""
 
 
-def list_dataset_volumes(entries: Sequence[str], template: dict[str, Any], *, has_code: bool) -> list[str]:
+DatasetEntries = Annotated[
+    tuple[DatasetEntry, ...] | None, Field(max_length=MAX_DATASETS, json_schema_extra=keyed_by("path"))
+]
+
+
+def list_dataset_volumes(entries: Sequence[DatasetEntry], template: dict[str, Any], *, has_code: bool) -> list[str]:
     """Return the directories at which the operator must mount an emptyDir."""
     if not entries:
         return []
     mounted, added = _list_mounts(template, has_code=has_code), [DATASETS_PATH]
-    for directory in sorted(_get_directory(parse_dataset(entry)) for entry in entries):
+    for directory in sorted(_get_directory(entry) for entry in entries):
         if not any(map(directory.is_relative_to, (*mounted, *added))):
             added.append(str(directory))
     return added
 
 
-def find_dataset_errors(entries: Sequence[str], template: dict[str, Any], *, has_code: bool) -> Iterator[str]:
+def find_dataset_errors(entries: Sequence[DatasetEntry], template: dict[str, Any], *, has_code: bool) -> Iterator[str]:
     """Yield a message for each entry that cannot be used with a valid pod template."""
     mounts = _list_mounts(template, has_code=has_code)
     taken = [PurePosixPath(path) for path in mounts if not mounts[path] or path == names.WORKSPACE_PATH]
-    for entry in entries:
-        dataset = parse_dataset(entry)
+    for dataset in entries:
         path, directory = PurePosixPath(dataset.path), _get_directory(dataset)
         if not _SOURCE.fullmatch(dataset.source) or not re.fullmatch(r"/([^/].*)?", dataset.path) or ".." in path.parts:
-            yield f"spec.datasets has {entry!r:.200}; write s3://BUCKET/PREFIX:/PATH/, or use `run --data`"
+            yield (
+                f"spec.datasets has the source {dataset.source!r:.200} and the path {dataset.path!r:.200};"
+                " write {source: s3://BUCKET/PREFIX, path: /PATH/}, or use `run --data`"
+            )
             continue
         subject = f"spec.datasets (--data) puts a dataset at {dataset.path:.200}"
         mount = max(filter(directory.is_relative_to, mounts), key=len, default=None)
@@ -68,7 +80,7 @@ def find_dataset_errors(entries: Sequence[str], template: dict[str, Any], *, has
         taken.append(path)
 
 
-def _get_directory(dataset: Dataset) -> PurePosixPath:
+def _get_directory(dataset: DatasetEntry) -> PurePosixPath:
     """Return the directory that must be writable."""
     path = PurePosixPath(dataset.path)
     return path if dataset.path.endswith("/") else path.parent

@@ -45,9 +45,10 @@ def build_fingerprint(spec: JobSpec, image: str | None) -> Fingerprint:
         return {}
     variables = find_trainer_container(spec.effective_template).get("env") or ()
     literals = {entry["name"]: entry.get("value") or "" for entry in variables if not entry.get("valueFrom")}
+    datasets = sorted(f"{entry.source}:{entry.path}" for entry in spec.datasets or ())
     fields: dict[str, Iterable[str]] = {
         "env": [f"{name}={hash_text(value)}" for name, value in sorted(literals.items())],
-        "datasets": [hash_text(entry) for entry in sorted(spec.datasets or ())],
+        "datasets": [hash_text(entry) for entry in datasets],
         "image": [image] if image else [],
     }
     fields |= _list_settings("training", spec.training)

@@ -237,9 +237,7 @@ class JobSpec(Schema):
     """Arguments that are appended to `command`."""
     code: Code | None = None
     datasets: DatasetEntries = None
-    """Data that each pod downloads before it starts its ranks, as `SOURCE:PATH`. `kubectl deepseek run --data` sets it.
-    SOURCE is an object or a prefix as `s3://bucket/key`, which is read with the endpoint and credentials of `checkpoint`,
-    or the digest of an uploaded dataset. PATH is absolute, and ends with a slash if it is a directory. It requires
+    """Data that each pod downloads before it starts its ranks. `kubectl deepseek run --data` sets it. It requires
     `checkpoint.path`."""
     package_index: PackageIndex | None = None
     env: Annotated[tuple[dict[str, Any], ...] | None, Field(json_schema_extra=ENV_SCHEMA)] = None

@@ -29,7 +29,6 @@ from ciuic.protocol.units import format_bytes
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.checkpoint import S3_URI_PATTERN
-from ciuic_api.spec.datasets import parse_dataset
 from ciuic_api.spec.project import DIGEST_PREFIX
 from ciuic_api.wire.agent_config import DATASETS_PATH, Dataset, get_datasets_prefix
 from ciuic_store.backends.base import PART_BYTES, Store, call_with_retries
@@ -93,14 +92,13 @@ class DatasetPlan:
 def plan_datasets(job: Json, task: Task, *, has_code: bool) -> DatasetPlan:
     """Add a task's datasets to its job, and hash the local ones. Raises ClientError, or OSError if a file cannot be read."""
     plan, root, spec = DatasetPlan(), Path(task.directory).resolve(), job["spec"]
-    entries = {parse_dataset(entry).path: entry for entry in spec.get("datasets") or ()}
+    listed = _read_datasets(spec)
+    entries = {entry.path: entry for entry in listed}
     for argument in task.data:
         source, path = _plan_argument(os.fspath(argument), root, plan, has_code=has_code)
-        if path in entries and entries[path] not in spec.get(
-            "datasets", ()
-        ):  # An option may replace an entry of the file.
+        if path in entries and entries[path] not in listed:  # An option may replace an entry of the file.
             raise ClientError(f"--data puts two datasets at {path}; write SOURCE:PATH with a different path for each")
-        entries[path] = f"{source}:{path}"
+        entries[path] = Dataset(source=source, path=path)
     if "training" in spec:
         base = root
         if isinstance(task.file, str | Path) and str(task.file) != "-":
@@ -110,10 +108,17 @@ def plan_datasets(job: Json, task: Task, *, has_code: bool) -> DatasetPlan:
         for path in entries:
             _exclude_from_code(path, root, plan)
     if entries:
-        spec["datasets"] = list(entries.values())
+        spec["datasets"] = msgspec.to_builtins(list(entries.values()))
     known = (S3_SCHEME, *(dataset.digest for dataset in plan.local))
-    plan.inherited = [parse_dataset(entry) for entry in entries.values() if not entry.startswith(known)]
+    plan.inherited = [entry for entry in entries.values() if not entry.source.startswith(known)]
     return plan
+
+
+def _read_datasets(spec: Json) -> list[Dataset]:
+    try:
+        return msgspec.convert(spec.get("datasets") or [], list[Dataset])
+    except msgspec.ValidationError as error:
+        raise ClientError(f"spec.datasets is invalid ({error}); give each entry a source and a path") from error
 
 
 def _plan_argument(argument: str, root: Path, plan: DatasetPlan, *, has_code: bool) -> tuple[str, str]:
@@ -179,7 +184,7 @@ def _split_argument(argument: str, root: Path) -> tuple[str, str]:
     return source, path or local.name
 
 
-def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> dict[str, str]:
+def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> dict[str, Dataset]:
     """Replace the local files in `spec.training`, which are relative to `base`, and return their entries by path."""
     data, entries = training.get("data") or {}, {}
     owners = [("training.data", data), ("training.eval", training.get("eval") or {})]
@@ -196,8 +201,8 @@ def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> di
         plan.local.append(dataset)
         # With the digest in the path, the rules that keep a run's data from changing also apply to its content.
         short_digest = dataset.digest.removeprefix(DIGEST_PREFIX)[:16]
-        owner["path"] = f"{DATASETS_PATH}/{short_digest}/{local.name.replace(':', '_')}"
-        entries[owner["path"]] = f"{dataset.digest}:{owner['path']}"
+        owner["path"] = f"{DATASETS_PATH}/{short_digest}/{local.name}"
+        entries[owner["path"]] = Dataset(source=dataset.digest, path=owner["path"])
     if (template := data.get("chatTemplate")) and "{" not in template:  # Every Jinja template has a brace.
         try:
             data["chatTemplate"] = (base / Path(template).expanduser()).read_text(encoding="utf-8")
@@ -369,7 +374,7 @@ def check_buckets(cluster: Cluster, location: RunLocation, job: Json) -> None:
 
     Without a Secret, only the job's own pods have its identity, so they are the first to know.
     """
-    for dataset in map(parse_dataset, job["spec"].get("datasets", ())):
+    for dataset in _read_datasets(job["spec"]):
         if not dataset.source.startswith(S3_SCHEME) or location.secret_name is None:
             continue
         bucket, _, key = dataset.source.removeprefix(S3_SCHEME).partition("/")

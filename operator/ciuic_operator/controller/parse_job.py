@@ -300,7 +300,7 @@ def _find_s3_error(spec: JobSpec) -> str | None:
 
 def _find_s3_input(spec: JobSpec) -> str | None:
     """Return the first S3 URL among the datasets, the training data, the pretrained model and the export, or None."""
-    paths = [entry.rpartition(":")[0] for entry in spec.datasets or ()]
+    paths = [entry.source for entry in spec.datasets or ()]
     if training := spec.training:
         paths += [*training.data.paths(), training.eval.path or "", training.model.pretrained or ""]
         if training.export:

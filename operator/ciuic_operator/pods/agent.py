@@ -16,7 +16,6 @@ from ciuic_api import names
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import PVC_SCHEME, AutomaticSaveMode, Checkpoint
-from ciuic_api.spec.datasets import parse_dataset
 from ciuic_api.spec.fingerprint import build_fingerprint
 from ciuic_api.spec.job import HookMode, JobSpec, Prefork
 from ciuic_api.spec.masking import build_archived_spec
@@ -31,6 +30,7 @@ from ciuic_api.wire.agent_config import (
     STORE_VOLUME_PATH,
     AgentConfig,
     ArchivedJob,
+    Dataset,
     StoreConfig,
     get_datasets_prefix,
 )
@@ -116,7 +116,7 @@ def build_agent_config(
         accelerator=spec.serialized_accelerator,
         server_url=platform.server_url,
         command=spec.full_command,
-        datasets=tuple(map(parse_dataset, spec.datasets or ())),
+        datasets=tuple(Dataset(source=entry.source, path=entry.path) for entry in spec.datasets or ()),
         program_checksum=_compute_program_checksum(spec),
         memory_limit_bytes=sizing.read_limit_bytes(pod_spec, "memory"),
         disk_limit_bytes=sizing.read_limit_bytes(trainer, "ephemeral-storage"),

@@ -68,7 +68,7 @@ VALUES: Json = {
     "array": [["other"]],
     "object": [{}],
     "alerts": [[{"receiver": "oncall"}]],
-    "datasets": [["s3://ckpt/data:/data/"]],
+    "datasets": [[{"source": "s3://ckpt/data", "path": "/data/"}]],
     "elastic.minNodes": [1],
     "env": [[{"name": "A", "value": "b"}]],
     "resources": [{"requests": {"cpu": "2"}}],

@@ -13,7 +13,7 @@ import yaml
 
 from ciuic_agent.project.datasets import fetch_datasets
 from ciuic_agent.project.errors import PreparationError
-from ciuic_api.spec.datasets import list_dataset_volumes, parse_dataset
+from ciuic_api.spec.datasets import DatasetEntry, list_dataset_volumes
 from ciuic_api.wire.agent_config import Dataset, StoreConfig
 from ciuic_store.backends.base import StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.directory import DirectoryStore
@@ -62,8 +62,8 @@ class Data(Project):
         assert result.exit_code == 0, result.exception
         return self.list_writes()[-1][1]["spec"]
 
-    def fetch(self, entry: str, path: str = "data/", **config: Any) -> None:
-        dataset = Dataset(source=parse_dataset(entry).source, path=f"{self.pod}/{path}")
+    def fetch(self, entry: dict[str, str], path: str = "data/", **config: Any) -> None:
+        dataset = Dataset(source=entry["source"], path=f"{self.pod}/{path}")
         store = StoreConfig(bucket="", prefix="runs/x/job", directory=str(self.bucket), concurrency=1)
         config |= {"store": store, "datasets_prefix": PREFIX, "datasets_directory": str(self.pod)}
         fetch_datasets(agent_config(datasets=(dataset,), **config), lambda *_: None, has_run=False)
@@ -82,7 +82,7 @@ def test_dataset_is_read_uploaded_and_downloaded_once(data: Data) -> None:
     data.monkeypatch.setattr("deepseekjob.project.snapshot.MAX_BYTES", 1000)
     assert "--data" in str(data.run("--detach python train.py").exception)
     (entry,) = data.start("--data corpus python train.py")["datasets"]
-    assert entry.endswith(":/workspace/corpus/")
+    assert entry["path"] == "/workspace/corpus/"
     with tarfile.open(next(data.bucket.rglob("*.tar.gz"))) as snapshot:
         assert snapshot.getnames() == ["requirements.txt", "train.py"]
     assert data.start("--data ./corpus/ python train.py")["datasets"] == [entry]
@@ -145,8 +145,8 @@ def test_unusable_dataset_is_a_permanent_problem(data: Data, cause: str) -> None
 def test_dataset_gets_a_writable_place(data: Data, argument: str, path: str, volume: str | None) -> None:
     data.root.with_name("outside.csv").write_text("1")
     entries = data.plan(f"--data {argument} python train.py")["spec"]["datasets"]
-    assert parse_dataset(entries[0]).path == path
-    assert list_dataset_volumes(entries, {}, has_code=True)[1:] == ([volume] if volume else [])
+    assert entries[0]["path"] == path
+    assert list_dataset_volumes([DatasetEntry(**entries[0])], {}, has_code=True)[1:] == ([volume] if volume else [])
 
 
 @pytest.mark.parametrize(
@@ -206,7 +206,7 @@ def test_fine_tuning_job_names_local_files(data: Data) -> None:
     write_files(data.root / "jobs", {"job.yaml": yaml.safe_dump(job), "chat.jsonl": "{}", "chat.jinja": "{{ x }}"})
     spec = data.plan("-f jobs/job.yaml")["spec"]
     training, (entry,) = spec["training"], spec["datasets"]
-    assert training["data"]["path"] == parse_dataset(entry).path and entry.endswith("/chat.jsonl")
+    assert training["data"]["path"] == entry["path"] and entry["path"].endswith("/chat.jsonl")
     assert (training["data"]["chatTemplate"], training["eval"]["path"]) == ("{{ x }}", "owner/name")
     (data.root / "jobs/chat.jsonl").write_text("[]")
     assert data.plan("-f jobs/job.yaml")["spec"]["training"]["data"]["path"] != training["data"]["path"]
