@@ -9,6 +9,7 @@ from ciuic_api.names import (
     ANNOTATION_CHECKPOINT_PATH,
     ANNOTATION_OWNER,
     ANNOTATION_RESTART,
+    ANNOTATION_RESTART_OPTIONS,
     ANNOTATION_SAVE,
     ANNOTATION_TAKE_OVER,
     LABEL_WATCHDOG,
@@ -160,8 +161,14 @@ def _render_metadata() -> str:
         (
             ANNOTATION_RESTART,
             "annotation",
-            "Changing the value, usually a timestamp, restarts the ranks in the same pods after they have saved. Append"
-            " `,force` to skip the save, or `,from-step=N` to use an older checkpoint. See `kubectl deepseek restart`.",
+            "Changing the value, usually a timestamp, restarts the ranks in the same pods after they have saved."
+            " See `kubectl deepseek restart`.",
+        ),
+        (
+            ANNOTATION_RESTART_OPTIONS,
+            "annotation",
+            f"A JSON object that applies only while its `restartedAt` equals `{ANNOTATION_RESTART}`. `force: true`"
+            " skips the save. `fromStep` and, optionally, `fromAttempt` select an older checkpoint.",
         ),
         (
             ANNOTATION_SAVE,

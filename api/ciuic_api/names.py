@@ -10,6 +10,7 @@ ANNOTATION_OWNER = "ciuic.io/owner"
 """A job annotation with the user who created the job. Anyone who can edit the job can change it, so it proves nothing."""
 ANNOTATION_RESTART = "ciuic.io/restarted-at"
 """A job annotation that restarts the ranks, or retries a failed job, each time its value, usually a timestamp, changes."""
+ANNOTATION_RESTART_OPTIONS = "ciuic.io/restart-options"
 ANNOTATION_SAVE = "ciuic.io/save-requested-at"
 """A job annotation that requests a checkpoint each time its value changes."""
 MAX_REQUEST_CHARACTERS = 64

@@ -1,31 +1,30 @@
-"""The value of the annotation ciuic.io/restarted-at, such as `2026-01-01T00:00:00Z,from-step=90`.
+"""The JSON value of the annotation ciuic.io/restart-options."""
 
-The options are part of the value, so that they arrive together with the request and never apply to a later one.
-"""
+from typing import Annotated
 
-import re
-from typing import NamedTuple
+import msgspec
 
-_FORCE = ",force"
-_FROM_STEP = re.compile(r",from-step=([0-9]{1,15})(?:\.a([0-9]{1,9}))?(?:,|$)")
+_Number = Annotated[int, msgspec.Meta(ge=0, le=10**15)]
 
 
-class RestartOptions(NamedTuple):
-    is_forced: bool = False
-    step: int | None = None
+class RestartOptions(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    is_forced: bool = msgspec.field(default=False, name="force")
+    step: _Number | None = msgspec.field(default=None, name="fromStep")
     """The newest step that may be restored."""
-    attempt: int | None = None
+    attempt: _Number | None = msgspec.field(default=None, name="fromAttempt")
     """The attempt that wrote the checkpoint of that step. It can select one that the job has abandoned."""
+    request: str = msgspec.field(default="", name="restartedAt")
+    """The value of ciuic.io/restarted-at that the options belong to, so that they never apply to a later request."""
 
     @classmethod
-    def parse(cls, request: str) -> "RestartOptions":
-        match = _FROM_STEP.search(request)
-        if match is None:
-            return cls(_FORCE in request)
-        return cls(_FORCE in request, int(match[1]), int(match[2]) if match[2] else None)
+    def parse(cls, text: str | None, request: str) -> "RestartOptions":
+        """Return the options of `request`. Raises ValueError if the annotation is invalid."""
+        if not text:
+            return cls()
+        options = msgspec.json.decode(text, type=cls)
+        if not options.request:
+            raise ValueError("restartedAt is missing")
+        return options if options.request == request else cls()
 
-    def format(self) -> str:
-        """Return the text that follows the time in the annotation."""
-        if self.step is None:
-            return _FORCE if self.is_forced else ""
-        return f",from-step={self.step}" + (f".a{self.attempt}" if self.attempt else "")
+    def format(self, request: str) -> str:
+        return msgspec.json.encode(msgspec.structs.replace(self, request=request)).decode()

@@ -188,7 +188,7 @@ def restart_job(
     options = RestartOptions(force)
     if from_step is not None:
         options = _choose_checkpoint(cluster, body, job, from_step)
-    cluster.restart(body, options.format())
+    cluster.restart(body, options)
     if is_retry:
         out.print(f"Retrying job {name} in new pods. Its history and checkpoints are kept.")
     else:

@@ -24,6 +24,7 @@ from ciuic_api.names import (
     ANNOTATION_AVOID,
     ANNOTATION_OWNER,
     ANNOTATION_RESTART,
+    ANNOTATION_RESTART_OPTIONS,
     ANNOTATION_SAVE,
     CONTAINER,
     LABEL_INCARNATION,
@@ -31,6 +32,7 @@ from ciuic_api.names import (
     LABEL_JOB_UID,
     OBJECT_NAME,
 )
+from ciuic_api.restart_request import RestartOptions
 from ciuic_api.spec.job_class import CLASSES, ClassError, JobClass, apply_class, awaits_class, pin_class, select_class
 from ciuic_api.status.job import flatten_fields
 from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
@@ -280,18 +282,21 @@ class Cluster:
         """Set the job's `spec.runPolicy.suspend` field."""
         self._patch_job(job, {"spec": {"runPolicy": {"suspend": suspended}}})
 
-    def restart(self, job: Json, options: str = "") -> None:
-        """Request a restart. `options` comes from `RestartOptions.format`."""
+    def restart(self, job: Json, options: RestartOptions | None = None) -> None:
+        """Request a restart."""
         self._send_request(job, ANNOTATION_RESTART, options)
 
     def request_save(self, job: Json) -> str:
         """Request a checkpoint, and return the ID that the status will show."""
         return self._send_request(job, ANNOTATION_SAVE)
 
-    def _send_request(self, job: Json, annotation: str, suffix: str = "") -> str:
+    def _send_request(self, job: Json, annotation: str, options: RestartOptions | None = None) -> str:
         """Set an annotation of the job to the current time, and return that value. The operator acts on each new one."""
-        request_id = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}{suffix}"
-        self._patch_job(job, {"metadata": {"annotations": {annotation: request_id}}})
+        request_id = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+        annotations = {annotation: request_id}
+        if options is not None and options != RestartOptions():
+            annotations[ANNOTATION_RESTART_OPTIONS] = options.format(request_id)
+        self._patch_job(job, {"metadata": {"annotations": annotations}})
         return request_id
 
     def set_run(self, job: Json, run: str) -> None:

@@ -22,6 +22,7 @@ from pydantic import ValidationError
 from ciuic_api import names
 from ciuic_api.reasons import Reason
 from ciuic_api.records import AcceptedSpec
+from ciuic_api.restart_request import RestartOptions
 from ciuic_api.schedulers import ANNOTATION_PREFIXES, find_scheduling_errors
 from ciuic_api.schema import describe_invalid_field
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3, Checkpoint
@@ -184,13 +185,14 @@ def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, a
     checkpoint, checkpoint_error = _resolve_checkpoint(spec.checkpoint, annotations, names.default_run(namespace, name))
     spec = spec.model_copy(update={"checkpoint": checkpoint})
     avoid_nodes, avoid_error = _parse_avoid_nodes(annotations)
+    restart_request, restart_options, restart_error = _parse_restart(annotations)
     watchdog, watchdog_error = _resolve_watchdog(spec, labels)
 
     errors = [metadata_error, checkpoint_error, _find_s3_error(spec), *find_setting_errors(spec), pod_error]
     if not pod_error:  # These checks read the pod template.
         errors.append(_find_device_count_error(spec))
         errors += find_scheduling_errors(spec.build_scheduler_request(labels, annotations))
-    errors += [avoid_error, watchdog_error]
+    errors += [avoid_error, restart_error, watchdog_error]
     if spec.elastic is not None and not watchdog:
         errors.append(f'elastic has no effect without automatic restarts; add the label {names.LABEL_WATCHDOG}: "true"')
 
@@ -213,7 +215,8 @@ def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, a
         take_over=annotations.get(names.ANNOTATION_TAKE_OVER, ""),
         avoid_nodes=avoid_nodes,
         save_request=annotations.get(names.ANNOTATION_SAVE, "")[: names.MAX_REQUEST_CHARACTERS],
-        restart_request=annotations.get(names.ANNOTATION_RESTART, "")[: names.MAX_REQUEST_CHARACTERS],
+        restart_request=restart_request,
+        restart_options=restart_options,
         scheduler_annotations={key: text for key, text in annotations.items() if key.startswith(ANNOTATION_PREFIXES)},
         deleting="deletionTimestamp" in meta,
         problems=tuple((Reason.INVALID_SPEC, error) for error in errors if error),
@@ -320,6 +323,17 @@ def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...],
         return valid, None
     remedy = f"list at most {MAX_AVOIDED_NODES} names, as in node7,node9"
     return valid, f"annotation {names.ANNOTATION_AVOID} {detail}; {remedy}"
+
+
+def _parse_restart(annotations: Mapping[str, str]) -> tuple[str, RestartOptions, str | None]:
+    """Return the restart request, its options and any error. A request waits until its options can be read."""
+    request = annotations.get(names.ANNOTATION_RESTART, "")
+    try:
+        options = RestartOptions.parse(annotations.get(names.ANNOTATION_RESTART_OPTIONS), request)
+    except ValueError as error:
+        message = f"annotation {names.ANNOTATION_RESTART_OPTIONS} is invalid ({error!s:.200}); correct or remove it"
+        return "", RestartOptions(), message
+    return request[: names.MAX_REQUEST_CHARACTERS], options, None
 
 
 def _resolve_watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, str | None]:

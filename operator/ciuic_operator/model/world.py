@@ -10,6 +10,7 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import QUOTA_EXCEEDED_TEXT, SPARE
 from ciuic_api.reasons import Reason
+from ciuic_api.restart_request import RestartOptions
 from ciuic_api.schedulers import select_schedulers
 from ciuic_api.schedulers.adapter import AnyScheduler, Group, Request
 from ciuic_api.spec.job import JobSpec
@@ -102,6 +103,7 @@ class Job:
     """The value of the annotation that requests a checkpoint."""
     restart_request: str = ""
     """A change in this value of the annotation ciuic.io/restarted-at requests a restart."""
+    restart_options: RestartOptions = field(default_factory=RestartOptions)
     scheduler_annotations: Mapping[str, str] = field(default_factory=dict)
     """The job's annotations that a scheduler adapter reads."""
     deleting: bool = False

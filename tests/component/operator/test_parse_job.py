@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
+from ciuic_api.restart_request import RestartOptions
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.diagnosis.log_rules import get_active_rules
 
@@ -189,3 +190,17 @@ def test_missing_spec_is_reported() -> None:
     assert parse(result).job.problems[0][1] == "spec.nodes is missing; add it and apply the job again"
     del result["spec"]
     assert parse(result).source is None
+
+
+@pytest.mark.parametrize(("request_id", "step"), [("first", 90), ("second", None)])
+def test_restart_options_apply_only_to_their_request(request_id: str, step: int | None) -> None:
+    options = RestartOptions(step=90).format("first")
+    job = parse(body({"annotations": {"ciuic.io/restarted-at": request_id, "ciuic.io/restart-options": options}})).job
+    assert (job.restart_request, job.restart_options.step) == (request_id, step)
+
+
+@pytest.mark.parametrize("options", ["force", '{"fromStep": 9}', '{"restartedAt": "now", "step": 9}'])
+def test_restart_waits_for_valid_options(options: str) -> None:
+    job = parse(body({"annotations": {"ciuic.io/restarted-at": "now", "ciuic.io/restart-options": options}})).job
+    assert not job.is_restart_requested
+    assert "ciuic.io/restart-options is invalid" in str(job.problems)

@@ -1,7 +1,6 @@
 """Carries out a user's request to restart the ranks, even if the watchdog is disabled. See docs/design/recovery.md."""
 
 from ciuic_api.reasons import Reason
-from ciuic_api.restart_request import RestartOptions
 from ciuic_api.status.job import JobStatus, PendingRollback
 from ciuic_api.status.waits import StopCause
 from ciuic_operator.diagnosis.faults import Fault, find_faults
@@ -25,7 +24,7 @@ def handle_restart_request(world: World) -> Plan | None:
         return None
     if any(not is_stopping or fault.reason not in EXIT_REASONS for fault in find_faults(world)):
         return None
-    options, cause = RestartOptions.parse(job.restart_request), "A manual restart was requested."
+    options, cause = job.restart_options, "A manual restart was requested."
     if options.step is not None:  # A save would be useless, and could make retention delete the chosen checkpoint.
         cause = f"A manual restart from step {options.step} was requested."
     elif options.is_forced:
@@ -52,7 +51,7 @@ def accept_restart_request(job: Job, status: JobStatus) -> JobStatus:
     """Let the coming start satisfy a request, whatever has ended the previous attempt."""
     if not job.is_restart_requested:
         return status
-    options = RestartOptions.parse(job.restart_request)
+    options = job.restart_options
     status = update_status(status, handled_restart_request=job.restart_request, next_start_time=None)
     if options.step is None or status.attempt == 0:  # A new job may have the annotation from a copied manifest.
         return status

@@ -31,20 +31,19 @@ SCRIPT: dict[str, Any] = {"command": ["python", "x.py"], "checkpoint": {"path": 
 TRAINING = (training_report(0), training_report(1))
 
 
-def reconcile(before: JobStatus, request: str, *reports: Report, **fields: Any) -> Plan:
-    requested = replace(job(before, **(SCRIPT | fields)), restart_request=request)
+def reconcile(
+    before: JobStatus, request: str, *reports: Report, options: RestartOptions | None = None, **fields: Any
+) -> Plan:
+    requested = replace(
+        job(before, **(SCRIPT | fields)), restart_request=request, restart_options=options or RestartOptions()
+    )
     return planner.plan(world(requested, PODS, dict(enumerate(reports))))
 
 
-def start(before: JobStatus, request: str, *stored: CheckpointId) -> Plan:
+def start(before: JobStatus, options: RestartOptions, *stored: CheckpointId) -> Plan:
     attempt = before.attempt
     first = quiesced_report(0, attempt, run=run_state(attempt, manifests=stored))
-    return reconcile(before, request, first, quiesced_report(1, attempt))
-
-
-@pytest.mark.parametrize("options", [RestartOptions(), RestartOptions(True), RestartOptions(False, 10**14, 10**8)])
-def test_options_survive_the_annotation(options: RestartOptions) -> None:
-    assert RestartOptions.parse(f"2026-11-30T12:00:00.000000Z{options.format()}"[:64]) == options
+    return reconcile(before, "now", first, quiesced_report(1, attempt), options=options)
 
 
 @pytest.mark.parametrize("later_request", ["now", ""], ids=["kept", "withdrawn"])
@@ -59,19 +58,19 @@ def test_ranks_are_stopped_first_and_may_exit_in_any_way(exit_code: int, later_r
     assert (plan.reason, plan.status.attempt, plan.status.restarts.software) == (Reason.RESTART_REQUESTED, 2, 0)
 
 
-@pytest.mark.parametrize("option", ["force", "from-step=10"])
-def test_option_ends_a_save_in_progress(option: str) -> None:
+@pytest.mark.parametrize("option", [RestartOptions(is_forced=True), RestartOptions(step=10)])
+def test_option_ends_a_save_in_progress(option: RestartOptions) -> None:
     saving = reconcile(status(), "now", *TRAINING).status
-    plan = reconcile(saving, f"later,{option}", *TRAINING)
+    plan = reconcile(saving, "later", *TRAINING, options=option)
     assert (plan.reason, plan.status.attempt, plan.status.stop) == (Reason.RESTART_REQUESTED, 2, None)
 
 
 @pytest.mark.parametrize(("step", "restored"), [(20, 20), (25, 20), (5, 10)])
 def test_step_selects_an_older_checkpoint_once(step: int, restored: int) -> None:
-    plan = start(restarting(), f"now,from-step={step}", checkpoint(30), checkpoint(20), checkpoint(10))
+    plan = start(restarting(), RestartOptions(step=step), checkpoint(30), checkpoint(20), checkpoint(10))
     assert (plan.status.restored, plan.status.rollback) == (checkpoint(restored), None)
     assert ("this is the oldest one" in plan.message) == (restored > step)
-    assert plan.status.handled_restart_request == f"now,from-step={step}"
+    assert plan.status.handled_restart_request == "now"
 
 
 def test_step_can_name_a_checkpoint_that_the_job_has_given_up() -> None:
@@ -84,8 +83,8 @@ def test_step_can_name_a_checkpoint_that_the_job_has_given_up() -> None:
         }
     )
     stored = (CheckpointId(30, 4), checkpoint(30), checkpoint(20))
-    assert start(before, "now,from-step=30", *stored).status.restored == CheckpointId(30, 4)
-    assert start(before, "now,from-step=30.a1", *stored).status.restored == checkpoint(30)
+    assert start(before, RestartOptions(step=30), *stored).status.restored == CheckpointId(30, 4)
+    assert start(before, RestartOptions(step=30, attempt=1), *stored).status.restored == checkpoint(30)
 
 
 def test_preview_replaces_only_the_variables_of_the_checkpoint() -> None:

@@ -8,6 +8,7 @@ from msgspec.structs import replace as changed
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
+from ciuic_api.restart_request import RestartOptions
 from ciuic_api.status.job import Failure, Quarantined, RestartCounts
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import LogObservation, PeerHealth, Report, Tier
@@ -93,8 +94,8 @@ def with_heartbeat_age(base: World, slot: int, seconds: float) -> World:
     return replace(base, agents={**base.agents, uid: replace(base.agents[uid], heartbeat_age_seconds=seconds)})
 
 
-def request_restart(base: World, when: str) -> World:
-    return replace(base, job=replace(base.job, restart_request=when))
+def request_restart(base: World, when: str, *, force: bool = False) -> World:
+    return replace(base, job=replace(base.job, restart_request=when, restart_options=RestartOptions(force)))
 
 
 def exclude_nodes(base: World, *nodes: str) -> World:

@@ -302,7 +302,7 @@ CASES: tuple[Case, ...] = (
     # Manual restarts
     Case(
         "a forced manual restart",
-        request_restart(HEALTHY, "2026-11-30T12:00:00Z,force"),
+        request_restart(HEALTHY, "2026-11-30T12:00:00Z", force=True),
         Reason.RESTART_REQUESTED,
         all_of(
             attempt(2, False, State.RESTARTING),
