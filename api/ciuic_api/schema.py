@@ -102,7 +102,10 @@ def checked(rule: str, message: str, *, max_length: int, min_length: int | None 
 
 def bounded(low: int | float, high: int | float) -> Any:
     """Declare a numeric field with an inclusive range, which the API server enforces."""
-    return Field(json_schema_extra={"minimum": low, "maximum": high})
+    keywords: dict[str, Any] = {"minimum": low, "maximum": high}
+    if 0 < low < 1:  # The API server rounds a limit down before it compares a whole number with it.
+        keywords |= rules(cel("self != 0.0", f"it must not be 0; use at least {low}"))
+    return Field(json_schema_extra=keywords)
 
 
 def keyed_by(key: str) -> dict[str, Any]:

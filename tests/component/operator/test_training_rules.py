@@ -76,7 +76,7 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
         ({"learningRate": {"schedul": "Cosine"}}, 'unknown field "spec.training.learningRate.schedul"'),
         (
             {"learningRate": {"reduceOnPlateau": {"factor": 0}}},
-            "training.learningRate.reduceOnPlateau.factor in body should be less than or equal to 1",
+            "it must not be 0; use at least 0.01",
         ),
         (
             {"learningRate": {"reduceOnPlateau": {"windowSteps": 1}}},
