@@ -16,7 +16,14 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.mutability import REPLACES_PODS, RUN_FIELDS
 from tests.support import ROOT
 from tools.api_reference import api_markdown, reasons_markdown
-from tools.crd import custom_resource_definition
+from tools.crd import (
+    LIST_KEYS,
+    LIST_TYPE,
+    class_resource_definition,
+    custom_resource_definition,
+    node_record_resource_definition,
+    record_resource_definition,
+)
 
 SCHEMA: dict[str, Any] = custom_resource_definition()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
 
@@ -86,13 +93,6 @@ def test_chart_change_without_helm_reports_the_stale_file(generator: ModuleType)
     assert generator.write(None) == [generator.INSTALL]
 
 
-def test_the_crd_is_small_enough_for_kubectl_apply() -> None:
-    """kubectl apply stores a copy of the CRD in an annotation, which is limited to 256 KiB."""
-    compact = json.dumps(custom_resource_definition(), separators=(",", ":"))
-    escape_bytes = 5 * sum(compact.count(character) for character in "<>&")  # Go writes them as \\u003c and so on.
-    assert len(compact) + escape_bytes < 0.9 * 256 * 1024
-
-
 def walk(node: dict[str, Any], path: str) -> Any:
     yield path, node
     for name, child in node.get("properties", {}).items():
@@ -100,6 +100,59 @@ def walk(node: dict[str, Any], path: str) -> Any:
     for key in ("items", "additionalProperties"):
         if isinstance(node.get(key), dict):
             yield from walk(node[key], f"{path}[]")
+
+
+def test_the_crd_is_under_170_kb() -> None:
+    """kubectl apply stores a copy of the CRD in an annotation, which is limited to 256 KiB."""
+    assert len(json.dumps(custom_resource_definition(), separators=(",", ":"))) < 170_000
+
+
+@pytest.fixture(scope="module")
+def fields() -> dict[str, Any]:
+    """Return the schema of each field of all CRDs by its path."""
+    found = dict(walk(SCHEMA, "DeepSeekJob"))
+    for define in (class_resource_definition, node_record_resource_definition, record_resource_definition):
+        spec = define()["spec"]
+        found.update(walk(spec["versions"][0]["schema"]["openAPIV3Schema"], spec["names"]["kind"]))
+    return found
+
+
+def test_every_list_has_a_list_type(fields: dict[str, Any]) -> None:
+    usual_keys = {"conditions": ["type"], "containers": ["name"], "env": ["name"]}
+    for path, node in fields.items():
+        if node.get("type") != "array":
+            continue
+        assert node.get(LIST_TYPE) in ("atomic", "set", "map"), path
+        if keys := usual_keys.get(path.rpartition(".")[2]):
+            assert (node[LIST_TYPE], node.get(LIST_KEYS)) == ("map", keys), path
+        elif ".spec." not in path:
+            assert node[LIST_TYPE] == "atomic", f"a duplicate in {path} would block the operator's writes"
+        for key in node.get(LIST_KEYS, ()):
+            assert key in node["items"]["required"], path
+
+
+def test_every_timestamp_has_a_format(fields: dict[str, Any]) -> None:
+    for path, node in fields.items():
+        is_described_as_time = re.match(r"When |The time ", node.get("description", ""))
+        if node.get("type") == "string" and (is_described_as_time or path.endswith(("Time", "At", ".since"))):
+            assert node.get("format") == "date-time", path
+
+
+def test_ranges_are_not_cel_rules(fields: dict[str, Any]) -> None:
+    for path, node in fields.items():
+        for rule in node.get("x-kubernetes-validations", ()):
+            assert not re.search(r"\bself [<>]", rule["rule"]), path
+        if node.get("type") in ("integer", "number") and ".spec." in path and "podTemplate" not in path:
+            assert node.keys() >= {"minimum", "maximum"}, path
+
+
+def test_off_is_spelled_disabled(fields: dict[str, Any]) -> None:
+    for path, node in fields.items():
+        if ".spec." not in path or path.endswith(".cleanPodPolicy"):  # It selects pods, with the values of Kubeflow.
+            continue
+        for value in node.get("enum", ()):
+            assert yaml.safe_load(value) == value, f"{path}: YAML does not read {value} as a string"
+            assert value == "Disabled" or value.lower() not in ("disabled", "never", "none"), path
 
 
 def test_every_spec_field_has_a_description() -> None:

@@ -130,5 +130,6 @@ TRANSITIONS = (
     ),
     *(_build_rule(dotted, _UNTIL_CHECKPOINT) for dotted in (*COMPATIBILITY_FIELDS, *LOCATION_FIELDS)),
     *(_build_rule(dotted, _WHILE_IDLE) for dotted in SIZE_FIELDS),
-    *(_build_rule(dotted, _UNTIL_COMPLETE) for dotted in REPLACES_PODS),
+    _build_rule("training", _UNTIL_COMPLETE),  # A rule for each of its fields would add 13 KB to the CRD.
+    *(_build_rule(dotted, _UNTIL_COMPLETE) for dotted in REPLACES_PODS if not dotted.startswith("training.")),
 )

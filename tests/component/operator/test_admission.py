@@ -375,7 +375,7 @@ def test_field_is_frozen_by_the_first_checkpoint(server: ApiServer, existing: Js
     ("status", "frozen"),
     [
         ({"state": "Running", "internal": {"ranksStarted": True}}, ["nodes"]),
-        ({"state": "Complete"}, ["nodes", "training.seed"]),
+        ({"state": "Complete"}, ["nodes", "training", "training.seed"]),
         ({"checkpoints": {"lastCheckpoint": CHECKPOINTS["lastCommitted"]}}, ["nodes", "training.seed"]),
         ({"checkpoints": CHECKPOINTS, "internal": {"hasEarlyEdit": True}}, []),
     ],
@@ -422,7 +422,8 @@ def test_field_can_be_edited_until_the_job_completes(server: ApiServer, existing
         stored = server.write("PATCH", f"{_get_path(existing)}/status", {"status": {"state": state}})
         return _edit(server, stored, (dotted, REPLACES_PODS[dotted])).error
 
-    assert f"{_group(dotted)} cannot be changed after the job has completed" in edit_in_state("Complete")
+    field = "training" if dotted.startswith("training.") else _group(dotted)
+    assert f"{field} cannot be changed after the job has completed" in edit_in_state("Complete")
     assert not edit_in_state("Running")
 
 
