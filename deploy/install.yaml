@@ -92,11 +92,6 @@ spec:
             - message: 'args and launchMode: PerNode or Ray require command; set it (the image''s ENTRYPOINT is not used),
                 or remove them'
               rule: has(self.command) || !has(self.args) && !(self.launchMode in ['PerNode', 'Ray'])
-            - message: checkpoint.everySteps and checkpoint.memory apply only to training, because a command decides when
-                it saves; remove them
-              rule: '!has(self.checkpoint) || has(self.training) || (!has(self.checkpoint.everySteps) || self.checkpoint.everySteps
-                == 100) && (!has(self.checkpoint.memory) || self.checkpoint.memory.everySteps == 10 && self.checkpoint.memory.peers
-                == 0 && !has(self.checkpoint.memory.sizeLimit))'
             - message: checkpoint.directory cannot be combined with training, which saves checkpoints to memory; remove it
               rule: '!has(self.checkpoint) || !has(self.checkpoint.directory) || !has(self.training)'
             - message: checkpoint.exclude applies only to a command that saves to a directory; remove it
@@ -105,7 +100,7 @@ spec:
                 remove them
               rule: '!has(self.checkpoint) || !has(self.checkpoint.completionMarker) && !has(self.checkpoint.resumeArgs) ||
                 !has(self.training)'
-            - message: checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set checkpoint.memory.everySteps
+            - message: checkpoint.automaticSaves applies only to a command that saves to a directory; remove it, and set training.snapshots.everySteps
                 instead
               rule: '!has(self.checkpoint) || !has(self.checkpoint.automaticSaves) || !has(self.training)'
             - message: checkpoint.automaticResume cannot be Disabled with training, because the built-in trainer always resumes;
@@ -125,12 +120,12 @@ spec:
                 training.accumulation.prometheus
               rule: '!has(self.training) || self.training.accumulation.mode != ''Dynamic'' || !has(self.accelerator) || self.accelerator
                 == ''nvidia'' || has(self.training.accumulation.prometheus)'
-            - message: 'watchdog.replaceStragglers has no effect with startupHook: Disabled, because the hook measures the
-                ranks of a command; remove one of them'
-              rule: has(self.training) || self.startupHook != 'Disabled' || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)
-            - message: 'disabledAdapters has no effect with training or startupHook: Disabled, which load no adapter; remove
+            - message: 'watchdog.replaceStragglers has no effect with hook.mode: Disabled, because the hook measures the ranks
+                of a command; remove one of them'
+              rule: has(self.training) || self.hook.mode != 'Disabled' || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)
+            - message: 'hook.disabledAdapters has no effect with training or hook.mode: Disabled, which load no adapter; remove
                 it'
-              rule: '!has(self.disabledAdapters) || has(self.command) && self.startupHook != ''Disabled'''
+              rule: '!has(self.hook.disabledAdapters) || has(self.command) && self.hook.mode != ''Disabled'''
             - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
               rule: (has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)
             - message: code and packageIndex require command, because the built-in trainer installs nothing; remove them
@@ -156,16 +151,14 @@ spec:
               nodes:
                 type: integer
                 description: The number of training pods. Several pods can be scheduled on the same Kubernetes node.
-                x-kubernetes-validations:
-                - message: nodes must be from 1 to 4096; it is the number of rank pods
-                  rule: self >= 1 && self <= 4096
+                minimum: 1
+                maximum: 4096
               ranksPerNode:
                 type: integer
                 description: The number of training processes in each pod, one per accelerator.
                 default: 1
-                x-kubernetes-validations:
-                - message: ranksPerNode must be from 1 to 64; it is the number of accelerators of a pod
-                  rule: self >= 1 && self <= 64
+                minimum: 1
+                maximum: 64
               accelerator:
                 type: string
                 description: The accelerator vendor, which determines the resource name, collective backend and environment
@@ -284,16 +277,17 @@ spec:
                   steps:
                     type: integer
                     description: The total number of optimizer steps to train for. Set either this or `epochs`.
-                    x-kubernetes-validations:
-                    - message: training.steps must be from 1 to 1000000000; it is the number of optimizer steps
-                      rule: self >= 1 && self <= 1000000000
+                    minimum: 1
+                    maximum: 1000000000
                   epochs:
                     type: number
                     description: The number of passes over the training data, which may be a fraction. The trainer converts
                       it to steps when it has read the data, and reports them in `status.progress.totalSteps`.
+                    minimum: 0.001
+                    maximum: 1000000
                     x-kubernetes-validations:
-                    - message: training.epochs must be from 0.001 to 1000000; it is the number of passes over the data
-                      rule: self >= 0.001 && self <= 1000000
+                    - message: it must not be 0; use at least 0.001
+                      rule: self != 0.0
                   model:
                     type: object
                     description: The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose
@@ -364,123 +358,104 @@ spec:
                         type: integer
                         description: 'The vocabulary size of the model. It must be at least that of the data''s tokenizer.
                           Presets: Tiny 1024, DeepSeek-V2-Lite 102400, DeepSeek-V2 102400, DeepSeek-V3 129280.'
-                        x-kubernetes-validations:
-                        - message: training.model.vocabSize must be from 256 to 4194304; omit it to use the preset's value
-                          rule: self >= 256 && self <= 4194304
+                        minimum: 256
+                        maximum: 4194304
                       hiddenSize:
                         type: integer
                         description: 'The dimension of the hidden states. Presets: Tiny 64, DeepSeek-V2-Lite 2048, DeepSeek-V2
                           5120, DeepSeek-V3 7168.'
-                        x-kubernetes-validations:
-                        - message: training.model.hiddenSize must be from 8 to 65536; omit it to use the preset's value
-                          rule: self >= 8 && self <= 65536
+                        minimum: 8
+                        maximum: 65536
                       numHiddenLayers:
                         type: integer
                         description: 'The total number of decoder layers, both dense and MoE. Presets: Tiny 3, DeepSeek-V2-Lite
                           27, DeepSeek-V2 60, DeepSeek-V3 61.'
-                        x-kubernetes-validations:
-                        - message: training.model.numHiddenLayers must be from 1 to 512; omit it to use the preset's value
-                          rule: self >= 1 && self <= 512
+                        minimum: 1
+                        maximum: 512
                       firstKDenseReplace:
                         type: integer
                         description: 'The number of initial layers that use a dense MLP instead of experts. Presets: Tiny
                           1, DeepSeek-V2-Lite 1, DeepSeek-V2 1, DeepSeek-V3 3.'
-                        x-kubernetes-validations:
-                        - message: training.model.firstKDenseReplace must be from 0 to 512; omit it to use the preset's value
-                          rule: self >= 0 && self <= 512
+                        minimum: 0
+                        maximum: 512
                       numAttentionHeads:
                         type: integer
                         description: 'The number of attention heads per layer. Presets: Tiny 4, DeepSeek-V2-Lite 16, DeepSeek-V2
                           128, DeepSeek-V3 128.'
-                        x-kubernetes-validations:
-                        - message: training.model.numAttentionHeads must be from 1 to 1024; omit it to use the preset's value
-                          rule: self >= 1 && self <= 1024
+                        minimum: 1
+                        maximum: 1024
                       qLoraRank:
                         type: integer
                         description: 'The rank of the low-rank query projection. 0 selects a full projection. Presets: Tiny
                           32, DeepSeek-V2-Lite 0, DeepSeek-V2 1536, DeepSeek-V3 1536.'
-                        x-kubernetes-validations:
-                        - message: training.model.qLoraRank must be from 0 to 65536; 0 selects a full projection
-                          rule: self >= 0 && self <= 65536
+                        minimum: 0
+                        maximum: 65536
                       kvLoraRank:
                         type: integer
                         description: 'The rank of the low-rank key and value projection. Presets: Tiny 16, DeepSeek-V2-Lite
                           512, DeepSeek-V2 512, DeepSeek-V3 512.'
-                        x-kubernetes-validations:
-                        - message: training.model.kvLoraRank must be from 1 to 65536; omit it to use the preset's value
-                          rule: self >= 1 && self <= 65536
+                        minimum: 1
+                        maximum: 65536
                       qkRopeHeadDim:
                         type: integer
                         description: 'The number of dimensions per query and key head that use rotary position embeddings.
                           Presets: Tiny 8, DeepSeek-V2-Lite 64, DeepSeek-V2 64, DeepSeek-V3 64.'
-                        x-kubernetes-validations:
-                        - message: training.model.qkRopeHeadDim must be from 2 to 1024; omit it to use the preset's value
-                          rule: self >= 2 && self <= 1024
+                        minimum: 2
+                        maximum: 1024
                       qkNopeHeadDim:
                         type: integer
                         description: 'The number of dimensions per query and key head that have no position embedding. Presets:
                           Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2 128, DeepSeek-V3 128.'
-                        x-kubernetes-validations:
-                        - message: training.model.qkNopeHeadDim must be from 1 to 1024; omit it to use the preset's value
-                          rule: self >= 1 && self <= 1024
+                        minimum: 1
+                        maximum: 1024
                       vHeadDim:
                         type: integer
                         description: 'The dimension of each value head. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2
                           128, DeepSeek-V3 128.'
-                        x-kubernetes-validations:
-                        - message: training.model.vHeadDim must be from 1 to 1024; omit it to use the preset's value
-                          rule: self >= 1 && self <= 1024
+                        minimum: 1
+                        maximum: 1024
                       intermediateSize:
                         type: integer
                         description: 'The intermediate dimension of a dense MLP. Presets: Tiny 160, DeepSeek-V2-Lite 10944,
                           DeepSeek-V2 12288, DeepSeek-V3 18432.'
-                        x-kubernetes-validations:
-                        - message: training.model.intermediateSize must be from 1 to 1048576; omit it to use the preset's
-                            value
-                          rule: self >= 1 && self <= 1048576
+                        minimum: 1
+                        maximum: 1048576
                       moeIntermediateSize:
                         type: integer
                         description: 'The intermediate dimension of each expert. Presets: Tiny 32, DeepSeek-V2-Lite 1408,
                           DeepSeek-V2 1536, DeepSeek-V3 2048.'
-                        x-kubernetes-validations:
-                        - message: training.model.moeIntermediateSize must be from 1 to 1048576; omit it to use the preset's
-                            value
-                          rule: self >= 1 && self <= 1048576
+                        minimum: 1
+                        maximum: 1048576
                       nRoutedExperts:
                         type: integer
                         description: 'The number of experts per MoE layer that the router chooses from. Presets: Tiny 8, DeepSeek-V2-Lite
                           64, DeepSeek-V2 160, DeepSeek-V3 256.'
-                        x-kubernetes-validations:
-                        - message: training.model.nRoutedExperts must be from 2 to 4096; omit it to use the preset's value
-                          rule: self >= 2 && self <= 4096
+                        minimum: 2
+                        maximum: 4096
                       nSharedExperts:
                         type: integer
                         description: 'The number of experts per MoE layer that process every token. Presets: Tiny 1, DeepSeek-V2-Lite
                           2, DeepSeek-V2 2, DeepSeek-V3 1.'
-                        x-kubernetes-validations:
-                        - message: training.model.nSharedExperts must be from 1 to 64; omit it to use the preset's value
-                          rule: self >= 1 && self <= 64
+                        minimum: 1
+                        maximum: 64
                       numExpertsPerTok:
                         type: integer
                         description: 'The number of routed experts that are selected for each token. Presets: Tiny 2, DeepSeek-V2-Lite
                           6, DeepSeek-V2 6, DeepSeek-V3 8.'
-                        x-kubernetes-validations:
-                        - message: training.model.numExpertsPerTok must be from 1 to 64; omit it to use the preset's value
-                          rule: self >= 1 && self <= 64
+                        minimum: 1
+                        maximum: 64
                       nGroup:
                         type: integer
                         description: 'The number of groups that the routed experts are divided into. Presets: Tiny 2, DeepSeek-V2-Lite
                           1, DeepSeek-V2 8, DeepSeek-V3 8.'
-                        x-kubernetes-validations:
-                        - message: training.model.nGroup must be from 1 to 256; omit it to use the preset's value
-                          rule: self >= 1 && self <= 256
+                        minimum: 1
+                        maximum: 256
                       topkGroup:
                         type: integer
                         description: 'The number of expert groups that each token can be routed to. Presets: Tiny 1, DeepSeek-V2-Lite
                           1, DeepSeek-V2 3, DeepSeek-V3 4.'
-                        x-kubernetes-validations:
-                        - message: training.model.topkGroup must be from 1 to 256; omit it to use the preset's value
-                          rule: self >= 1 && self <= 256
+                        minimum: 1
+                        maximum: 256
                       scoringFunc:
                         type: string
                         description: 'The scoring function of the expert router. With `sigmoid` (DeepSeek-V3), a per-expert
@@ -493,18 +468,18 @@ spec:
                         type: number
                         description: 'The factor by which the output of the routed experts is scaled. Presets: Tiny 2.5, DeepSeek-V2-Lite
                           1.0, DeepSeek-V2 16.0, DeepSeek-V3 2.5.'
+                        minimum: 0.01
+                        maximum: 1000
                         x-kubernetes-validations:
-                        - message: training.model.routedScalingFactor must be from 0.01 to 1000; omit it to use the preset's
-                            value
-                          rule: self >= 0.01 && self <= 1000
+                        - message: it must not be 0; use at least 0.01
+                          rule: self != 0.0
                       biasUpdateRate:
                         type: number
                         description: The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free
                           load balancing). It applies to routers that have such a bias, as in DeepSeek-V3 and later. Defaults
                           to 0.001 when training from scratch. A pretrained model keeps its published bias by default.
-                        x-kubernetes-validations:
-                        - message: training.model.biasUpdateRate must be from 0 to 1; 0 turns it off
-                          rule: self >= 0 && self <= 1
+                        minimum: 0
+                        maximum: 1
                       config:
                         type: object
                         description: The config.json of a Hugging Face causal language model. Fields that are not listed here
@@ -521,22 +496,18 @@ spec:
                           vocab_size:
                             type: integer
                             description: The vocabulary size of the model.
-                            x-kubernetes-validations:
-                            - message: training.model.config.vocab_size must be from 1 to 4194304; use the tokenizer's vocabulary
-                                size
-                              rule: self >= 1 && self <= 4194304
+                            minimum: 1
+                            maximum: 4194304
                           hidden_size:
                             type: integer
                             description: The dimension of the hidden states.
-                            x-kubernetes-validations:
-                            - message: training.model.config.hidden_size must be from 1 to 1048576; copy it from config.json
-                              rule: self >= 1 && self <= 1048576
+                            minimum: 1
+                            maximum: 1048576
                           num_hidden_layers:
                             type: integer
                             description: The number of decoder layers.
-                            x-kubernetes-validations:
-                            - message: training.model.config.num_hidden_layers must be from 1 to 512; copy it from config.json
-                              rule: self >= 1 && self <= 512
+                            minimum: 1
+                            maximum: 512
                       pretrained:
                         type: string
                         description: 'The model to start from: a Hugging Face model ID, `modelscope://owner/name`, a directory
@@ -574,22 +545,19 @@ spec:
                         type: integer
                         description: The inner dimension of each adapter.
                         default: 16
-                        x-kubernetes-validations:
-                        - message: training.lora.rank must be from 1 to 1024; 8 to 64 is common
-                          rule: self >= 1 && self <= 1024
+                        minimum: 1
+                        maximum: 1024
                       alpha:
                         type: integer
                         description: The output of each adapter is multiplied by alpha / rank. Defaults to twice the rank.
-                        x-kubernetes-validations:
-                        - message: training.lora.alpha must be from 1 to 65536; twice the rank is common
-                          rule: self >= 1 && self <= 65536
+                        minimum: 1
+                        maximum: 65536
                       dropout:
                         type: number
                         description: The dropout probability for the input of each adapter.
                         default: 0.0
-                        x-kubernetes-validations:
-                        - message: training.lora.dropout must be from 0 to 0.9; 0 turns it off
-                          rule: self >= 0 && self <= 0.9
+                        minimum: 0
+                        maximum: 0.9
                       targetModules:
                         type: array
                         description: The linear layers that get an adapter, such as `q_proj` or `self_attn`, in the same format
@@ -597,6 +565,7 @@ spec:
                           never get one.
                         minItems: 1
                         maxItems: 32
+                        x-kubernetes-list-type: atomic
                         items:
                           type: string
                           minLength: 1
@@ -609,6 +578,7 @@ spec:
                       lists the available names.
                     minItems: 1
                     maxItems: 32
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       minLength: 1
@@ -675,6 +645,7 @@ spec:
                           the weights of an existing job; each dataset then resumes from its previous position.
                         minItems: 1
                         maxItems: 32
+                        x-kubernetes-list-type: atomic
                         items:
                           type: object
                           description: One dataset in a weighted mixture. All datasets must use the same tokenizer.
@@ -773,11 +744,10 @@ spec:
                                   maxLength: 253
                             weight:
                               type: integer
-                              description: The relative sampling weight of this dataset in the mixture.
+                              description: The relative sampling weight of this dataset in the mixture. 0 disables it.
                               default: 1
-                              x-kubernetes-validations:
-                              - message: training.data.sources[].weight must be from 0 to 1000; 0 disables a source
-                                rule: self >= 0 && self <= 1000
+                              minimum: 0
+                              maximum: 1000
                       tokenizer:
                         type: string
                         description: The model whose tokenizer and chat template are applied to raw data, in the same format
@@ -862,10 +832,8 @@ spec:
                         description: One in this many raw records is held out for evaluation. With 0, all records are used
                           for training, and there is no evaluation.
                         default: 20
-                        x-kubernetes-validations:
-                        - message: training.data.heldOutEvery must be from 0 to 1000000000; 20 holds out 5%, and 0 holds out
-                            nothing
-                          rule: self >= 0 && self <= 1000000000
+                        minimum: 0
+                        maximum: 1000000000
                       overlongRecords:
                         type: string
                         description: The policy for a conversation with more tokens than `sequenceLength`. `Truncate` keeps
@@ -879,29 +847,33 @@ spec:
                       for the Tiny test model, which defaults to 64. `auto` selects the largest power of two that the memory,
                       data and model allow at the first start, and keeps it for the run. For `auto`, the model's limit is
                       4096 with a preset, or max_position_embeddings with a config.
+                    minimum: 8
+                    maximum: 1048576
                     x-kubernetes-validations:
-                    - message: training.sequenceLength must be from 8 to 1048576, or auto; 4096 is common
-                      rule: 'type(self) == int ? self >= 8 && self <= 1048576 : self == ''auto'''
+                    - message: training.sequenceLength must be a number or auto; 4096 is common
+                      rule: type(self) == int || self == 'auto'
                     x-kubernetes-int-or-string: true
                   microBatchSize:
                     description: The number of samples per rank in one micro-step (forward and backward pass). With `auto`,
                       each rank processes accumulation.steps samples per optimizer step, in the largest micro-batches that
                       fit in memory. For conversations and prompts, a sample is one record, as in TRL and LLaMA-Factory.
                     default: 4
+                    minimum: 1
+                    maximum: 65536
                     x-kubernetes-validations:
-                    - message: training.microBatchSize must be from 1 to 65536, or auto; smaller values use less memory
-                      rule: 'type(self) == int ? self >= 1 && self <= 65536 : self == ''auto'''
+                    - message: training.microBatchSize must be a number or auto; smaller values use less memory
+                      rule: type(self) == int || self == 'auto'
                     x-kubernetes-int-or-string: true
                   activationCheckpointing:
                     type: string
                     description: Whether each layer is computed again in the backward pass, which saves memory and adds about
-                      a third to the computation. With `never`, a rank keeps the activations and gathered weights of all layers.
-                      `auto` selects `never` at each start if the memory estimate allows it. If omitted, it is `always`. The
-                      setting does not affect the results or the checkpoints.
+                      a third to the computation. With `Disabled`, a rank keeps the activations and gathered weights of all
+                      layers. `Auto` selects `Disabled` at each start if the memory estimate allows it. If omitted, it is
+                      `Always`. The setting does not affect the results or the checkpoints.
                     enum:
-                    - always
-                    - never
-                    - auto
+                    - Always
+                    - Disabled
+                    - Auto
                   documentMasking:
                     type: boolean
                     description: If true, tokens attend only to their own document, and position IDs restart at each document.
@@ -929,12 +901,11 @@ spec:
                         description: One weight for each rank.
                         minItems: 1
                         maxItems: 4096
+                        x-kubernetes-list-type: atomic
                         items:
                           type: integer
-                          x-kubernetes-validations:
-                          - message: training.rankWeights.values[] must be from 1 to 1000; a rank with twice the weight gets
-                              twice the samples
-                            rule: self >= 1 && self <= 1000
+                          minimum: 1
+                          maximum: 1000
                   accumulation:
                     type: object
                     description: Sets the number of gradient accumulation steps, and how it changes during training.
@@ -945,7 +916,7 @@ spec:
                         fromStep: 1000
                       - factor: 2.0
                         fromStep: 5000
-                      rateScaling: None
+                      rateScaling: Disabled
                     x-kubernetes-validations:
                     - message: training.accumulation.stages must be sorted by fromStep; sort them
                       rule: '!has(self.stages) || self.stages.map(stage, stage.fromStep).isSorted()'
@@ -958,9 +929,8 @@ spec:
                       steps:
                         type: integer
                         description: The number of micro-steps per optimizer step. Defaults to 1, or to 8 in the mode ByStep.
-                        x-kubernetes-validations:
-                        - message: training.accumulation.steps must be from 1 to 65536; 1 disables gradient accumulation
-                          rule: self >= 1 && self <= 65536
+                        minimum: 1
+                        maximum: 65536
                       mode:
                         type: string
                         description: '`Fixed` always uses accumulation.steps micro-steps. `ByStep` multiplies that number
@@ -981,6 +951,7 @@ spec:
                         - fromStep: 5000
                           factor: 2.0
                         maxItems: 16
+                        x-kubernetes-list-type: atomic
                         items:
                           type: object
                           description: One stage of a gradient accumulation schedule.
@@ -991,17 +962,17 @@ spec:
                             fromStep:
                               type: integer
                               description: The number of completed optimizer steps after which this stage applies.
-                              x-kubernetes-validations:
-                              - message: training.accumulation.stages[].fromStep must be from 1 to 1000000000; earlier steps
-                                  use accumulation.steps
-                                rule: self >= 1 && self <= 1000000000
+                              minimum: 1
+                              maximum: 1000000000
                             factor:
                               type: number
                               description: The multiplier for accumulation.steps in this stage. The result is rounded down
                                 and is at least 1.
+                              minimum: 0.001
+                              maximum: 1000
                               x-kubernetes-validations:
-                              - message: training.accumulation.stages[].factor must be from 0.001 to 1000; 2 doubles accumulation.steps
-                                rule: self >= 0.001 && self <= 1000
+                              - message: it must not be 0; use at least 0.001
+                                rule: self != 0.0
                       prometheus:
                         type: object
                         description: The Prometheus queries that measure GPU load for the Dynamic mode. By default, the load
@@ -1033,9 +1004,9 @@ spec:
                         type: string
                         description: Scales the learning rate when a step has f times as many micro-steps as accumulation.steps.
                           `Linear` multiplies it by f. `SquareRoot` multiplies it by the square root of f, which suits AdamW.
-                        default: None
+                        default: Disabled
                         enum:
-                        - None
+                        - Disabled
                         - SquareRoot
                         - Linear
                   precision:
@@ -1064,6 +1035,7 @@ spec:
                         description: The linear layers that compute in fp32, from their 16-bit weights.
                         default: []
                         maxItems: 32
+                        x-kubernetes-list-type: atomic
                         items:
                           type: string
                           minLength: 1
@@ -1074,6 +1046,7 @@ spec:
                           in bf16.
                         default: []
                         maxItems: 32
+                        x-kubernetes-list-type: atomic
                         items:
                           type: string
                           minLength: 1
@@ -1102,23 +1075,20 @@ spec:
                         type: number
                         description: The learning rate at the end of warmup.
                         default: 0.006
-                        x-kubernetes-validations:
-                        - message: training.learningRate.peak must be from 0 to 10; 6e-3 suits the tiny model
-                          rule: self >= 0 && self <= 10
+                        minimum: 0
+                        maximum: 10
                       warmupSteps:
                         type: integer
                         description: The number of optimizer steps for learning rate warmup.
                         default: 10
-                        x-kubernetes-validations:
-                        - message: training.learningRate.warmupSteps must be from 0 to 1000000000; 1000 is common
-                          rule: self >= 0 && self <= 1000000000
+                        minimum: 0
+                        maximum: 1000000000
                       warmupRatio:
                         type: number
                         description: The length of the warmup as a fraction of all steps, rounded up. It is an alternative
                           to warmupSteps.
-                        x-kubernetes-validations:
-                        - message: training.learningRate.warmupRatio must be from 0 to 1; 0.03 to 0.1 is common
-                          rule: self >= 0 && self <= 1
+                        minimum: 0
+                        maximum: 1
                       warmup:
                         type: string
                         description: '`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted
@@ -1158,20 +1128,18 @@ spec:
                             - 0.9
                             minItems: 1
                             maxItems: 16
+                            x-kubernetes-list-type: atomic
                             items:
                               type: number
-                              x-kubernetes-validations:
-                              - message: training.learningRate.multiStep.milestones[] must be from 0 to 1; 0.8 means after
-                                  80% of the steps
-                                rule: self >= 0 && self <= 1
+                              minimum: 0
+                              maximum: 1
                           factor:
                             type: number
                             description: The factor by which the learning rate is multiplied at each milestone. The rate does
                               not fall below minRatio.
                             default: 0.316
-                            x-kubernetes-validations:
-                            - message: training.learningRate.multiStep.factor must be from 0 to 1; 0.316 is common
-                              rule: self >= 0 && self <= 1
+                            minimum: 0
+                            maximum: 1
                       decay:
                         type: object
                         description: Configures the final phase of the WarmupStableDecay schedule.
@@ -1180,9 +1148,8 @@ spec:
                             type: number
                             description: The fraction of all steps during which the learning rate decays.
                             default: 0.1
-                            x-kubernetes-validations:
-                            - message: training.learningRate.decay.fraction must be from 0 to 1; 0.1 to 0.2 is common
-                              rule: self >= 0 && self <= 1
+                            minimum: 0
+                            maximum: 1
                           shape:
                             type: string
                             description: The curve from the peak to minRatio.
@@ -1194,9 +1161,8 @@ spec:
                         type: number
                         description: The minimum scheduled learning rate, as a fraction of peak.
                         default: 0.1
-                        x-kubernetes-validations:
-                        - message: training.learningRate.minRatio must be from 0 to 1; 0.1 is common
-                          rule: self >= 0 && self <= 1
+                        minimum: 0
+                        maximum: 1
                       reduceOnPlateau:
                         type: object
                         description: Reduces the learning rate when the loss plateaus. After every two consecutive windows
@@ -1207,41 +1173,36 @@ spec:
                             type: integer
                             description: The number of optimizer steps over which the loss is averaged for plateau detection.
                             default: 100
-                            x-kubernetes-validations:
-                            - message: training.learningRate.reduceOnPlateau.windowSteps must be from 2 to 1000000000; 100
-                                smooths out noise in the loss
-                              rule: self >= 2 && self <= 1000000000
+                            minimum: 2
+                            maximum: 1000000000
                           minImprovement:
                             type: number
                             description: The minimum relative decrease of the mean loss between two windows that counts as
                               an improvement.
                             default: 0.002
-                            x-kubernetes-validations:
-                            - message: training.learningRate.reduceOnPlateau.minImprovement must be from 0 to 1; 0.002 is
-                                0.2 percent
-                              rule: self >= 0 && self <= 1
+                            minimum: 0
+                            maximum: 1
                           factor:
                             type: number
                             description: The factor by which the learning rate is multiplied at each reduction.
                             default: 0.9
+                            minimum: 0.01
+                            maximum: 1
                             x-kubernetes-validations:
-                            - message: training.learningRate.reduceOnPlateau.factor must be from 0.01 to 1; 0.9 lowers the
-                                learning rate by 10%
-                              rule: self >= 0.01 && self <= 1
+                            - message: it must not be 0; use at least 0.01
+                              rule: self != 0.0
                           floor:
                             type: number
                             description: The lower bound for the product of all learning rate reductions.
                             default: 0.1
-                            x-kubernetes-validations:
-                            - message: training.learningRate.reduceOnPlateau.floor must be from 0 to 1; 0.1 is common
-                              rule: self >= 0 && self <= 1
+                            minimum: 0
+                            maximum: 1
                   weightDecay:
                     type: number
                     description: The weight decay of the AdamW optimizer.
                     default: 0.1
-                    x-kubernetes-validations:
-                    - message: training.weightDecay must be from 0 to 1; 0.1 is common
-                      rule: self >= 0 && self <= 1
+                    minimum: 0
+                    maximum: 1
                   adam:
                     type: object
                     description: The hyperparameters of the AdamW optimizer. The defaults are those of the DeepSeek papers.
@@ -1251,49 +1212,45 @@ spec:
                         type: number
                         description: The decay rate of the gradient's moving average.
                         default: 0.9
-                        x-kubernetes-validations:
-                        - message: training.adam.beta1 must be from 0 to 0.999999; 0.9 is common
-                          rule: self >= 0 && self <= 0.999999
+                        minimum: 0
+                        maximum: 0.999999
                       beta2:
                         type: number
                         description: The decay rate of the squared gradient's moving average. The default in transformers
                           is 0.999.
                         default: 0.95
-                        x-kubernetes-validations:
-                        - message: training.adam.beta2 must be from 0 to 0.999999; 0.95 and 0.999 are common
-                          rule: self >= 0 && self <= 0.999999
+                        minimum: 0
+                        maximum: 0.999999
                       epsilon:
                         type: number
                         description: The term that is added to the denominator of the update.
                         default: 1.0e-08
+                        minimum: 1.0e-30
+                        maximum: 1
                         x-kubernetes-validations:
-                        - message: training.adam.epsilon must be from 1e-30 to 1; 1e-8 is common
-                          rule: self >= 1e-30 && self <= 1
+                        - message: it must not be 0; use at least 1e-30
+                          rule: self != 0.0
                   gradientClipping:
                     type: number
                     description: The maximum global gradient norm. 0 disables clipping.
                     default: 1.0
-                    x-kubernetes-validations:
-                    - message: training.gradientClipping must be from 0 to 1000000.0; 0 turns clipping off
-                      rule: self >= 0 && self <= 1000000.0
+                    minimum: 0
+                    maximum: 1000000.0
                   auxLossCoefficient:
                     type: number
                     description: 'The coefficient of the sequence-level auxiliary loss that balances the load of the experts.
                       The reported loss does not include it. Defaults to the value that the preset was trained with: Tiny
                       0.0, DeepSeek-V2-Lite 0.001, DeepSeek-V2 0.003, DeepSeek-V3 0.0001. 0 turns it off.'
-                    x-kubernetes-validations:
-                    - message: training.auxLossCoefficient must be from 0 to 1; 0 turns it off
-                      rule: self >= 0 && self <= 1
+                    minimum: 0
+                    maximum: 1
                   expertParallel:
                     type: integer
                     description: 'The expert-parallel size: the experts of each layer are split across this many ranks, and
                       tokens are sent to their experts. With 1, every rank gathers all experts of a layer, which is faster
                       for small models. Checkpoints are compatible with any value.'
                     default: 1
-                    x-kubernetes-validations:
-                    - message: training.expertParallel must be from 1 to 4096; 8 is common; it must divide the world size
-                        and the number of experts
-                      rule: self >= 1 && self <= 4096
+                    minimum: 1
+                    maximum: 4096
                   guards:
                     type: object
                     description: Skips and reports optimizer steps with a loss or gradient spike. Steps with a NaN or infinite
@@ -1306,24 +1263,21 @@ spec:
                           the recent mean. 0 disables spike detection. At the default of 6, a norm below 4.5 times the typical
                           norm is never a spike.
                         default: 6.0
-                        x-kubernetes-validations:
-                        - message: training.guards.spikeSigma must be from 0 to 1000; 0 turns spike detection off
-                          rule: self >= 0 && self <= 1000
+                        minimum: 0
+                        maximum: 1000
                       spikeWindowSteps:
                         type: integer
                         description: The number of recent steps used as the baseline for spike detection. Detection starts
                           when the window is half full.
                         default: 128
-                        x-kubernetes-validations:
-                        - message: training.guards.spikeWindowSteps must be from 8 to 512; 128 gives a stable baseline
-                          rule: self >= 8 && self <= 512
+                        minimum: 8
+                        maximum: 512
                   seed:
                     type: integer
                     description: The random seed for weight initialization and data order.
                     default: 42
-                    x-kubernetes-validations:
-                    - message: training.seed must be from 0 to 2147483647; 42 is the default
-                      rule: self >= 0 && self <= 2147483647
+                    minimum: 0
+                    maximum: 2147483647
                   deterministic:
                     type: boolean
                     description: If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic
@@ -1369,9 +1323,11 @@ spec:
                         type: number
                         description: The number of epochs between evaluations, which may be a fraction. It is an alternative
                           to everySteps.
+                        minimum: 0.001
+                        maximum: 1000000
                         x-kubernetes-validations:
-                        - message: training.eval.everyEpochs must be from 0.001 to 1000000; 0.5 evaluates twice per epoch
-                          rule: self >= 0.001 && self <= 1000000
+                        - message: it must not be 0; use at least 0.001
+                          rule: self != 0.0
                       full:
                         type: boolean
                         description: If true, each evaluation uses every held-out or validation sample once, instead of a
@@ -1385,25 +1341,58 @@ spec:
                         type: integer
                         description: The number of optimizer steps between evaluations. 0 disables evaluation.
                         default: 20
-                        x-kubernetes-validations:
-                        - message: training.eval.everySteps must be from 0 to 1000000000; 0 turns evaluation off
-                          rule: self >= 0 && self <= 1000000000
+                        minimum: 0
+                        maximum: 1000000000
                       batches:
                         type: integer
                         description: The number of batches per evaluation. A batch has microBatchSize samples per rank, or
                           accumulation.steps samples if microBatchSize is `auto`. For conversations and prompts, it has as
                           many records as an optimizer step.
                         default: 4
-                        x-kubernetes-validations:
-                        - message: training.eval.batches must be from 1 to 1000000; 4 is the default
-                          rule: self >= 1 && self <= 1000000
+                        minimum: 1
+                        maximum: 1000000
+                  snapshots:
+                    type: object
+                    description: Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts
+                      in the same pods.
+                    default: {}
+                    properties:
+                      everySteps:
+                        type: integer
+                        description: The number of optimizer steps between in-memory snapshots. Each checkpoint also takes
+                          one.
+                        default: 10
+                        minimum: 1
+                        maximum: 1000000000
+                      peers:
+                        type: integer
+                        description: Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses
+                          no more steps than a rank crash.
+                        default: 0
+                        minimum: 0
+                        maximum: 1
+                      sizeLimit:
+                        type: string
+                        description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
+                          of 3 snapshots per rank, or 5 with `peers`. With less, the built-in trainer keeps 2 snapshots, uses
+                          the disk, or takes none.
+                        pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
+                        maxLength: 32
+                  checkpointEverySteps:
+                    type: integer
+                    description: The number of optimizer steps between checkpoints in the store.
+                    default: 100
+                    minimum: 1
+                    maximum: 1000000000
                   checkpointEveryEpochs:
                     type: number
                     description: The number of epochs between checkpoints, which may be a fraction. These are in addition
-                      to those of `checkpoint.everySteps`.
+                      to those of `checkpointEverySteps`.
+                    minimum: 0.001
+                    maximum: 1000000
                     x-kubernetes-validations:
-                    - message: training.checkpointEveryEpochs must be from 0.001 to 1000000; 1 saves at the end of each epoch
-                      rule: self >= 0.001 && self <= 1000000
+                    - message: it must not be 0; use at least 0.001
+                      rule: self != 0.0
                   export:
                     type: object
                     description: Writes the model in Hugging Face format after the last step. The job completes only if the
@@ -1456,16 +1445,14 @@ spec:
                       fromStep:
                         type: integer
                         description: The first optimizer step to profile.
-                        x-kubernetes-validations:
-                        - message: training.profile.fromStep must be from 1 to 1000000000; 10 skips the slow first steps
-                          rule: self >= 1 && self <= 1000000000
+                        minimum: 1
+                        maximum: 1000000000
                       steps:
                         type: integer
                         description: The number of optimizer steps to profile.
                         default: 2
-                        x-kubernetes-validations:
-                        - message: training.profile.steps must be from 1 to 100; 2 is usually enough
-                          rule: self >= 1 && self <= 100
+                        minimum: 1
+                        maximum: 100
                   trackers:
                     type: array
                     description: The formats in which metrics are written and uploaded to `logs/attempt-<n>/` under the run's
@@ -1474,6 +1461,7 @@ spec:
                       and `MLflow` require the wandb or mlflow Python package in the image.
                     default: []
                     maxItems: 5
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       enum:
@@ -1495,6 +1483,7 @@ spec:
                   an environment variable as in a pod, including RANK, WORLD_SIZE and MASTER_ADDR.'
                 minItems: 1
                 maxItems: 4096
+                x-kubernetes-list-type: atomic
                 items:
                   type: string
                   maxLength: 65536
@@ -1502,6 +1491,7 @@ spec:
                 type: array
                 description: Arguments that are appended to `command`.
                 maxItems: 4096
+                x-kubernetes-list-type: atomic
                 items:
                   type: string
                   maxLength: 65536
@@ -1533,14 +1523,28 @@ spec:
                       rule: '!self.matches(''^/|(^|/)[.][.](/|$)'')'
               datasets:
                 type: array
-                description: Data that each pod downloads before it starts its ranks, as `SOURCE:PATH`. `kubectl deepseek
-                  run --data` sets it. SOURCE is an object or a prefix as `s3://bucket/key`, which is read with the endpoint
-                  and credentials of `checkpoint`, or the digest of an uploaded dataset. PATH is absolute, and ends with a
-                  slash if it is a directory. It requires `checkpoint.path`.
+                description: Data that each pod downloads before it starts its ranks. `kubectl deepseek run --data` sets it.
+                  It requires `checkpoint.path`.
                 maxItems: 40
+                x-kubernetes-list-type: map
+                x-kubernetes-list-map-keys:
+                - path
                 items:
-                  type: string
-                  maxLength: 1024
+                  type: object
+                  description: A file or a directory that each pod downloads.
+                  required:
+                  - source
+                  - path
+                  properties:
+                    source:
+                      type: string
+                      description: An object or a prefix as `s3://bucket/key`, which is read with the endpoint and credentials
+                        of `checkpoint`, or the digest of an uploaded dataset.
+                      maxLength: 1024
+                    path:
+                      type: string
+                      description: The absolute path in the pod. It ends with a slash if it is a directory.
+                      maxLength: 1024
               packageIndex:
                 type: object
                 description: The Python package index for `code.requirements` and for pip in a `command`. It is passed as
@@ -1560,6 +1564,7 @@ spec:
                     type: array
                     description: More indexes to search.
                     maxItems: 8
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       maxLength: 1024
@@ -1572,6 +1577,7 @@ spec:
                     description: The hosts that pip may use without a valid HTTPS certificate. An index with an http:// URL
                       must be listed here.
                     maxItems: 8
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       minLength: 1
@@ -1593,6 +1599,9 @@ spec:
                     remove it
                   rule: self.all(e, !(e.name in ['RANK', 'WORLD_SIZE', 'LOCAL_RANK', 'LOCAL_WORLD_SIZE', 'GROUP_RANK', 'NODE_RANK',
                     'MASTER_ADDR', 'MASTER_PORT', 'TORCHELASTIC_RUN_ID', 'TORCHELASTIC_RESTART_COUNT', 'CIUIC_AGENT_CONFIG']))
+                x-kubernetes-list-type: map
+                x-kubernetes-list-map-keys:
+                - name
                 items:
                   type: object
                   required:
@@ -1620,44 +1629,45 @@ spec:
                 - PerRank
                 - PerNode
                 - Ray
-              prefork:
-                type: string
-                description: '`Auto` restarts warm where that is safe: each worker is forked again from the point after its
-                  imports and before its own code, so the shell, the launcher and the imports are not repeated. `Never` runs
-                  the whole command again.'
-                default: Auto
-                enum:
-                - Auto
-                - Never
-              startupHook:
-                type: string
-                description: '`Enabled` loads a hook into the Python processes of a `command`. It reports steps and exceptions
-                  without changes to the script, finds the workers below a launcher, and resumes the Hugging Face Trainer.
-                  `Disabled` turns all of this off. The built-in trainer never uses the hook.'
-                default: Enabled
-                enum:
-                - Enabled
-                - Disabled
-              disabledAdapters:
-                type: array
-                description: The adapters that the startup hook does not load, such as `lightning` or `transformers`. Their
-                  frameworks are then neither observed nor resumed. `status.adapters` lists the job's adapters. An unknown
-                  name raises the warning `SpecIgnored`.
-                minItems: 1
-                maxItems: 16
-                items:
-                  type: string
-                  pattern: ^[A-Za-z0-9._-]+$
-                  maxLength: 64
+              hook:
+                type: object
+                description: Controls the startup hook, and how the training processes are started again.
+                default: {}
+                properties:
+                  mode:
+                    type: string
+                    description: '`Enabled` loads a hook into the Python processes of a `command`. It reports steps and exceptions
+                      without changes to the script, finds the workers below a launcher, and resumes the Hugging Face Trainer.
+                      `Disabled` turns all of this off. The built-in trainer never uses the hook.'
+                    default: Enabled
+                    enum:
+                    - Enabled
+                    - Disabled
+                  prefork:
+                    type: string
+                    description: '`Auto` restarts warm where that is safe: each worker is forked again from the point after
+                      its imports and before its own code, so the shell, the launcher and the imports are not repeated. `Disabled`
+                      runs the whole command again. This also applies to the built-in trainer.'
+                    default: Auto
+                    enum:
+                    - Auto
+                    - Disabled
+                  disabledAdapters:
+                    type: array
+                    description: The adapters that the hook does not load, such as `lightning` or `transformers`. Their frameworks
+                      are then neither observed nor resumed. An unknown name raises the warning `SpecIgnored`.
+                    minItems: 1
+                    maxItems: 16
+                    x-kubernetes-list-type: atomic
+                    items:
+                      type: string
+                      pattern: ^[A-Za-z0-9._-]+$
+                      maxLength: 64
               checkpoint:
                 type: object
-                description: Checkpoint storage, frequency and retention. Required with `training`. With `command`, it applies
-                  to the checkpoints that the script saves in `directory`.
+                description: Checkpoint storage and retention. Required with `training`. With `command`, it applies to the
+                  checkpoints that the script saves in `directory`.
                 x-kubernetes-validations:
-                - message: 'checkpoint.everySteps must be a multiple of checkpoint.memory.everySteps: uploads use snapshots;
-                    change one of the two'
-                  rule: '!has(self.memory) || !has(self.memory.everySteps) || !has(self.everySteps) || self.memory.everySteps
-                    < 1 || self.everySteps % self.memory.everySteps == 0'
                 - message: checkpoint.pattern names the checkpoints in checkpoint.directory; set that too, or remove the pattern
                   rule: '!has(self.pattern) || has(self.directory)'
                 properties:
@@ -1714,6 +1724,7 @@ spec:
                       directory, and any other against each name.
                     minItems: 1
                     maxItems: 32
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       minLength: 1
@@ -1741,6 +1752,7 @@ spec:
                       or `completionMarker`. A script given to `sh -c` receives them as `"$@"`.
                     minItems: 1
                     maxItems: 64
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       maxLength: 4096
@@ -1763,21 +1775,20 @@ spec:
                       mode:
                         type: string
                         description: '`Auto` makes them only if they call no save hook from your own code, such as `on_save_checkpoint`
-                          or an override of `_save_checkpoint`. `Always` calls those hooks too. With `Never`, a drain or a
-                          suspension still saves the last step.'
+                          or an override of `_save_checkpoint`. `Always` calls those hooks too. With `Disabled`, a drain or
+                          a suspension still saves the last step.'
                         default: Auto
                         enum:
                         - Auto
                         - Always
-                        - Never
+                        - Disabled
                       overheadPercent:
                         type: integer
                         description: The largest share of the training time that automatic saves may take. They take less
                           if the job rarely fails.
                         default: 2
-                        x-kubernetes-validations:
-                        - message: checkpoint.automaticSaves.overheadPercent must be from 1 to 50; 2 is common
-                          rule: self >= 1 && self <= 50
+                        minimum: 1
+                        maximum: 50
                   secretName:
                     type: string
                     description: The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY
@@ -1805,49 +1816,13 @@ spec:
                         type: boolean
                         description: Set to `true` for path-style S3 URLs (MinIO, Ceph), or `false` for virtual-hosted-style
                           URLs (most clouds). Defaults to path style if `endpoint` is set, and to the AWS default otherwise.
-                  everySteps:
-                    type: integer
-                    description: The number of optimizer steps between checkpoints in the store.
-                    default: 100
-                    x-kubernetes-validations:
-                    - message: checkpoint.everySteps must be from 1 to 1000000000; 1000 is common
-                      rule: self >= 1 && self <= 1000000000
                   transferConcurrency:
                     type: integer
                     description: The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little
                       free memory uses fewer.
                     default: 64
-                    x-kubernetes-validations:
-                    - message: checkpoint.transferConcurrency must be from 1 to 512; 64 is common
-                      rule: self >= 1 && self <= 512
-                  memory:
-                    type: object
-                    description: Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts
-                      in the same pods.
-                    default: {}
-                    properties:
-                      everySteps:
-                        type: integer
-                        description: The number of optimizer steps between in-memory snapshots.
-                        default: 10
-                        x-kubernetes-validations:
-                        - message: checkpoint.memory.everySteps must be from 1 to 1000000000; 10 is common
-                          rule: self >= 1 && self <= 1000000000
-                      peers:
-                        type: integer
-                        description: Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses
-                          no more steps than a rank crash.
-                        default: 0
-                        x-kubernetes-validations:
-                        - message: checkpoint.memory.peers must be from 0 to 1; 1 replicates snapshots to a peer pod
-                          rule: self >= 0 && self <= 1
-                      sizeLimit:
-                        type: string
-                        description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
-                          of 3 snapshots per rank, or 5 with `peers`. With less, the built-in trainer keeps 2 snapshots, uses
-                          the disk, or takes none.
-                        pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        maxLength: 32
+                    minimum: 1
+                    maximum: 512
                   keep:
                     type: object
                     description: The retention policy for checkpoints in the store.
@@ -1859,24 +1834,20 @@ spec:
                           right after an evaluation, the one with the lowest evaluation loss is also kept, and so are pinned
                           ones. A versioned bucket needs a lifecycle rule to free the space of deleted checkpoints.
                         default: 3
-                        x-kubernetes-validations:
-                        - message: checkpoint.keep.last must be from 2 to 1000; the newest two are always kept
-                          rule: self >= 2 && self <= 1000
+                        minimum: 2
+                        maximum: 1000
                       everySteps:
                         type: integer
                         description: Permanently keeps the first checkpoint at or after each multiple of this number of steps.
                           0 disables this.
                         default: 0
-                        x-kubernetes-validations:
-                        - message: checkpoint.keep.everySteps must be from 0 to 1000000000; 0 keeps only the most recent checkpoints
-                          rule: self >= 0 && self <= 1000000000
+                        minimum: 0
+                        maximum: 1000000000
               watchdog:
                 type: object
                 description: 'Failure detection and recovery settings. Setting this field, or the label ciuic.io/watchdog:
                   "true", enables the watchdog. Without it, a job restarts only after crashes and lost pods, as a Job does.'
                 x-kubernetes-validations:
-                - message: watchdog.logRules must have different names; rename one
-                  rule: '!has(self.logRules) || self.logRules.all(a, self.logRules.exists_one(b, b.name == a.name))'
                 - message: watchdog.exitCodeRules has the same code in two rules; remove it from one
                   rule: '!has(self.exitCodeRules) || self.exitCodeRules.all(a, a.codes.all(code, self.exitCodeRules.exists_one(b,
                     code in b.codes)))'
@@ -1890,6 +1861,7 @@ spec:
                       or device. `LogRule`: a log rule with the action Restart triggers. Ranks that crash are always restarted.'
                     default: []
                     maxItems: 7
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       description: A failure detector that can restart ranks that are still running.
@@ -1916,59 +1888,48 @@ spec:
                         type: integer
                         description: The timeout for starting the process and initializing the process group and the training
                           engine.
-                        x-kubernetes-validations:
-                        - message: watchdog.timeouts.initSeconds must be from 5 to 10000000; 1800 is half an hour; omit it
-                            to derive the timeout from observed durations
-                          rule: self >= 5 && self <= 10000000
+                        minimum: 5
+                        maximum: 10000000
                       compileSeconds:
                         type: integer
                         description: The timeout for the first step after each start, which can include compilation.
-                        x-kubernetes-validations:
-                        - message: watchdog.timeouts.compileSeconds must be from 5 to 10000000; 1800 is half an hour; omit
-                            it to derive the timeout from observed durations
-                          rule: self >= 5 && self <= 10000000
+                        minimum: 5
+                        maximum: 10000000
                       restoreSeconds:
                         type: integer
                         description: The timeout for loading a snapshot or pretrained weights.
-                        x-kubernetes-validations:
-                        - message: watchdog.timeouts.restoreSeconds must be from 5 to 10000000; 1800 is half an hour; omit
-                            it to derive the timeout from observed durations
-                          rule: self >= 5 && self <= 10000000
+                        minimum: 5
+                        maximum: 10000000
                       stepSeconds:
                         type: integer
                         description: The timeout for one micro-step or one optimizer update.
-                        x-kubernetes-validations:
-                        - message: watchdog.timeouts.stepSeconds must be from 5 to 10000000; 1800 is half an hour; omit it
-                            to derive the timeout from observed durations
-                          rule: self >= 5 && self <= 10000000
+                        minimum: 5
+                        maximum: 10000000
                       evalSeconds:
                         type: integer
                         description: The timeout for one evaluation.
-                        x-kubernetes-validations:
-                        - message: watchdog.timeouts.evalSeconds must be from 5 to 10000000; 1800 is half an hour; omit it
-                            to derive the timeout from observed durations
-                          rule: self >= 5 && self <= 10000000
+                        minimum: 5
+                        maximum: 10000000
                       checkpointSeconds:
                         type: integer
                         description: The timeout for one in-memory snapshot, or for one save of a script, including an automatic
                           save.
-                        x-kubernetes-validations:
-                        - message: watchdog.timeouts.checkpointSeconds must be from 5 to 10000000; 1800 is half an hour; omit
-                            it to derive the timeout from observed durations
-                          rule: self >= 5 && self <= 10000000
+                        minimum: 5
+                        maximum: 10000000
                       dataSeconds:
                         type: integer
                         description: The timeout for reading or waiting for training data.
-                        x-kubernetes-validations:
-                        - message: watchdog.timeouts.dataSeconds must be from 5 to 10000000; 1800 is half an hour; omit it
-                            to derive the timeout from observed durations
-                          rule: self >= 5 && self <= 10000000
+                        minimum: 5
+                        maximum: 10000000
                   logRules:
                     type: array
                     description: Rules that detect failures in the ranks' logs, in addition to the built-in rules for fatal
                       CUDA, NCCL and CANN errors.
                     default: []
                     maxItems: 16
+                    x-kubernetes-list-type: map
+                    x-kubernetes-list-map-keys:
+                    - name
                     items:
                       type: object
                       description: A rule that triggers when a log line matches a pattern. With expectWithinSeconds or recurEverySeconds,
@@ -2009,15 +1970,13 @@ spec:
                           type: integer
                           description: At least one rank must print a matching line within this many seconds after the ranks
                             start.
-                          x-kubernetes-validations:
-                          - message: watchdog.logRules[].expectWithinSeconds must be from 1 to 10000000; 600 is ten minutes
-                            rule: self >= 1 && self <= 10000000
+                          minimum: 1
+                          maximum: 10000000
                         recurEverySeconds:
                           type: integer
                           description: After each matching line, any rank must print another one within this many seconds.
-                          x-kubernetes-validations:
-                          - message: watchdog.logRules[].recurEverySeconds must be from 1 to 10000000; 600 is ten minutes
-                            rule: self >= 1 && self <= 10000000
+                          minimum: 1
+                          maximum: 10000000
                         stopPattern:
                           type: string
                           description: A line that matches this pattern disables the rule's timeouts, for example when training
@@ -2030,6 +1989,7 @@ spec:
                       the pod with the suspect GPU and code 17 fails the job, unless a rule has that code.
                     default: []
                     maxItems: 8
+                    x-kubernetes-list-type: atomic
                     items:
                       type: object
                       description: A rule that chooses the action for the exit code of the rank that caused a failure.
@@ -2043,8 +2003,11 @@ spec:
                             the code 128 + N.
                           minItems: 1
                           maxItems: 32
+                          x-kubernetes-list-type: atomic
                           items:
                             type: integer
+                            minimum: 1
+                            maximum: 255
                         action:
                           type: string
                           description: '`Fail` fails the job. `Restart` restarts the ranks, even after an error that would
@@ -2076,16 +2039,14 @@ spec:
                         type: integer
                         description: How long a rank must be slow before its pod is replaced.
                         default: 600
-                        x-kubernetes-validations:
-                        - message: watchdog.replaceStragglers.afterSeconds must be from 60 to 10000000; 600 is 10 minutes
-                          rule: self >= 60 && self <= 10000000
+                        minimum: 60
+                        maximum: 10000000
                       maxPerDay:
                         type: integer
                         description: The maximum number of nodes that are excluded for stragglers within 24 hours.
                         default: 2
-                        x-kubernetes-validations:
-                        - message: watchdog.replaceStragglers.maxPerDay must be from 1 to 8; 2 is the default
-                          rule: self >= 1 && self <= 8
+                        minimum: 1
+                        maximum: 8
                   restarts:
                     type: object
                     description: Limits the restarts after failures. Lost nodes and failed init containers count. Drains,
@@ -2098,18 +2059,16 @@ spec:
                           the job. If no checkpoints are seen, this limits all restarts, like the backoffLimit of a Job. The
                           default outlasts an outage of 30 minutes.
                         default: 6
-                        x-kubernetes-validations:
-                        - message: watchdog.restarts.max must be from 0 to 1000; 6 is the default
-                          rule: self >= 0 && self <= 1000
+                        minimum: 0
+                        maximum: 1000
                   spares:
                     type: integer
                     description: The number of warm standby pods in addition to `nodes`. A spare has pulled the image, passed
                       the preflight checks and done the imports of the built-in trainer or of a direct command such as `torchrun
                       train.py`, so it can replace a lost pod immediately. It requests the same resources as a training pod.
                     default: 0
-                    x-kubernetes-validations:
-                    - message: watchdog.spares must be from 0 to 64; 1 or 2 are common
-                      rule: self >= 0 && self <= 64
+                    minimum: 0
+                    maximum: 64
               elastic:
                 type: object
                 description: Lets the job train on fewer than `nodes` pods while capacity is missing. The global batch size
@@ -2120,24 +2079,21 @@ spec:
                   minNodes:
                     type: integer
                     description: The smallest number of pods to train on. The model must fit in their memory.
-                    x-kubernetes-validations:
-                    - message: elastic.minNodes must be from 1 to 4095; it must be less than nodes
-                      rule: self >= 1 && self <= 4095
+                    minimum: 1
+                    maximum: 4095
                   shrinkAfterSeconds:
                     type: integer
                     description: How long the job waits for a missing pod before it continues without it.
                     default: 120
-                    x-kubernetes-validations:
-                    - message: elastic.shrinkAfterSeconds must be from 1 to 10000000; 120 is 2 minutes
-                      rule: self >= 1 && self <= 10000000
+                    minimum: 1
+                    maximum: 10000000
                   growAfterSeconds:
                     type: integer
                     description: How long the job trains at a smaller size before it may grow. Growing stops training for
                       one checkpoint upload and one restart.
                     default: 300
-                    x-kubernetes-validations:
-                    - message: elastic.growAfterSeconds must be from 1 to 10000000; 300 is 5 minutes
-                      rule: self >= 1 && self <= 10000000
+                    minimum: 1
+                    maximum: 10000000
               network:
                 type: object
                 description: Network settings for communication between ranks.
@@ -2163,25 +2119,26 @@ spec:
                     - message: network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the
                         virtual functions and their NetworkAttachmentDefinition
                       rule: self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)
-                    - message: 'network.rdma.resourceName has no effect with mode None or DRA; set mode: SharedDevice or remove
-                        it'
-                      rule: '!(self.mode in [''None'', ''DRA'']) || !has(self.resourceName)'
+                    - message: 'network.rdma.resourceName has no effect with mode Disabled or DRA; set mode: SharedDevice
+                        or remove it'
+                      rule: '!(self.mode in [''Disabled'', ''DRA'']) || !has(self.resourceName)'
                     - message: network.rdma.count has no effect without resourceName; remove it
                       rule: has(self.resourceName) || self.count == 1
                     - message: network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither
                       rule: (self.mode == 'DRA') == has(self.resourceClaimTemplateName)
                     - message: network.rdma.networks has no effect with mode HostNetwork; remove it
                       rule: self.mode != 'HostNetwork' || !has(self.networks)
-                    - message: network.rdma.require and runAsRoot have no effect with mode None; set a mode or remove them
-                      rule: self.mode != 'None' || !self.require && !has(self.runAsRoot)
+                    - message: network.rdma.require and runAsRoot have no effect with mode Disabled; set a mode or remove
+                        them
+                      rule: self.mode != 'Disabled' || !self.require && !has(self.runAsRoot)
                     properties:
                       mode:
                         type: string
                         description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
                           through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/cluster/network.md.'
-                        default: None
+                        default: Disabled
                         enum:
-                        - None
+                        - Disabled
                         - SharedDevice
                         - SRIOV
                         - HostNetwork
@@ -2195,9 +2152,8 @@ spec:
                         type: integer
                         description: The number of units of the RDMA resource to request per pod.
                         default: 1
-                        x-kubernetes-validations:
-                        - message: network.rdma.count must be from 1 to 64; 1 is enough for a shared device
-                          rule: self >= 1 && self <= 64
+                        minimum: 1
+                        maximum: 64
                       networks:
                         type: string
                         description: The pod's secondary networks, as a value for the k8s.v1.cni.cncf.io/networks annotation.
@@ -2228,18 +2184,18 @@ spec:
                   benchmark: false
                   maxReplacements: 2
                 x-kubernetes-validations:
-                - message: 'preflight.benchmark has no effect with mode Off; set mode: Warn or remove it'
-                  rule: '!has(self.mode) || self.mode != ''Off'' || !has(self.benchmark) || !self.benchmark'
+                - message: 'preflight.benchmark has no effect with mode Disabled; set mode: Warn or remove it'
+                  rule: '!has(self.mode) || self.mode != ''Disabled'' || !has(self.benchmark) || !self.benchmark'
                 properties:
                   mode:
                     type: string
                     description: With `Require`, ranks do not start while a check reports an error. `Warn` only reports findings,
-                      and `"Off"` (quote it in YAML) ignores them.
+                      and `Disabled` ignores them.
                     default: Require
                     enum:
                     - Require
                     - Warn
-                    - 'Off'
+                    - Disabled
                   benchmark:
                     type: boolean
                     description: Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce
@@ -2248,11 +2204,11 @@ spec:
                   maxReplacements:
                     type: integer
                     description: How many slow nodes may be replaced during the job's lifetime, in mode Require. A node is
-                      slow if the benchmark says so, or if it has fewer or slower RDMA ports than the others.
+                      slow if the benchmark says so, or if it has fewer or slower RDMA ports than the others. With 0, slow
+                      nodes are only reported.
                     default: 2
-                    x-kubernetes-validations:
-                    - message: preflight.maxReplacements must be from 0 to 8; 0 only reports slow nodes
-                      rule: self >= 0 && self <= 8
+                    minimum: 0
+                    maximum: 8
               memory:
                 type: object
                 description: Memory settings of the rank pods.
@@ -2265,11 +2221,11 @@ spec:
                     maxLength: 32
                   transparentHugePages:
                     type: string
-                    description: '`Never` disables transparent huge pages for the training processes. `Inherit` uses the node''s
-                      setting.'
+                    description: '`Disabled` turns off transparent huge pages for the training processes. `Inherit` uses the
+                      node''s setting.'
                     enum:
                     - Inherit
-                    - Never
+                    - Disabled
                   numaBinding:
                     type: string
                     description: '`Auto` runs each rank on the CPUs of its NVIDIA GPU''s NUMA node, if the pod has enough
@@ -2357,10 +2313,8 @@ spec:
                     type: integer
                     description: Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for
                       this long deletes them and retries later, so that jobs cannot block each other. 0 keeps the pods.
-                    x-kubernetes-validations:
-                    - message: scheduling.releaseAfterSeconds must be from 0 to 10000000; 900 is 15 minutes, and 0 keeps the
-                        pods
-                      rule: self >= 0 && self <= 10000000
+                    minimum: 0
+                    maximum: 10000000
               runPolicy:
                 type: object
                 description: Controls suspension, deadlines and cleanup of the job.
@@ -2374,24 +2328,21 @@ spec:
                     type: integer
                     description: The job fails if its first pods are not ready within this many seconds. By default, there
                       is no limit.
-                    x-kubernetes-validations:
-                    - message: runPolicy.startupDeadlineSeconds must be from 1 to 100000000; 3600 allows an hour for scheduling
-                      rule: self >= 1 && self <= 100000000
+                    minimum: 1
+                    maximum: 100000000
                   activeDeadlineSeconds:
                     type: integer
                     description: The time limit, counted from when all pods have nodes. When it is reached, the job saves
                       a final checkpoint and fails. A job that is resumed, updated, retried or requeued gets the full time
                       again. By default, there is no limit.
-                    x-kubernetes-validations:
-                    - message: runPolicy.activeDeadlineSeconds must be from 1 to 100000000; 86400 is a day
-                      rule: self >= 1 && self <= 100000000
+                    minimum: 1
+                    maximum: 100000000
                   ttlSecondsAfterFinished:
                     type: integer
                     description: The job is deleted this many seconds after it finishes, and its run stays in the store. By
                       default, it is kept.
-                    x-kubernetes-validations:
-                    - message: runPolicy.ttlSecondsAfterFinished must be from 0 to 100000000; 86400 keeps the job for a day
-                      rule: self >= 0 && self <= 100000000
+                    minimum: 0
+                    maximum: 100000000
                   cleanPodPolicy:
                     type: string
                     description: 'Selects the pods to delete when the job finishes: those that are still running, all, or
@@ -2407,6 +2358,7 @@ spec:
                 description: The receivers that get alerts about this job. With the watchdog, it defaults to all receivers
                   that the namespace may use. An empty list turns alerts off.
                 maxItems: 8
+                x-kubernetes-list-type: atomic
                 items:
                   type: object
                   description: Selects the alerts that are sent to one receiver.
@@ -2428,6 +2380,7 @@ spec:
                         jobs also have. See docs/reference/reasons.md.
                       minItems: 1
                       maxItems: 57
+                      x-kubernetes-list-type: atomic
                       items:
                         type: string
                         enum:
@@ -2550,6 +2503,9 @@ spec:
                       containers:
                         type: array
                         maxItems: 16
+                        x-kubernetes-list-type: map
+                        x-kubernetes-list-map-keys:
+                        - name
                         items:
                           type: object
                           required:
@@ -2565,6 +2521,9 @@ spec:
                             env:
                               type: array
                               maxItems: 128
+                              x-kubernetes-list-type: map
+                              x-kubernetes-list-map-keys:
+                              - name
                               items:
                                 type: object
                                 required:
@@ -2578,12 +2537,14 @@ spec:
                             command:
                               type: array
                               maxItems: 256
+                              x-kubernetes-list-type: atomic
                               items:
                                 type: string
                                 maxLength: 65536
                             args:
                               type: array
                               maxItems: 256
+                              x-kubernetes-list-type: atomic
                               items:
                                 type: string
                                 maxLength: 65536
@@ -2609,6 +2570,7 @@ spec:
               stateSince:
                 type: string
                 description: When `state` last changed, in RFC 3339 format.
+                format: date-time
               reason:
                 type: string
                 description: A machine-readable reason for the state. See docs/reference/reasons.md.
@@ -2684,10 +2646,12 @@ spec:
                   since:
                     type: string
                     description: When this wait began, in RFC 3339 format.
+                    format: date-time
                   deadline:
                     type: string
                     description: When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue
                       and Resumption.
+                    format: date-time
               attempt:
                 type: integer
                 description: The number of the current attempt. It increases each time the ranks are restarted or resumed.
@@ -2704,9 +2668,10 @@ spec:
                 type: array
                 description: The framework adapters of the latest attempt that has reported any.
                 maxItems: 16
+                x-kubernetes-list-type: atomic
                 items:
                   type: object
-                  description: An adapter of the startup hook whose framework the command has imported, or that `disabledAdapters`
+                  description: An adapter of the startup hook whose framework the command has imported, or that `hook.disabledAdapters`
                     names.
                   required:
                   - name
@@ -2777,6 +2742,7 @@ spec:
                 description: The newest failures and older ones that still count toward a limit, oldest first. The causes
                   of all but the last are shortened.
                 maxItems: 20
+                x-kubernetes-list-type: atomic
                 items:
                   type: object
                   description: A problem that ended an attempt, and the cost of recovering from it.
@@ -2817,6 +2783,7 @@ spec:
                     at:
                       type: string
                       description: When the operator detected the failure, in RFC 3339 format.
+                      format: date-time
                     errorType:
                       type: string
                       description: The class of the exception that ended the rank, or UsageError or CommandNotFound.
@@ -2873,6 +2840,7 @@ spec:
                     failedAt:
                       type: string
                       description: When the failure occurred according to the agent, in RFC 3339 format with milliseconds.
+                      format: date-time
                     restored:
                       type: object
                       description: The checkpoint restored after the failure. If it is absent and `tier` is none, the job
@@ -3043,10 +3011,12 @@ spec:
                   continuedTime:
                     type: string
                     description: When a script first completed a step or a save in this attempt, in RFC 3339 format.
+                    format: date-time
               excludedNodes:
                 type: array
                 description: Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes.
                 maxItems: 32
+                x-kubernetes-list-type: atomic
                 items:
                   type: object
                   description: A node that is excluded from scheduling for this job because of failures, a health signal or
@@ -3103,13 +3073,16 @@ spec:
               startTime:
                 type: string
                 description: When the job was started, or last resumed, updated or retried, in RFC 3339 format.
+                format: date-time
               completionTime:
                 type: string
                 description: When the job completed or failed, in RFC 3339 format.
+                format: date-time
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
                 maxItems: 51
+                x-kubernetes-list-type: atomic
                 items:
                   type: object
                   description: A problem that does not change the job's state. It is removed when it clears.
@@ -3150,16 +3123,19 @@ spec:
                     since:
                       type: string
                       description: When the warning appeared, in RFC 3339 format.
+                      format: date-time
                     findings:
                       type: array
                       description: Stable identifiers of the separate problems in `cause`. Only a new one repeats the alert.
                       maxItems: 4
+                      x-kubernetes-list-type: atomic
                       items:
                         type: string
               conditions:
                 type: array
                 description: The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reference/reasons.md.
                 maxItems: 6
+                x-kubernetes-list-type: map
                 items:
                   type: object
                   required:
@@ -3179,8 +3155,11 @@ spec:
                       maxLength: 2048
                     lastTransitionTime:
                       type: string
+                      format: date-time
                     observedGeneration:
                       type: integer
+                x-kubernetes-list-map-keys:
+                - type
               progress:
                 type: object
                 description: Training progress and efficiency.
@@ -3211,6 +3190,7 @@ spec:
                     type: array
                     description: The first 12 named metrics. The job's history has all of them.
                     maxItems: 12
+                    x-kubernetes-list-type: atomic
                     items:
                       type: object
                       description: A metric that the script reports or a log rule captures.
@@ -3285,6 +3265,7 @@ spec:
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
+                        format: date-time
                   lastCommitted:
                     type: object
                     description: The latest checkpoint in the store that the job can resume from. While it is set, the job
@@ -3305,6 +3286,7 @@ spec:
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
+                        format: date-time
                   runStart:
                     type: integer
                     description: The first attempt of the job's run. Absent unless an earlier run has the same name. The checkpoints
@@ -3451,6 +3433,7 @@ spec:
                         type: array
                         description: A hash of each editable field that does not have its default value, as `field=hash`.
                         maxItems: 128
+                        x-kubernetes-list-type: atomic
                         items:
                           type: string
                   hasEarlyEdit:
@@ -3488,10 +3471,12 @@ spec:
                       since:
                         type: string
                         description: When the stop began, in RFC 3339 format.
+                        format: date-time
                       deadline:
                         type: string
                         description: When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended
                           while uploads are active.
+                        format: date-time
                       pod:
                         type: object
                         description: The pod termination that began a drain. The pod may be gone before the ranks in other
@@ -3544,6 +3529,7 @@ spec:
                       at:
                         type: string
                         description: When the operator saw that the work had finished, in RFC 3339 format.
+                        format: date-time
                       message:
                         type: string
                         description: How the ranks have ended.
@@ -3552,12 +3538,14 @@ spec:
                         type: array
                         description: The pods that have nothing left to upload, so that their loss does no harm.
                         maxItems: 4096
+                        x-kubernetes-list-type: atomic
                         items:
                           type: integer
                       uploadedAt:
                         type: string
                         description: When all results were in the store, in RFC 3339 format. The first pod then records there
                           that the run has completed.
+                        format: date-time
                   start:
                     type: object
                     description: How the ranks of an attempt were started after a restart.
@@ -3579,9 +3567,11 @@ spec:
                     type: string
                     description: When the ranks were last started, or a failed start of a pod was last counted, in RFC 3339
                       format.
+                    format: date-time
                   nextStartTime:
                     type: string
                     description: When the ranks may start again after a repeated failure, in RFC 3339 format.
+                    format: date-time
                   failedStarts:
                     type: integer
                     description: The counted failures of init containers and agents since the ranks were last started.
@@ -3602,6 +3592,7 @@ spec:
                       since:
                         type: string
                         description: When the job began to wait, last gained a pod or released its pods, in RFC 3339 format.
+                        format: date-time
                       heldPods:
                         type: integer
                         description: The most pods that the job has had since it last requested them.
@@ -3615,10 +3606,12 @@ spec:
                         type: string
                         description: When the job may request its pods again, in RFC 3339 format. Absent unless it has released
                           them.
+                        format: date-time
                   repairs:
                     type: array
                     description: The containers and pods that were replaced since the job last made progress.
                     maxItems: 1024
+                    x-kubernetes-list-type: atomic
                     items:
                       type: object
                       description: A restart of a container or the replacement of a pod, after the container has lost its
@@ -3649,6 +3642,7 @@ spec:
                         at:
                           type: string
                           description: When the operator ordered the repair, in RFC 3339 format.
+                          format: date-time
                   preflight:
                     type: object
                     description: The latest preflight results. `kubectl deepseek doctor` displays them.
@@ -3660,6 +3654,7 @@ spec:
                         type: array
                         description: The problems that were found, errors first.
                         maxItems: 8
+                        x-kubernetes-list-type: atomic
                         items:
                           type: object
                           description: A problem that a preflight check found.
@@ -3691,6 +3686,7 @@ spec:
                         type: array
                         description: The versions and settings of the pods.
                         maxItems: 24
+                        x-kubernetes-list-type: atomic
                         items:
                           type: object
                           description: One value of a property that is compared across pods.
@@ -3722,6 +3718,7 @@ spec:
                         type: array
                         description: The interfaces that were considered, starting with the selected one.
                         maxItems: 24
+                        x-kubernetes-list-type: atomic
                         items:
                           type: object
                           description: 'A network that `network.interface: auto` considered.'
@@ -3754,6 +3751,7 @@ spec:
                         type: array
                         description: The tuning variables that the agent sets for the ranks.
                         maxItems: 24
+                        x-kubernetes-list-type: atomic
                         items:
                           type: object
                           description: An environment variable that has a default value for the ranks.
@@ -3794,6 +3792,7 @@ spec:
                             type: array
                             description: The slowest pods.
                             maxItems: 8
+                            x-kubernetes-list-type: atomic
                             items:
                               type: object
                               description: The benchmark results of one pod.
@@ -3830,6 +3829,7 @@ spec:
                       since:
                         type: string
                         description: When the rank was first detected as slow, in RFC 3339 format.
+                        format: date-time
                       percent:
                         type: integer
                         description: The rank's compute time, including data loading, as a percentage of that of equivalent
@@ -3864,6 +3864,7 @@ spec:
                       since:
                         type: string
                         description: When the ranks first started, in RFC 3339 format with milliseconds.
+                        format: date-time
                       suspendedMilliseconds:
                         type: integer
                         description: The total duration of the job's past suspensions.
@@ -3871,6 +3872,7 @@ spec:
                         type: string
                         description: When the current suspension began, in RFC 3339 format with milliseconds. Accounting is
                           paused while it is set.
+                        format: date-time
                       attempt:
                         type: integer
                         description: The attempt that completed the latest step. The time between its steps counts as productive.
@@ -3884,6 +3886,7 @@ spec:
                           ones. Values between samples are interpolated linearly.'
                         minItems: 1
                         maxItems: 24
+                        x-kubernetes-list-type: atomic
                         items:
                           type: object
                           description: A sample of the job's elapsed and productive time, taken when a training step completed.
@@ -3915,6 +3918,7 @@ spec:
                       since:
                         type: string
                         description: When the operator received the request, in RFC 3339 format.
+                        format: date-time
                       attempt:
                         type: integer
                         description: The attempt that was asked to save.
@@ -3964,10 +3968,12 @@ spec:
                     type: string
                     description: When the first of the consecutive waits without an alert began, in RFC 3339 format. Their
                       total is limited too.
+                    format: date-time
                   quarantined:
                     type: array
                     description: Checkpoints that could not be restored or loaded. They are pinned, and not used again.
                     maxItems: 8
+                    x-kubernetes-list-type: atomic
                     items:
                       type: object
                       required:
@@ -4002,6 +4008,7 @@ spec:
                     type: array
                     description: The most recent attempts that led to the current one. Older ones are recorded in the store.
                     maxItems: 16
+                    x-kubernetes-list-type: atomic
                     items:
                       type: object
                       description: An attempt's link in the lineage. It has this form in messages, in the job status and in
@@ -4031,6 +4038,7 @@ spec:
                           description: The sample ranges that the attempt must skip in addition to those recorded in its restored
                             checkpoint.
                           maxItems: 8
+                          x-kubernetes-list-type: atomic
                           items:
                             type: object
                             description: A range of samples on which training diverged. An attempt that restores an older
@@ -4125,6 +4133,7 @@ spec:
                     description: The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before
                       one is created.
                     maxItems: 4
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       enum:
@@ -4147,6 +4156,7 @@ spec:
                     type: string
                     description: When all pods first had nodes since `startTime`, in RFC 3339 format. The time limit counts
                       from here.
+                    format: date-time
                   savedStep:
                     type: integer
                     description: The highest step that was saved before the last failure. A checkpoint of a later step is
@@ -4155,6 +4165,7 @@ spec:
                     type: array
                     description: The measured phase durations from which hang timeouts are computed.
                     maxItems: 16
+                    x-kubernetes-list-type: atomic
                     items:
                       type: object
                       description: The p99 time between progress updates of the ranks in one training phase.
@@ -4192,6 +4203,7 @@ spec:
                   diagnosticsRequestTime:
                     type: string
                     description: When the operator requested diagnostics for the current stall, in RFC 3339 format.
+                    format: date-time
             default:
               observedGeneration: 0
         x-kubernetes-validations:
@@ -4445,6 +4457,11 @@ spec:
             delete the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first
             set that to NAMESPACE/NAME)
           fieldPath: .spec
+        - rule: (has(self.spec.training) == has(oldSelf.spec.training) && (!has(self.spec.training) || self.spec.training
+            == oldSelf.spec.training)) || oldSelf.?status.?state.orValue('') != 'Complete'
+          message: training cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          fieldPath: .spec
         - rule: ((has(self.spec.elastic) && has(self.spec.elastic.minNodes)) == (has(oldSelf.spec.elastic) && has(oldSelf.spec.elastic.minNodes))
             && (!(has(self.spec.elastic) && has(self.spec.elastic.minNodes)) || self.spec.elastic.minNodes == oldSelf.spec.elastic.minNodes))
             || oldSelf.?status.?state.orValue('') != 'Complete'
@@ -4476,11 +4493,6 @@ spec:
           message: resources cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
-        - rule: (has(self.spec.disabledAdapters) == has(oldSelf.spec.disabledAdapters) && (!has(self.spec.disabledAdapters)
-            || self.spec.disabledAdapters == oldSelf.spec.disabledAdapters)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: disabledAdapters cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
             || oldSelf.?status.?state.orValue('') != 'Complete'
           message: image cannot be changed after the job has completed; delete the job and apply it again (it resumes from
@@ -4506,15 +4518,10 @@ spec:
           message: launchMode cannot be changed after the job has completed; delete the job and apply it again (it resumes
             from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
-        - rule: (has(self.spec.prefork) == has(oldSelf.spec.prefork) && (!has(self.spec.prefork) || self.spec.prefork == oldSelf.spec.prefork))
+        - rule: (has(self.spec.hook) == has(oldSelf.spec.hook) && (!has(self.spec.hook) || self.spec.hook == oldSelf.spec.hook))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: prefork cannot be changed after the job has completed; delete the job and apply it again (it resumes from
+          message: hook cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: (has(self.spec.startupHook) == has(oldSelf.spec.startupHook) && (!has(self.spec.startupHook) || self.spec.startupHook
-            == oldSelf.spec.startupHook)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: startupHook cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: (has(self.spec.network) == has(oldSelf.spec.network) && (!has(self.spec.network) || self.spec.network == oldSelf.spec.network))
             || oldSelf.?status.?state.orValue('') != 'Complete'
@@ -4531,12 +4538,6 @@ spec:
           message: cache cannot be changed after the job has completed; delete the job and apply it again (it resumes from
             its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
-        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.everySteps))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.everySteps)) || self.spec.checkpoint.everySteps ==
-            oldSelf.spec.checkpoint.everySteps)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: checkpoint.everySteps cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.transferConcurrency)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency))
             || self.spec.checkpoint.transferConcurrency == oldSelf.spec.checkpoint.transferConcurrency)) || oldSelf.?status.?state.orValue('')
@@ -4549,12 +4550,6 @@ spec:
             oldSelf.spec.checkpoint.secretName)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.secretName cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.memory))
-            && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.memory)) || self.spec.checkpoint.memory == oldSelf.spec.checkpoint.memory))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: checkpoint.memory cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.pattern))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) || self.spec.checkpoint.pattern == oldSelf.spec.checkpoint.pattern))
@@ -4587,153 +4582,6 @@ spec:
             != 'Complete'
           message: checkpoint.automaticSaves cannot be changed after the job has completed; delete the job and apply it again
             (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.steps)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.steps))
-            && (!(has(self.spec.training) && has(self.spec.training.steps)) || self.spec.training.steps == oldSelf.spec.training.steps))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.steps cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.epochs)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.epochs))
-            && (!(has(self.spec.training) && has(self.spec.training.epochs)) || self.spec.training.epochs == oldSelf.spec.training.epochs))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.epochs cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.data)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data))
-            && (!(has(self.spec.training) && has(self.spec.training.data)) || self.spec.training.data == oldSelf.spec.training.data))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.data cannot be changed after the job has completed; delete the job and apply it again with another
-            checkpoint.run, unless the same data has only moved
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.microBatchSize)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.microBatchSize))
-            && (!(has(self.spec.training) && has(self.spec.training.microBatchSize)) || self.spec.training.microBatchSize
-            == oldSelf.spec.training.microBatchSize)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.microBatchSize cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.activationCheckpointing)) == (has(oldSelf.spec.training)
-            && has(oldSelf.spec.training.activationCheckpointing)) && (!(has(self.spec.training) && has(self.spec.training.activationCheckpointing))
-            || self.spec.training.activationCheckpointing == oldSelf.spec.training.activationCheckpointing)) || oldSelf.?status.?state.orValue('')
-            != 'Complete'
-          message: training.activationCheckpointing cannot be changed after the job has completed; delete the job and apply
-            it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.documentMasking)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.documentMasking))
-            && (!(has(self.spec.training) && has(self.spec.training.documentMasking)) || self.spec.training.documentMasking
-            == oldSelf.spec.training.documentMasking)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.documentMasking cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.rankWeights)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.rankWeights))
-            && (!(has(self.spec.training) && has(self.spec.training.rankWeights)) || self.spec.training.rankWeights == oldSelf.spec.training.rankWeights))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.rankWeights cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.accumulation)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.accumulation))
-            && (!(has(self.spec.training) && has(self.spec.training.accumulation)) || self.spec.training.accumulation == oldSelf.spec.training.accumulation))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.accumulation cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.precision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.precision))
-            && (!(has(self.spec.training) && has(self.spec.training.precision)) || self.spec.training.precision == oldSelf.spec.training.precision))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.precision cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.linearPrecision)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.linearPrecision))
-            && (!(has(self.spec.training) && has(self.spec.training.linearPrecision)) || self.spec.training.linearPrecision
-            == oldSelf.spec.training.linearPrecision)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.linearPrecision cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.learningRate)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.learningRate))
-            && (!(has(self.spec.training) && has(self.spec.training.learningRate)) || self.spec.training.learningRate == oldSelf.spec.training.learningRate))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.learningRate cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.weightDecay)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.weightDecay))
-            && (!(has(self.spec.training) && has(self.spec.training.weightDecay)) || self.spec.training.weightDecay == oldSelf.spec.training.weightDecay))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.weightDecay cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.adam)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.adam))
-            && (!(has(self.spec.training) && has(self.spec.training.adam)) || self.spec.training.adam == oldSelf.spec.training.adam))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.adam cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.gradientClipping)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.gradientClipping))
-            && (!(has(self.spec.training) && has(self.spec.training.gradientClipping)) || self.spec.training.gradientClipping
-            == oldSelf.spec.training.gradientClipping)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.gradientClipping cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.auxLossCoefficient)) == (has(oldSelf.spec.training) &&
-            has(oldSelf.spec.training.auxLossCoefficient)) && (!(has(self.spec.training) && has(self.spec.training.auxLossCoefficient))
-            || self.spec.training.auxLossCoefficient == oldSelf.spec.training.auxLossCoefficient)) || oldSelf.?status.?state.orValue('')
-            != 'Complete'
-          message: training.auxLossCoefficient cannot be changed after the job has completed; delete the job and apply it
-            again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.expertParallel)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.expertParallel))
-            && (!(has(self.spec.training) && has(self.spec.training.expertParallel)) || self.spec.training.expertParallel
-            == oldSelf.spec.training.expertParallel)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.expertParallel cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.guards)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.guards))
-            && (!(has(self.spec.training) && has(self.spec.training.guards)) || self.spec.training.guards == oldSelf.spec.training.guards))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.guards cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.deterministic)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deterministic))
-            && (!(has(self.spec.training) && has(self.spec.training.deterministic)) || self.spec.training.deterministic ==
-            oldSelf.spec.training.deterministic)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.deterministic cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.eval)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.eval))
-            && (!(has(self.spec.training) && has(self.spec.training.eval)) || self.spec.training.eval == oldSelf.spec.training.eval))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.eval cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.checkpointEveryEpochs)) == (has(oldSelf.spec.training)
-            && has(oldSelf.spec.training.checkpointEveryEpochs)) && (!(has(self.spec.training) && has(self.spec.training.checkpointEveryEpochs))
-            || self.spec.training.checkpointEveryEpochs == oldSelf.spec.training.checkpointEveryEpochs)) || oldSelf.?status.?state.orValue('')
-            != 'Complete'
-          message: training.checkpointEveryEpochs cannot be changed after the job has completed; delete the job and apply
-            it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.export)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.export))
-            && (!(has(self.spec.training) && has(self.spec.training.export)) || self.spec.training.export == oldSelf.spec.training.export))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.export cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.profile)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.profile))
-            && (!(has(self.spec.training) && has(self.spec.training.profile)) || self.spec.training.profile == oldSelf.spec.training.profile))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.profile cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.trackers)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.trackers))
-            && (!(has(self.spec.training) && has(self.spec.training.trackers)) || self.spec.training.trackers == oldSelf.spec.training.trackers))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.trackers cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
-          fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.deepspeed)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.deepspeed))
-            && (!(has(self.spec.training) && has(self.spec.training.deepspeed)) || self.spec.training.deepspeed == oldSelf.spec.training.deepspeed))
-            || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training.deepspeed cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
           fieldPath: .spec
 ---
 apiVersion: apiextensions.k8s.io/v1
@@ -4809,6 +4657,7 @@ spec:
                 type: array
                 description: At most one verdict for each pair of node and namespace.
                 maxItems: 256
+                x-kubernetes-list-type: atomic
                 items:
                   type: object
                   description: The finding of one namespace that a node is faulty.
@@ -4882,6 +4731,7 @@ spec:
                   text, as in `team-*`.
                 default: []
                 maxItems: 1024
+                x-kubernetes-list-type: atomic
                 items:
                   type: string
                   pattern: ^[a-z0-9*-]+$
@@ -4892,6 +4742,7 @@ spec:
                   a pattern.
                 default: []
                 maxItems: 1024
+                x-kubernetes-list-type: atomic
                 items:
                   type: string
                   pattern: ^[a-z0-9*-]+$
@@ -4971,6 +4822,7 @@ spec:
                     type: array
                     description: More indexes to search.
                     maxItems: 8
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       maxLength: 1024
@@ -4983,6 +4835,7 @@ spec:
                     description: The hosts that pip may use without a valid HTTPS certificate. An index with an http:// URL
                       must be listed here.
                     maxItems: 8
+                    x-kubernetes-list-type: atomic
                     items:
                       type: string
                       minLength: 1
@@ -5043,6 +4896,9 @@ spec:
                     remove it
                   rule: self.all(e, !(e.name in ['RANK', 'WORLD_SIZE', 'LOCAL_RANK', 'LOCAL_WORLD_SIZE', 'GROUP_RANK', 'NODE_RANK',
                     'MASTER_ADDR', 'MASTER_PORT', 'TORCHELASTIC_RUN_ID', 'TORCHELASTIC_RESTART_COUNT', 'CIUIC_AGENT_CONFIG']))
+                x-kubernetes-list-type: map
+                x-kubernetes-list-map-keys:
+                - name
                 items:
                   type: object
                   required:
@@ -5080,25 +4936,26 @@ spec:
                     - message: network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the
                         virtual functions and their NetworkAttachmentDefinition
                       rule: self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)
-                    - message: 'network.rdma.resourceName has no effect with mode None or DRA; set mode: SharedDevice or remove
-                        it'
-                      rule: '!(self.mode in [''None'', ''DRA'']) || !has(self.resourceName)'
+                    - message: 'network.rdma.resourceName has no effect with mode Disabled or DRA; set mode: SharedDevice
+                        or remove it'
+                      rule: '!(self.mode in [''Disabled'', ''DRA'']) || !has(self.resourceName)'
                     - message: network.rdma.count has no effect without resourceName; remove it
                       rule: has(self.resourceName) || self.count == 1
                     - message: network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither
                       rule: (self.mode == 'DRA') == has(self.resourceClaimTemplateName)
                     - message: network.rdma.networks has no effect with mode HostNetwork; remove it
                       rule: self.mode != 'HostNetwork' || !has(self.networks)
-                    - message: network.rdma.require and runAsRoot have no effect with mode None; set a mode or remove them
-                      rule: self.mode != 'None' || !self.require && !has(self.runAsRoot)
+                    - message: network.rdma.require and runAsRoot have no effect with mode Disabled; set a mode or remove
+                        them
+                      rule: self.mode != 'Disabled' || !self.require && !has(self.runAsRoot)
                     properties:
                       mode:
                         type: string
                         description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
                           through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/cluster/network.md.'
-                        default: None
+                        default: Disabled
                         enum:
-                        - None
+                        - Disabled
                         - SharedDevice
                         - SRIOV
                         - HostNetwork
@@ -5112,9 +4969,8 @@ spec:
                         type: integer
                         description: The number of units of the RDMA resource to request per pod.
                         default: 1
-                        x-kubernetes-validations:
-                        - message: network.rdma.count must be from 1 to 64; 1 is enough for a shared device
-                          rule: self >= 1 && self <= 64
+                        minimum: 1
+                        maximum: 64
                       networks:
                         type: string
                         description: The pod's secondary networks, as a value for the k8s.v1.cni.cncf.io/networks annotation.
@@ -5147,11 +5003,11 @@ spec:
                     maxLength: 32
                   transparentHugePages:
                     type: string
-                    description: '`Never` disables transparent huge pages for the training processes. `Inherit` uses the node''s
-                      setting.'
+                    description: '`Disabled` turns off transparent huge pages for the training processes. `Inherit` uses the
+                      node''s setting.'
                     enum:
                     - Inherit
-                    - Never
+                    - Disabled
                   numaBinding:
                     type: string
                     description: '`Auto` runs each rank on the CPUs of its NVIDIA GPU''s NUMA node, if the pod has enough
@@ -5202,10 +5058,8 @@ spec:
                     type: integer
                     description: Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for
                       this long deletes them and retries later, so that jobs cannot block each other. 0 keeps the pods.
-                    x-kubernetes-validations:
-                    - message: scheduling.releaseAfterSeconds must be from 0 to 10000000; 900 is 15 minutes, and 0 keeps the
-                        pods
-                      rule: self >= 0 && self <= 10000000
+                    minimum: 0
+                    maximum: 10000000
               runPolicy:
                 type: object
                 description: When finished jobs expire.
@@ -5215,9 +5069,8 @@ spec:
                   ttlSecondsAfterFinished:
                     type: integer
                     description: A job is deleted this many seconds after it finishes. Its run stays in the store.
-                    x-kubernetes-validations:
-                    - message: runPolicy.ttlSecondsAfterFinished must be from 0 to 100000000; 604800 keeps a job for a week
-                      rule: self >= 0 && self <= 100000000
+                    minimum: 0
+                    maximum: 100000000
               podTemplate:
                 type: object
                 description: 'Customizes the training pods. The metadata and pod spec are merged into the pods that the operator
@@ -5280,6 +5133,9 @@ spec:
                       containers:
                         type: array
                         maxItems: 16
+                        x-kubernetes-list-type: map
+                        x-kubernetes-list-map-keys:
+                        - name
                         items:
                           type: object
                           required:
@@ -5295,6 +5151,9 @@ spec:
                             env:
                               type: array
                               maxItems: 128
+                              x-kubernetes-list-type: map
+                              x-kubernetes-list-map-keys:
+                              - name
                               items:
                                 type: object
                                 required:
@@ -5308,12 +5167,14 @@ spec:
                             command:
                               type: array
                               maxItems: 256
+                              x-kubernetes-list-type: atomic
                               items:
                                 type: string
                                 maxLength: 65536
                             args:
                               type: array
                               maxItems: 256
+                              x-kubernetes-list-type: atomic
                               items:
                                 type: string
                                 maxLength: 65536
