@@ -156,7 +156,7 @@ def test_job_inherits_the_store_but_not_the_run_or_a_script_image() -> None:
     }
     job = build_job("selftest", {"spec": source}, {"nodes": 2, "ranksPerNode": None}, 60)
     assert validate_job(job, "") == []
-    assert job["spec"]["checkpoint"].keys() == {"path", "s3", "memory"} and job["spec"]["ranksPerNode"] == 8
+    assert job["spec"]["checkpoint"].keys() == {"path", "s3"} and job["spec"]["ranksPerNode"] == 8
     assert job["spec"]["podTemplate"]["spec"]["containers"] == [{"name": "trainer"}]
 
 
