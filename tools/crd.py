@@ -22,7 +22,7 @@ BOUNDS = ("minLength", "maxLength", "minItems", "maxItems", "maxProperties", "ad
 NUMERIC_BOUNDS = ("minimum", "maximum")
 LIST_TYPE, LIST_KEYS = "x-kubernetes-list-type", "x-kubernetes-list-map-keys"
 EXTENSIONS = ("x-kubernetes-validations", "x-kubernetes-preserve-unknown-fields", INT_OR_STRING, LIST_TYPE, LIST_KEYS)
-TIMESTAMP_NAME = re.compile(r"at|since|time|deadline|\w+(At|Since|Time)")
+TIMESTAMP_NAME = re.compile(r"at|since|time|until|deadline|\w+(At|Since|Time)")
 """A string field with such a name is a timestamp."""
 
 UNOBSERVED_STATUS = {"observedGeneration": 0}

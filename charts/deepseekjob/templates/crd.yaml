@@ -3047,6 +3047,7 @@ spec:
                     until:
                       type: string
                       description: When the node exclusion expires, in RFC 3339 format.
+                      format: date-time
                     required:
                       type: boolean
                       description: Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other
