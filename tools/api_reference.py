@@ -29,6 +29,26 @@ ALERTING = {
     Alerting.ONCE: "Once per finding",
     Alerting.ON_REQUEST: "Only if listed in `when`",
 }
+OBSERVED_CONDITIONS = [
+    (
+        "`Admitted`",
+        "The spec can run, and the job's schedulers, if any, have admitted it. A finished job keeps its last value.",
+        "The spec is invalid, or the job has no admission.",
+        "The job needs an admission, and the scheduler's API cannot be read.",
+    ),
+    (
+        "`CheckpointHealthy`",
+        "A checkpoint is in the store, or in the pods if the job has no store, and no problem is known.",
+        "Saving, uploading or restoring has a problem. The reason names it.",
+        "No checkpoint was seen, or an agent is unreachable.",
+    ),
+    (
+        "`ResumeVerified`",
+        "The current attempt has continued with the saved training state.",
+        "The resume is provably wrong: `Mismatch` or `Failed`.",
+        "`NotResumed`, `Pending`, `Loaded` or `Unverified`.",
+    ),
+]
 
 
 class Row(NamedTuple):
@@ -112,6 +132,9 @@ def reasons_markdown() -> str:
             "`status.conditions` shows the state to `kubectl wait` and to"
             " [GitOps tools](../cluster/operations.md#helm-flux-and-argo-cd).\n",
             _render_table(("Condition", "True in these states"), conditions),
+            "Three conditions do not follow from the state. For example, use"
+            " `kubectl wait dsj NAME --for=condition=CheckpointHealthy`.\n",
+            _render_table(("Condition", "True", "False", "Unknown"), OBSERVED_CONDITIONS),
         )
     )
 

@@ -13,7 +13,8 @@ from ciuic_api.schema import Schema, cel, keyed_by
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.job_class import CLASS_KIND, CLASSES, FIELDS_WITHOUT_SERVER_DEFAULT, ClassSpec
 from ciuic_api.spec.mutability import TRANSITIONS
-from ciuic_api.status.job import JobStatus
+from ciuic_api.status.job import STATUS_GROUPS, JobStatus, group_fields
+from ciuic_api.status.packing import LAST_FAILURE_FIELDS, split_status
 from ciuic_api.verdicts import NODE_RECORD_KIND, NODE_RECORDS, VerdictRecord
 
 INT_OR_STRING = "x-kubernetes-int-or-string"
@@ -31,7 +32,8 @@ UNOBSERVED_STATUS = {"observedGeneration": 0}
 COLUMNS = (
     ("State", "string", ".status.state", 0),
     ("Reason", "string", ".status.reason", 0),
-    ("Ready", "string", ".status.ready", 0),
+    ("Ready", "integer", ".status.readyPods", 0),
+    ("Nodes", "integer", ".spec.nodes", 0),
     ("Restarts", "integer", ".status.restarts.total", 0),
     ("Step", "integer", ".status.progress.step", 0),
     ("Age", "date", ".metadata.creationTimestamp", 0),
@@ -118,7 +120,7 @@ def custom_resource_definition() -> dict[str, Any]:
             "metadata": {"type": "object", "properties": {"name": {"type": "string", "maxLength": 253}}},
             "spec": _build_spec_schema(JobSpec),
             # Only the operator writes the status, so its fields have no defaults.
-            "status": remove_keywords(model_schema(JobStatus), "default") | {"default": UNOBSERVED_STATUS},
+            "status": remove_keywords(_build_status_schema(), "default") | {"default": UNOBSERVED_STATUS},
         },
         "x-kubernetes-validations": [name_rule, *TRANSITIONS],
     }
@@ -193,6 +195,23 @@ def _build_spec_schema(model: type[Schema]) -> dict[str, Any]:
             node = node["properties"][name]
         node.pop("default", None)
     return schema
+
+
+def _build_status_schema() -> dict[str, Any]:
+    """Return the schema of the status as `pack_status` stores it."""
+    schema = model_schema(JobStatus)
+    fields, details = split_status(group_fields(schema["properties"]))
+    failure = details["failureHistory"]["items"]["properties"]
+    fields["lastFailure"] = {
+        "type": "object",
+        "description": "The newest problem that ended an attempt. `kubectl deepseek status --history` shows more.",
+        "properties": {name: failure[name] for name in LAST_FAILURE_FIELDS},
+    }
+    fields["internal"]["data"] = {"type": "string", "description": "The rest of the state, in a private format."}
+    for group, model in STATUS_GROUPS.items():
+        fields[group] = {"type": "object", "description": model.__doc__, "properties": fields.pop(group)}
+    fields["internal"]["x-kubernetes-preserve-unknown-fields"] = True
+    return schema | {"properties": fields}
 
 
 def _define_resource(kind: str, plural: str, scope: str, schema: dict[str, Any]) -> dict[str, Any]:

@@ -181,14 +181,13 @@ def print_summary(cluster: Cluster) -> None:
     status = get_job_status(cluster)
     if status.get("state") != "Complete":
         raise Failure(f"The job ended in state {status.get('state')}: {status.get('message')}")
-    failure = (status.get("failureHistory") or [{}])[-1]
+    failure = status.get("lastFailure", {})
     print_heading("Summary")
     print(f"  The job trained to step {status['progress']['step']} of {status['progress']['totalSteps']}.")
     print(f"  Training loss: {status['progress']['loss']}. Evaluation loss: {status['progress']['evalLoss']}.")
     print(f"  Failure: {failure.get('cause', 'none')}")
-    if stages := failure.get("stages"):
-        seconds = sum(stages.values()) / 1000
-        print(f"  Attempt {status['attempt']} resumed from a checkpoint after {seconds:.1f} s.")
+    if (seconds := failure.get("recoveredSeconds")) is not None:
+        print(f"  Attempt {status['attempt']} resumed from a checkpoint after {seconds} s.")
     print_heading("Next steps")
     print("  # Run this first, so that kubectl finds the cluster and the plugin:")
     for command in cluster.list_shell_commands():

@@ -7,7 +7,7 @@ A reason can appear in three places, and needs only one entry for all of them:
 
 - `status.reason` explains the job's state, with details in `status.problem`. If the entry has `blocks`, a job that
   waits for this reason alerts.
-- `status.failureHistory` lists what ended earlier attempts.
+- The failure history lists what ended earlier attempts.
 - `status.warnings` lists problems that do not change the state. These entries have an `alert`.
 
 Nothing else lists reasons. The values of `spec.alerts[].when`, the size of `status.warnings`, the texts of alerts, of the

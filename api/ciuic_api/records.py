@@ -179,7 +179,7 @@ class Incident(msgspec.Struct, frozen=True):
     attempt: int
     time: float
     problem: dict[str, Any]
-    """The entry of status.failureHistory or, for a stall, of status.warnings."""
+    """The entry of the failure history or, for a stall, of status.warnings."""
     is_failure: bool
     evidence: Evidence | None = None
 
@@ -209,7 +209,7 @@ def build_record(namespace: str, job: str, job_uid: str, part: Part, content: ms
         "apiVersion": API_VERSION,
         "kind": RECORD_KIND,
         "metadata": {"namespace": namespace, "name": record_name(job, part), "ownerReferences": [owner]},
-        "data": base64.b64encode(zlib.compress(msgspec.json.encode(content))).decode(),
+        "data": encode_data(content),
     }
 
 
@@ -217,8 +217,18 @@ def parse_record(body: dict[str, Any], job_uid: str, model: type[T]) -> T | None
     """Return the content of a record, or None if it is invalid or belongs to an earlier job with the same name."""
     if all(owner.get("uid") != job_uid for owner in body["metadata"].get("ownerReferences") or ()):
         return None
+    return decode_data(body.get("data", ""), model, MAX_DECODED_BYTES)
+
+
+def encode_data(content: object) -> str:
+    """Return JSON that is compressed with zlib and encoded in Base64."""
+    return base64.b64encode(zlib.compress(msgspec.json.encode(content))).decode()
+
+
+def decode_data(data: str, model: type[T], max_bytes: int) -> T | None:
+    """Reverse `encode_data`. Return None if the content is invalid or too large."""
     try:
-        text = zlib.decompressobj().decompress(base64.b64decode(body.get("data", "")), MAX_DECODED_BYTES)
+        text = zlib.decompressobj().decompress(base64.b64decode(data), max_bytes)
         return msgspec.json.decode(text, type=model)
     except (ValueError, zlib.error, msgspec.DecodeError, RecursionError):
         return None

@@ -21,6 +21,7 @@ from benchmarks.comparison.schemes import NAME, PATIENCE, TIMEOUT_SECONDS, Resou
 from benchmarks.comparison.workloads import SAVE_STEP, Workload
 from ciuic.hook.saves.save_requests import WARMUP_SAVES
 from ciuic_api.names import LABEL_SLOT, SPARE, slot_label
+from ciuic_api.status.packing import unpack_status
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import LAYOUT, drop_packets
@@ -82,7 +83,7 @@ class Job:
 
     def read_status(self) -> dict[str, Any]:
         """Return the status of the DeepSeekJob, which is empty for other schemes."""
-        return reader(jobs.kubeconfig()).job(self.namespace, NAME).get("status") or {}
+        return unpack_status(reader(jobs.kubeconfig()).job(self.namespace, NAME).get("status") or {})
 
     def start(self, resources: list[Resource], second_node: str) -> None:
         """Create the resources and place the first two pods. Later pods are scheduled as usual, on the first node."""

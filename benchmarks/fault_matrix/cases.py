@@ -137,7 +137,7 @@ def pod_deleted(job: jobs.TrainingJob) -> InjectedFault:
 
 
 def pod_deleted_with_spare(job: jobs.TrainingJob) -> InjectedFault:
-    job.wait("the spare is ready", lambda status: status.get("spares") == "1/1")
+    job.wait("the spare is ready", lambda status: status.get("readySpares") == 1)
     return pod_deleted(job)
 
 

@@ -30,7 +30,7 @@ def assert_untouched(job: TrainingJob, uids: dict[int, str]) -> None:
     known = job.status()["internal"].get("highestStep", 0)
 
     def has_progressed(status: dict[str, Any]) -> bool:
-        return bool(status["internal"].get("highestStep", 0) > known and status["ready"] == "2/2")
+        return bool(status["internal"].get("highestStep", 0) > known and status["readyPods"] == 2)
 
     status = job.wait("agents report new steps", has_progressed)
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == uids
@@ -114,7 +114,7 @@ def test_moved_release_reports_operator_mismatch(apply: Apply, run_name: str, re
     assert status["checkpoints"]["restored"]["step"] >= mismatched["internal"].get("highestStep", 0), (
         "suspending must not lose steps"
     )
-    assert status["ready"] == "2/2" and not find_mismatch(status)
+    assert status["readyPods"] == 2 and not find_mismatch(status)
 
 
 def find_mismatch(status: dict[str, Any]) -> dict[str, Any]:

@@ -27,12 +27,12 @@ def test_disconnected_agent_causes_no_restart_after_operator_restart(apply: Appl
         operator.kill()
         operator.wait()
         # A false positive would occur when only one agent has connected.
-        at = job.wait("one of two agents is connected", lambda s: s.get("ready") == "1/2")["internal"].get(
+        at = job.wait("one of two agents is connected", lambda s: s.get("readyPods") == 1)["internal"].get(
             "highestStep", 0
         )
         assert_no_restart(job)
         assert job.status()["internal"].get("highestStep", 0) > at + 20, "the ranks do not need the operator"
-    job.wait("both agents are connected", lambda s: s.get("ready") == "2/2")
+    job.wait("both agents are connected", lambda s: s.get("readyPods") == 2)
     status = job.status()
     assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == before
 
@@ -64,7 +64,7 @@ def test_standby_takes_over_and_restarts_only_the_failed_job(apply: Apply, opera
         assert list_pods(LABEL_LEADER) == standbys
         healthy.patch({"runPolicy": {"ttlSecondsAfterFinished": 60}})
         status = healthy.wait(
-            "the standby sees both agents", lambda s: (s["observedGeneration"], s["ready"]) == (2, "2/2")
+            "the standby sees both agents", lambda s: (s["observedGeneration"], s["readyPods"]) == (2, 2)
         )
         assert (status["attempt"], status["restarts"]["total"], healthy.uids()) == (1, 0, before)
     finally:
@@ -95,7 +95,7 @@ def test_ca_rotation_restarts_only_the_failed_job(apply: Apply, operator: Operat
     operator.scale(1)
     kill_rank(attempt=3)
     healthy.patch({"runPolicy": {"ttlSecondsAfterFinished": 60}})
-    status = healthy.wait("both agents are connected", lambda s: (s["observedGeneration"], s["ready"]) == (2, "2/2"))
+    status = healthy.wait("both agents are connected", lambda s: (s["observedGeneration"], s["readyPods"]) == (2, 2))
     assert (status["attempt"], status["restarts"]["total"]) == (1, 0)
     assert (failing.uids(), healthy.uids()) == before
 
@@ -127,6 +127,6 @@ def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_n
         operator.scale(1)
     failing.wait("attempt 2 runs", lambda s: s.get("attempt") == 2 and s.get("state") == "Running", 15)
     healthy.wait(
-        "the agents reconnect", lambda s: s.get("ready") == "2/2" and s["internal"].get("highestStep", 0) > step
+        "the agents reconnect", lambda s: s.get("readyPods") == 2 and s["internal"].get("highestStep", 0) > step
     )
     assert healthy.status()["attempt"] == 1 and (healthy.uids(), failing.uids()) == before

@@ -98,7 +98,7 @@ def test_added_spares_wait_for_the_next_admission() -> None:
     cluster.suspended = True
     wait_until(cluster, lambda: cluster.workload is None)
     cluster.suspended = False
-    wait_until(cluster, lambda: cluster.status.spares == "2/2")
+    wait_until(cluster, lambda: cluster.status.ready_spares == 2)
 
 
 @pytest.mark.parametrize("change", ["resources", "queue", "no queue", "deleted Workload"])

@@ -117,7 +117,7 @@ def test_canceled_move_deletes_the_replacement() -> None:
     wait_until(cluster, lambda: len(cluster.pods) == 3)
     cluster.avoid_nodes = ()
     wait_until(cluster, lambda: len(cluster.pods) == 2)
-    assert (cluster.status.attempt, cluster.status.spares) == (1, None)
+    assert (cluster.status.attempt, cluster.status.ready_spares) == (1, None)
 
 
 @pytest.mark.parametrize(("spare_nodes", "upload_seconds"), [(0, 1), (1, 90)], ids=["no capacity", "no time"])

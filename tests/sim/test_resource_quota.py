@@ -21,7 +21,7 @@ def measure_node_loss(pod_quota: int | None, spares: int = 0) -> float:
     lost_at = cluster.clock.now
     fail_node(cluster, 1)
     wait_until(cluster, lambda: (cluster.status.attempt, cluster.status.state) == (2, State.RUNNING))
-    wait_until(cluster, lambda: not spares or cluster.status.spares == "1/1")
+    wait_until(cluster, lambda: not spares or cluster.status.ready_spares == 1)
     return cluster.clock.now - lost_at
 
 

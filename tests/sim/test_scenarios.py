@@ -287,11 +287,11 @@ def test_restart_does_not_wait_for_pod_termination() -> None:
 def test_a_spare_takes_over_before_a_new_pod_could_run(number: int) -> None:
     cluster = start_cluster(watchdog={"spares": 1})
     cluster.spare_nodes = 1
-    wait_until(cluster, lambda: has_reached_step(cluster, 20) and cluster.status.spares == "1/1")
+    wait_until(cluster, lambda: has_reached_step(cluster, 20) and cluster.status.ready_spares == 1)
     delete_pod(cluster, number)
     wait_until(cluster, lambda: len(starts(cluster)) == 2)
     assert cluster.pods["uid-tiny-spare-2"].slot == number, "the spare was promoted"
-    wait_until(cluster, lambda: cluster.status.spares == "1/1")
+    wait_until(cluster, lambda: cluster.status.ready_spares == 1)
     run_to_completion(cluster)
     assert len(cluster.names) == 4, "two ranks' pods, a spare, and another"
 

@@ -3,7 +3,7 @@
 import enum
 from typing import Annotated, Any
 
-from pydantic import GetJsonSchemaHandler, model_validator
+from pydantic import model_validator
 from pydantic.alias_generators import to_camel
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS
@@ -19,6 +19,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import Tier, Transport
 
 from .goodput import Goodput, Stages
+from .packing import unpack_status
 from .preflight import PreflightStatus
 from .problems import MESSAGE_MAX, JobWarning, Problem
 from .resume import MAX_QUARANTINED, RestartPreview, ResumeResult, ResumeStatus, Start
@@ -261,7 +262,7 @@ class SlowRank(Schema):
 
 
 class ConditionType(enum.StrEnum):
-    """The conditions summarize `state` for generic tools. Helm and Flux read the last two, as defined by kstatus."""
+    """The conditions summarize the status for generic tools. Helm and Flux read Reconciling and Stalled (kstatus)."""
 
     RUNNING = "Running"
     SUSPENDED = "Suspended"
@@ -269,6 +270,9 @@ class ConditionType(enum.StrEnum):
     FAILED = "Failed"
     RECONCILING = "Reconciling"
     STALLED = "Stalled"
+    ADMITTED = "Admitted"
+    CHECKPOINT_HEALTHY = "CheckpointHealthy"
+    RESUME_VERIFIED = "ResumeVerified"
 
 
 CONDITION_STATES = {
@@ -428,7 +432,7 @@ class Success(Schema):
 
 
 class InternalState(Schema):
-    """Bookkeeping of the operator and its plugin. These fields can change in any release, so do not depend on them."""
+    """Opaque state of the operator. It can change in any release. `kubectl deepseek status` shows what matters."""
 
     ranks_started: bool = False
     """Whether the agents may start the ranks of the current attempt. It is persisted before they are instructed."""
@@ -532,8 +536,8 @@ def group_fields(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def flatten_fields(nested: dict[str, Any]) -> dict[str, Any]:
-    """Reverse `group_fields`."""
-    fields = dict(nested)
+    """Reverse `group_fields`, also for a packed status."""
+    fields = dict(unpack_status(nested))
     for group in STATUS_GROUPS:
         if isinstance(fields.get(group), dict):
             fields.update(fields.pop(group))
@@ -568,10 +572,10 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """Whether NCCL uses GPUDirect RDMA in all pods. Absent unless the transport is RDMA and NCCL's log shows it."""
     nodes: int | None = None
     """The number of rank pods while an elastic job has fewer than spec.nodes. Otherwise it is absent."""
-    ready: str = ""
-    """Pods with a connected agent out of all rank pods, such as `7/8`."""
-    spares: str | None = None
-    """Ready spare pods out of those requested, such as `1/1`. Absent if none are requested."""
+    ready_pods: int = 0
+    """The number of rank pods with a connected agent."""
+    ready_spares: int | None = None
+    """The number of spare pods that are ready. Absent if none are requested."""
     restarts: RestartCounts = RestartCounts()
     """The number of restarts, by cause."""
     failure_history: Annotated[tuple[Failure, ...], Truncated(MAX_FAILURE_HISTORY)] = ()
@@ -593,7 +597,7 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     warnings: Annotated[tuple[JobWarning, ...], Truncated(len(WARNINGS))] = ()
     """The current problems that do not change the job's state, with at most one entry for each reason."""
     conditions: Annotated[tuple[Condition, ...], Truncated(len(ConditionType))] = ()
-    """The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reference/reasons.md."""
+    """The state, admission, checkpoint health and resume, for `kubectl wait`. See docs/reference/reasons.md."""
 
     @property
     def last_failure(self) -> Failure | None:
@@ -610,19 +614,10 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
         return self.attempt - self.unused_attempts - 1
 
     def to_json(self) -> dict[str, Any]:
-        """Serialize the status for people to read: in groups, and without internal fields that have their default."""
+        """Serialize the status for `pack_status`: in groups, and without internal fields that have their default."""
         internal = set(InternalState.model_fields)
         fields = self.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=internal)
         fields |= self.model_dump(
             mode="json", by_alias=True, exclude_none=True, exclude_defaults=True, include=internal
         )
         return {group: {} for group in STATUS_GROUPS} | group_fields(fields)
-
-    @classmethod
-    def __get_pydantic_json_schema__(cls, core_schema: Any, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        schema = handler.resolve_ref_schema(handler(core_schema))
-        properties = group_fields(schema["properties"])
-        for group, model in STATUS_GROUPS.items():
-            properties[group] = {"type": "object", "description": model.__doc__, "properties": properties.pop(group)}
-        schema["properties"] = properties
-        return schema

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from ciuic_api.names import ANNOTATION_OWNER
 from ciuic_api.status.job import State
+from ciuic_api.status.packing import unpack_status
 from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
 from ciuic_cli.views.history import render_history
@@ -125,7 +126,7 @@ def _show_history(cluster: Cluster, name: str, output: OutputFormat) -> None:
     if output is OutputFormat.TABLE:
         out.print(render_history(summarize_job(job)), crop=False)
         return
-    status = job.get("status") or {}
+    status = unpack_status(job.get("status") or {})
     print_data({"restarts": status.get("restarts", {}), "failureHistory": status.get("failureHistory", [])}, output)
 
 

@@ -9,6 +9,7 @@ from ciuic_api.names import AGENT_PYTHON
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
+from ciuic_api.status.packing import unpack_status
 from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_api.wire.preflight import GpuFact
 from deepseekjob.cluster.job_summary import JobSummary, Pod, read_preflight, summarize_job
@@ -156,7 +157,7 @@ class SelfTest:
             raise ClientError(f"Cannot send {signal} to rank {rank} in pod {pod.name}: {output}")
         self._injected_faults += 1
         step = self._wait_until_resumed(before)
-        failure = self._job["status"]["failureHistory"][-1]
+        failure = unpack_status(self._job["status"])["failureHistory"][-1]
         if (failure["reason"], failure.get("rank")) != (expected, rank):
             return Result(
                 CheckResult.FAIL,

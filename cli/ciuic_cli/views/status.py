@@ -101,7 +101,8 @@ def render_job_list(jobs: Sequence[JobSummary], now: datetime, all_namespaces: b
             names.insert(0, job.namespace)
         age = " ".join(_format_age(job.created, now).split()[:2])  # Only the larger unit.
         state, restarts = _render_state(job.state), str(job.restarts.total)
-        table.add_row(*names, state, job.reason, job.ready, restarts, _format_step(job), job.loss or "", age)
+        ready = f"{job.ready_pods}/{job.nodes}"
+        table.add_row(*names, state, job.reason, ready, restarts, _format_step(job), job.loss or "", age)
         for problem in filter(None, (job.problem, *job.other_warnings)):
             causes.add_row(Text("/".join(names), _get_style(problem)), Text(_shorten(problem.cause)))
     if causes.row_count:

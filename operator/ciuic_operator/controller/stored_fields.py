@@ -13,6 +13,7 @@ from pydantic import ValidationError
 
 from ciuic_api.schema import Schema
 from ciuic_api.status.job import STATUS_GROUPS, JobStatus, flatten_fields
+from ciuic_api.status.packing import unpack_status
 
 T = TypeVar("T", bound=Schema)
 Json = dict[str, Any]
@@ -83,12 +84,15 @@ def _remove_field(data: Any, location: tuple[int | str, ...]) -> str | None:
 
 def read_status(stored: Json) -> StoredStatus:
     """Parse a status. An unreadable value counts as absent, and is reported if it is essential."""
+    stored = unpack_status(stored)
     try:
         return StoredStatus(JobStatus.model_validate(stored))
     except ValidationError as error:
         errors = [entry for entry in error.errors() if entry["type"] not in UNKNOWN_FIELD_ERRORS]
     readable = JobStatus.remove_unreadable(flatten_fields(stored))
     status = JobStatus.model_validate(readable, extra="ignore")
+    if "data" in stored.get("internal", ()):
+        return StoredStatus(status, stored, "this version cannot read status.internal")
     for entry in errors:
         if entry["loc"][0] in ESSENTIAL_STATUS_FIELDS:
             field = ".".join(map(str, entry["loc"]))

@@ -6,14 +6,23 @@ server would otherwise reject the whole status, and since the operator persists 
 
 import functools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from ciuic_api.reasons import Reason
 from ciuic_api.schema import Schema, Truncated
-from ciuic_api.status.job import CONDITION_STATES, MAX_LINEAGE_LINKS, TERMINAL, Condition, Failure, JobStatus, State
+from ciuic_api.status.job import (
+    CONDITION_STATES,
+    MAX_LINEAGE_LINKS,
+    TERMINAL,
+    Condition,
+    ConditionType,
+    Failure,
+    JobStatus,
+    State,
+)
 from ciuic_api.status.problems import JobWarning
 from ciuic_api.status.waits import Wait
 from ciuic_api.wire.lineage import MAX_SKIPS, Attempt
@@ -70,29 +79,40 @@ def set_state(
         announces_restart=False,
         observed_generation=generation,
     )
-    return update_status(status, conditions=tuple(_build_conditions(status, now)))
-
-
-def _build_conditions(status: JobStatus, now: datetime) -> Iterator[Condition]:
-    existing = {condition.type: condition for condition in status.conditions}
+    existing = {condition.type: (condition.status, condition.reason) for condition in status.conditions}
     for kind, states in CONDITION_STATES.items():
-        is_true, previous, since = status.state in states, existing.get(kind), None
-        if previous is None and not is_true:
+        is_true = state in states
+        if kind not in existing and not is_true:
             continue  # As in a Job, a condition appears when it first holds.
-        if previous is not None and previous.status == str(is_true):
-            # Messages contain counters. Following each change would turn every progress update into an immediate write.
-            if previous.reason == status.reason:
-                yield previous
-                continue
-            since = previous.last_transition_time
-        yield Condition(
-            type=str(kind),
-            status=str(is_true),
-            reason=status.reason,
-            message=status.message if is_true else "",
-            last_transition_time=since or timestamp(now),
-            observed_generation=status.observed_generation,
-        )
+        # Messages contain counters. Following each change would turn every progress update into an immediate write.
+        if existing.get(kind) != (str(is_true), reason):
+            status = set_condition(status, kind, Observation(str(is_true), reason, message if is_true else ""), now)
+    return status
+
+
+class Observation(NamedTuple):
+    status: str
+    """True, False or Unknown."""
+    reason: str
+    message: str = ""
+
+
+def set_condition(status: JobStatus, kind: ConditionType, observed: Observation, now: datetime) -> JobStatus:
+    """Add or replace a condition. Its transition time changes only together with its status."""
+    conditions = {condition.type: condition for condition in status.conditions}
+    previous, since = conditions.get(kind), None
+    if previous is not None and previous.status == observed.status:
+        if (previous.reason, previous.message) == (observed.reason, observed.message):
+            return status
+        since = previous.last_transition_time
+    conditions[kind] = Condition(
+        type=kind,
+        **observed._asdict(),
+        last_transition_time=since or timestamp(now),
+        observed_generation=status.observed_generation,
+    )
+    # Conditions of another version are dropped, because they would become stale.
+    return update_status(status, conditions=tuple(conditions[known] for known in ConditionType if known in conditions))
 
 
 def set_observed_generation(status: JobStatus, generation: int) -> JobStatus:

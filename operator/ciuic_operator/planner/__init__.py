@@ -46,7 +46,7 @@ from .checkpoints import resume
 from .lifecycle import admission, capacity, completion, last_upload, running, startup, suspension, validation
 from .placement import pods, quota, spares
 from .recovery import divergence, drain, failure_policy, fault_rules, hang, manual_restart, repairs
-from .reporting import checkpoint_risks, progress, recovery_times, transport, warnings
+from .reporting import checkpoint_risks, conditions, progress, recovery_times, transport, warnings
 
 Rule = Callable[[World], Plan | None]
 
@@ -236,5 +236,6 @@ def _report_changes(persisted: World, observed: World, result: Plan) -> Plan:
     result = transport.update_transport(observed, result)
     result = resume.conclude_resume(result)
     result = warnings.update_warnings(persisted, result)
+    result = conditions.update_conditions(observed, result)
     result = recovery_times.update_accounting(persisted, result)
     return checkpoint_risks.report_drain_loss(persisted, result)

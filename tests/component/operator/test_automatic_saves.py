@@ -206,7 +206,7 @@ async def test_drain_in_a_store_outage_hands_the_last_step_to_a_spare_or_peer(
     async with train(operator, job, tmp_path, nodes=nodes) as training:
         if nodes == 1:
             job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"watchdog": {"spares": 1}}}')
-            await job.wait_for_status("the spare is ready", spares="1/1")
+            await job.wait_for_status("the spare is ready", readySpares=1)
         training.s3.stop()
         await training.train_until(22)
         await eventually("the pods know that the store is too slow", training.prefers_automatic_saves, pause=0.1)
@@ -220,7 +220,7 @@ async def test_spare_finds_the_checkpoints_on_a_shared_volume(
 ) -> None:
     async with train(operator, job, tmp_path, nodes=2, has_store=False, is_shared=True) as training:
         job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"watchdog": {"spares": 1}}}')
-        await job.wait_for_status("the spare is ready", spares="1/1")
+        await job.wait_for_status("the spare is ready", readySpares=1)
         (tmp_path / "until").write_text("20")
         await eventually("the script's own save", lambda: training.get_checkpoint("lastCheckpoint")[0] == 21, pause=0.1)
         training.pods.lose("tiny-1-1")

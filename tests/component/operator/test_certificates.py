@@ -247,7 +247,7 @@ async def test_rotation_restarts_no_healthy_job_and_a_killed_rank_is_recovered(
         await asyncio.gather(kill_rank(attempt=3), wait_until_replaced(second))
         for agent in job.agents.values():
             agent.step = 7
-        healthy = await job.wait_for_status("the healthy job is monitored", highestStep=7, ready="2/2")
+        healthy = await job.wait_for_status("the healthy job is monitored", highestStep=7, readyPods=2)
         assert (healthy["attempt"], healthy["restarts"]["total"], failing.status()["restarts"]["total"]) == (1, 0, 2)
         assert job.uids() | failing.uids() == uids and operator.logged_errors() == []
     finally:

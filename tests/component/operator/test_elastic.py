@@ -56,9 +56,11 @@ def list_final_steps(directory: Path) -> dict[int, list[Record]]:
     return dict(sorted(steps.items()))
 
 
-async def train_for(job: LiveJob, logs: Path, steps: int, ready: str) -> None:
+async def train_for(job: LiveJob, logs: Path, steps: int, ready: int) -> None:
     """Wait until the job has completed this many steps with the given pods."""
-    attempt = (await job.wait_for_status(f"{ready} pods train", RUN_SECONDS, state="Running", ready=ready))["attempt"]
+    attempt = (await job.wait_for_status(f"{ready} pods train", RUN_SECONDS, state="Running", readyPods=ready))[
+        "attempt"
+    ]
 
     def count_steps() -> int:
         return len({record["step"] for record in read_records(logs, "step") if record["attempt"] == attempt})
@@ -108,16 +110,16 @@ async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
                 "s3": {"endpoint": s3.endpoint, "region": "us-east-1"},
             },
         )
-        await train_for(job, logs, 20, "3/3")
+        await train_for(job, logs, 20, 3)
         replicas = MemoryTier(pods.agents["tiny-1-1"].memory / "replicas" / "rank-00000", 0, NODES)
         await eventually("slot 0 is replicated", replicas.list_snapshots, RUN_SECONDS)
         pods.has_capacity = False
         pods.lose("tiny-0-0")
-        await train_for(job, logs, 5, "2/2")
+        await train_for(job, logs, 5, 2)
         shrunk = job.status()
         assert shrunk["checkpoints"]["restored"]["step"] >= 8, "the store had no checkpoint before the failure"
         pods.has_capacity = True
-        await train_for(job, logs, 10, "3/3")
+        await train_for(job, logs, 10, 3)
         job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
         status = await job.wait_for_status("the job stops", RUN_SECONDS, state="Suspended")
     finally:

@@ -274,7 +274,7 @@ class TestCoalescing:
         cluster = Cluster()
         execute = cluster.execute()
         cluster.now -= 100
-        await cluster.apply_plan(plan(state=State.PENDING, ready="0/2"), execute)
+        await cluster.apply_plan(plan(state=State.PENDING, ready_pods=0), execute)
         assert "write status" not in cluster.done
         await cluster.apply_plan(plan(state=State.PENDING, urgent=True, attempt=1), execute)
         assert "write status" in cluster.done

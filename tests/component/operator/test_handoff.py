@@ -67,7 +67,7 @@ async def test_replacement_takes_over_the_final_snapshot_and_its_upload(
 ) -> None:
     async with train_and_stop_store(operator, job, tmp_path) as (pods, s3):
         job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"watchdog": {"spares": 1}}}')
-        await job.wait_for_status("the spare is ready", spares="1/1")
+        await job.wait_for_status("the spare is ready", readySpares=1)
         pods.has_capacity = False
         job.kubectl("delete", "pod", "tiny-0-0", "--wait=false")
         status = await job.wait_for_status("training resumes without S3", state="Running", attempt=2)

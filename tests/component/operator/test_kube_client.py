@@ -13,6 +13,7 @@ from ciuic_api.device_claims import CLAIM_TEMPLATES, CLAIMS, DEVICE_CLASSES
 from ciuic_api.records import RECORD_PLURAL, History, Part, build_record
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schedulers.kueue import KUEUE
+from ciuic_api.status.packing import pack_status
 from ciuic_operator.runtime.errors import LeaseLost, NotFound
 from ciuic_operator.runtime.kube import client
 from ciuic_operator.runtime.kube.client import NODES, PODS, Kube
@@ -171,7 +172,7 @@ async def test_status_write_replaces_the_status_with_a_version_precondition() ->
         "/apis/ciuic.io/v1alpha1/namespaces/team/deepseekjobs/tiny/status",
         [
             {"op": "replace", "path": "/metadata/resourceVersion", "value": "7"},
-            {"op": "add", "path": "/status", "value": {"state": "Running"}},
+            {"op": "add", "path": "/status", "value": pack_status({"state": "Running"})},
         ],
     )
 

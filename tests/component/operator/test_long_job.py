@@ -55,9 +55,9 @@ async def test_long_phases_are_not_detected_as_hangs(
 
     def is_healthy() -> bool:
         status = read_status()
-        return "lastCommitted" in status.get("checkpoints", {}) and (status["state"], status["ready"]) == (
+        return "lastCommitted" in status.get("checkpoints", {}) and (status["state"], status["readyPods"]) == (
             "Running",
-            "2/2",
+            2,
         )
 
     try:

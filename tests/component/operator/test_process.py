@@ -83,7 +83,7 @@ async def test_operator_restart_does_not_affect_a_running_job(operator: Operator
             agent.step = step
         await operator.start()
         # This step appears only after both agents have reported.
-        status = await job.wait_for_status("both agents are back", highestStep=step, ready="2/2")
+        status = await job.wait_for_status("both agents are back", highestStep=step, readyPods=2)
         assert status["state"] == "Running" and status["attempt"] == 1 and status["restarts"]["total"] == 0
     assert job.uids() == before
     for name, agent in job.agents.items():
@@ -121,7 +121,7 @@ async def test_standby_takes_over_and_restarts_only_the_failed_job(
         for agent in healthy.agents.values():
             agent.step = 9
         await job.wait_for_status("a new attempt", state="Running", attempt=2)
-        status = await healthy.wait_for_status("both agents are back", highestStep=9, ready="2/2")
+        status = await healthy.wait_for_status("both agents are back", highestStep=9, readyPods=2)
         assert (status["attempt"], status["restarts"]["total"], list_leaders()) == (1, 0, ["pod/second"])
         await asyncio.gather(job.stop_agents(), healthy.stop_agents())
     healthy.kubectl("delete", "dsj,pods", "--all", "--grace-period=0", "--force")

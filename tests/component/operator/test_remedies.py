@@ -15,6 +15,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.signatures import SIGNATURES
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.packing import pack_status
 from ciuic_operator import planner
 from ciuic_operator.controller.parse_job import parse
 from tests.support import ROOT
@@ -142,7 +143,9 @@ def test_every_field_that_a_message_names_can_be_corrected(job: LiveJob) -> None
         job.apply(**COMMON | spec)
         revision = parse(job.body(), "image").job.revision
         status = JobStatus(state=State.FAILED, attempt=1, ranks_started=True, revision=revision)
-        failed = job.api.write("PATCH", f"{get_jobs_path(job.namespace)}/{name}/status", {"status": status.to_json()})
+        failed = job.api.write(
+            "PATCH", f"{get_jobs_path(job.namespace)}/{name}/status", {"status": pack_status(status.to_json())}
+        )
         fields = {field: schema for field, schema in fields.items() if not can_correct(job.api, failed, field, schema)}
     assert not fields, " ".join(fields)
 
@@ -187,7 +190,7 @@ async def test_corrected_job_trains_and_loses_no_checkpoint(s3: S3Server, job: L
     await job.wait_for_status("it trains", state="Running", attempt=2, hasTrained=True)
 
     apply(s3.bucket, "second.jsonl", steps=1)  # The old ranks save their first checkpoint after this edit.
-    status = await job.wait_for_status("its pod exits", state="Complete", attempt=3, step=1, ready="0/1")
+    status = await job.wait_for_status("its pod exits", state="Complete", attempt=3, step=1, readyPods=0)
     assert status["checkpoints"]["runStart"] == 3 and "restored" not in status["checkpoints"]
     assert {"RecordsSkipped", "RunNotContinued"} <= {warning["reason"] for warning in status["warnings"]}
     assert list(s3.bucket_path.glob("runs/*/*/steps/*.a2*/*"))

@@ -148,7 +148,7 @@ async def wait_for_message(job: LiveJob, text: str) -> dict[str, Any]:
 
 async def test_queueing_placement_and_replacement(team: Team, operator: OperatorProcess) -> None:
     first = team.submit("first", scheduling={"topology": {"key": RACK}}, watchdog={"spares": 1})
-    await first.wait_for_status("it runs with a spare", state="Running", highestStep=13, spares="1/1")
+    await first.wait_for_status("it runs with a spare", state="Running", highestStep=13, readySpares=1)
     assert list_nodes(first) == ["b-1", "b-2", "b-3"], "only rack b has room for the spare too"
     assert len(team.api.get("workloads", "-n", team.namespace)["items"]) == 1
     assert team.get_condition(first, "PodsReady")["status"] == "True"
@@ -167,7 +167,7 @@ async def test_queueing_placement_and_replacement(team: Team, operator: Operator
         return list_nodes(first) == ["b-1", "b-3", "b-2"]
 
     await eventually("the spare takes over and is replaced", is_replaced, pause=0.1)
-    await first.wait_for_status("it runs again", state="Running", attempt=2, spares="1/1")
+    await first.wait_for_status("it runs again", state="Running", attempt=2, readySpares=1)
     assert team.get_condition(first, "Admitted") == admitted
 
     first.kubectl("patch", "dsj", "first", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')

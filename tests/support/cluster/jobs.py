@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from ciuic_api.status.packing import unpack_status
 from tests.support import FAKE_TRAINER, WORKLOADS
 from tests.support.cluster.ranks import Ranks
 from tests.support.processes.api_client import ApiReader, reader
@@ -121,7 +122,7 @@ class TrainingJob:
 
     def status(self) -> dict[str, Any]:
         """Return the status, or an empty one while it has only the CRD's default."""
-        status: dict[str, Any] = self.get().get("status") or {}
+        status: dict[str, Any] = unpack_status(self.get().get("status") or {})
         return {} if status == {"observedGeneration": 0} else status
 
     def describe(self) -> str:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB, LABEL_SLOT, parse_slot_label, token_audience
+from ciuic_api.status.packing import unpack_status
 from ciuic_api.wire.messages import AgentState
 from tests.support.fakes.agent import FakeAgent, read_agent_config, read_ca_bundle
 from tests.support.processes.api_client import ApiReader, reader
@@ -44,7 +45,7 @@ class LiveJob:
         return body
 
     def status(self) -> dict[str, Any]:
-        status: dict[str, Any] = self.body().get("status") or {}
+        status: dict[str, Any] = unpack_status(self.body().get("status") or {})
         return status
 
     def pods(self) -> dict[str, dict[str, Any]]:

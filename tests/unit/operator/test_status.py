@@ -8,7 +8,7 @@ import pytest
 from pydantic import ValidationError
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import Quarantined, RestartCounts
+from ciuic_api.status.job import Quarantined, RestartCounts, flatten_fields
 from ciuic_api.status.resume import MAX_QUARANTINED
 from ciuic_api.wire.messages import AgentFailure, Diagnostics, RankState
 from ciuic_operator import planner
@@ -79,7 +79,7 @@ def test_invalid_spec_report_follows_the_current_error(suspend: bool) -> None:
             and len(current.warnings) == suspend
         )
     corrected = planner.plan(world(job(current))).status
-    assert not corrected.warnings and {condition.reason for condition in corrected.conditions} == {corrected.reason}
+    assert not corrected.warnings and Reason.INVALID_SPEC not in {entry.reason for entry in corrected.conditions}
 
 
 def test_oversized_agent_values_are_cut_to_the_crd_limits() -> None:
@@ -89,7 +89,7 @@ def test_oversized_agent_values_are_cut_to_the_crd_limits() -> None:
     current = status()
     for _ in range(2):  # The location of the diagnostics is recorded in the second pass.
         current = planner.plan(world(job(current), PODS, {0: training_report(0), 1: dead})).status
-        jsonschema.validate(current.to_json(), model_schema(JobStatus))
+        jsonschema.validate(flatten_fields(current.to_json()), model_schema(JobStatus))
     assert current.highest_step == 2**63 - 1
     assert current.last_failure is not None and current.last_failure.diagnostics_uri == text[:1280]
 

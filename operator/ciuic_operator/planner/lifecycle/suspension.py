@@ -46,7 +46,7 @@ from .last_upload import is_completing
 from .validation import find_spec_problem
 
 KEPT_FIELDS = (
-    *("observed_generation", "state", "state_since", "conditions", "ready", "restarts", "failure_history"),
+    *("observed_generation", "state", "state_since", "conditions", "ready_pods", "restarts", "failure_history"),
     *("class_name", "class_settings", "schedulers", "excluded_nodes", "next_incarnation", "diagnostics_request_id"),
     *("revision", "saved_generation", "handled_restart_request"),
 )

@@ -79,13 +79,13 @@ def reconcile_spares(world: World, plan: Plan) -> Plan:
     """Create or delete spares for the spec, planned moves and growth. Ranks get nodes first, so this waits for them."""
     status, configured, replacements = plan.status, world.job.watchdog_config.spares, count_replacements(world)
     desired = max(configured, replacements) + _count_missing_nodes(world)
-    if not (desired or world.spares or status.spares):
+    if not desired and not world.spares and status.ready_spares is None:
         return plan
     is_stopping = status.state in INACTIVE_STATES
     ready = None
     if desired and not is_stopping:
-        ready = f"{sum(_is_ready(world, pod) for pod in world.spares)}/{desired}"
-    status = update_status(status, spares=ready)
+        ready = sum(_is_ready(world, pod) for pod in world.spares)
+    status = update_status(status, ready_spares=ready)
     if is_stopping or not status.ranks_started:
         return replace(plan, status=status)
     usable = [pod for pod in world.spares if not _needs_replacement(world, pod)]

@@ -83,7 +83,7 @@ def check_findings(world: World, status: JobStatus) -> Detection:
 
 
 def check_automatic_saves(world: World, status: JobStatus) -> Notice | None:
-    """Report automatic saves that have worked and then stopped. `status.checkpoints.saves` explains those that never began."""
+    """Report automatic saves that have worked and then stopped. `status.saves` explains those that never began."""
     if status.saves is None or status.saves.automatic is None or status.state is not State.RUNNING:
         return None
     limitation = status.saves.automatic.limitation

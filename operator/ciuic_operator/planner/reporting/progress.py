@@ -75,8 +75,7 @@ def aggregate_reports(world: World) -> JobStatus:
     world = world.with_status(_update_resume(world))  # The step numbers depend on it.
     status, reports = refresh_exclusions(world), world.reports
     connected = sum(agent.connected for agent in world.slot_agents.values())
-    ready = f"{connected}/{world.job.nodes}"
-    status = set_observed_generation(update_status(status, ready=ready), world.job.generation)
+    status = set_observed_generation(update_status(status, ready_pods=connected), world.job.generation)
     status = update_status(status, has_early_edit=has_early_edit(world.job))
     if not status.ranks_started and status.state is not State.FAILED:
         status = accept_restart_request(world.job, status)

@@ -26,6 +26,7 @@ from ciuic_api.records import RECORD_PLURAL
 from ciuic_api.runtime.token_bucket import TokenBucket
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.spec.job_class import CLASSES
+from ciuic_api.status.packing import pack_status
 from ciuic_api.verdicts import NODE_RECORD_NAME, NODE_RECORDS
 from ciuic_operator.runtime.errors import Forbidden, LeaseLost, NotFound, ResponseTooLarge
 
@@ -198,12 +199,12 @@ class Kube:
         return version, tuple(keys)
 
     async def write_job_status(self, namespace: str, name: str, version: str, status: JsonObject) -> JsonObject:
-        """Replace a job's status. Raises Conflict if the job no longer has the given resourceVersion."""
+        """Pack and replace a job's status. Raises Conflict if the job no longer has the given resourceVersion."""
         # A merge patch would keep removed fields. Including the resourceVersion makes it a precondition.
         content = await self._patch(
             JOBS.path(namespace, name, "status"),
             {"op": "replace", "path": "/metadata/resourceVersion", "value": version},
-            {"op": "add", "path": "/status", "value": status},
+            {"op": "add", "path": "/status", "value": pack_status(status)},
         )
         return await self._decode_job(namespace, content)
 

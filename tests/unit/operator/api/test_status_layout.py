@@ -3,8 +3,11 @@
 import pytest
 from pydantic import ValidationError
 
+from ciuic_api.records import encode_data
 from ciuic_api.status.job import Failure, JobStatus
+from ciuic_api.status.packing import MAX_DECODED_BYTES, pack_status, unpack_status
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_operator.controller.stored_fields import read_status
 from tools.crd import custom_resource_definition
 
 VERSION = custom_resource_definition()["spec"]["versions"][0]
@@ -20,6 +23,10 @@ def test_grouped_status_matches_the_crd_and_round_trips() -> None:
     assert body["internal"] == {"unusedAttempts": 1}
     assert body["failureHistory"][-1]["diagnosticsURI"] == "s3://bucket/a1"
     assert JobStatus.model_validate(body) == status
+
+    whole, body = body, pack_status(body)
+    assert unpack_status(body) == whole and JobStatus.model_validate(body) == status
+    assert body["lastFailure"]["reason"] == "Hang" and set(body["internal"]) == {"data"}
 
     # The API server silently prunes fields that the CRD does not declare.
     declared = SCHEMA["properties"]["status"]["properties"]
@@ -42,3 +49,24 @@ def test_printer_columns_refer_to_existing_status_fields() -> None:
             for name in column["jsonPath"].split(".")[1:]:
                 node = node["properties"][name]
             assert node["type"] == column["type"]
+
+
+def test_packed_fields_of_a_newer_version_survive_a_write() -> None:
+    stored = read_status(pack_status({"internal": {"next": 1, "lineage": [{"attempt": 1, "next": 2}]}}))
+    written = pack_status(stored.build_update(stored.status.model_copy(update={"parent": 1})))
+    assert not stored.error
+    assert unpack_status(written)["internal"] == {"next": 1, "lineage": [{"attempt": 1, "next": 2}], "parent": 1}
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param("text", id="not compressed"),
+        pytest.param(encode_data({"internal": 1}), id="another layout"),
+        pytest.param(pack_status({"internal": {"next": "x" * MAX_DECODED_BYTES}})["internal"]["data"], id="too large"),
+    ],
+)
+def test_unreadable_details_are_reported_and_kept(data: str) -> None:
+    stored = read_status({"attempt": 3, "internal": {"data": data}})
+    assert stored.error and stored.status.attempt == 3
+    assert pack_status(stored.build_update(stored.status))["internal"] == {"data": data}

@@ -225,13 +225,13 @@ CASES: tuple[Case, ...] = (
         "the status counts ready spares",
         with_spare_reports(training_world(2, spare(3), spare(4)), n3=idle_report()),
         Reason.TRAINING,
-        lambda p: p.status.spares == "1/2",
+        lambda p: p.status.ready_spares == 1,
     ),
     Case(
         "a suspended job has no spare count",
-        with_spare_count(1, world(job(status(State.SUSPENDED, spares="1/1"), runPolicy={"suspend": True}))),
+        with_spare_count(1, world(job(status(State.SUSPENDED, ready_spares=1), runPolicy={"suspend": True}))),
         Reason.SUSPENDED,
-        lambda p: p.status.spares is None,
+        lambda p: p.status.ready_spares is None,
     ),
     Case(
         "spares exit when the job finishes",

@@ -1,0 +1,37 @@
+"""Tests of what plain kubectl shows about a job."""
+
+import asyncio
+import math
+
+import pytest
+
+from tests.support.processes.live_job import LiveJob
+from tests.support.processes.operator_process import OperatorProcess
+from tests.support.waiting import eventually
+
+SCREEN_ROWS, SCREEN_COLUMNS = 60, 200
+
+
+@pytest.mark.parametrize(("nodes", "failures"), [(2, 1), pytest.param(128, 2, marks=pytest.mark.suite("components"))])
+async def test_description_fits_on_two_screens(
+    operator: OperatorProcess, job: LiveJob, monkeypatch: pytest.MonkeyPatch, nodes: int, failures: int
+) -> None:
+    await operator.start()
+    job.apply(nodes=nodes)
+    await eventually("all pods exist", lambda: len(job.pods()) == nodes, pause=1.0)
+    monkeypatch.setattr(job, "pods", job.pods().copy)  # Each agent would list all pods again.
+    job.connect()
+    for attempt in range(1, failures + 2):
+        await job.wait_for_status("it runs", state="Running", attempt=attempt, readyPods=nodes)
+        for agent in job.agents.values():
+            agent.step += 10
+        if attempt <= failures:
+            job.agents[f"tiny-{attempt}-{attempt}"].lose_rank()
+
+    description = await asyncio.to_thread(job.kubectl, "describe", "dsj/tiny")
+    print(description)
+    rows = sum(math.ceil(len(line) / SCREEN_COLUMNS) for line in description.splitlines())
+    assert rows <= 2 * SCREEN_ROWS
+    assert job.body()["status"]["lastFailure"]["rank"] == len(job.status()["failureHistory"]) == failures
+    for condition in ("Admitted", "CheckpointHealthy=Unknown", "ResumeVerified=Unknown"):
+        await asyncio.to_thread(job.kubectl, "wait", "dsj/tiny", f"--for=condition={condition}", "--timeout=0")
