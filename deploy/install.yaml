@@ -38,8 +38,11 @@ spec:
       type: string
       jsonPath: .status.reason
     - name: Ready
-      type: string
-      jsonPath: .status.ready
+      type: integer
+      jsonPath: .status.readyPods
+    - name: Nodes
+      type: integer
+      jsonPath: .spec.nodes
     - name: Restarts
       type: integer
       jsonPath: .status.restarts.total
@@ -2664,38 +2667,6 @@ spec:
                 - PerRank
                 - PerNode
                 - Ray
-              adapters:
-                type: array
-                description: The framework adapters of the latest attempt that has reported any.
-                maxItems: 16
-                x-kubernetes-list-type: atomic
-                items:
-                  type: object
-                  description: An adapter of the startup hook whose framework the command has imported, or that `hook.disabledAdapters`
-                    names.
-                  required:
-                  - name
-                  - state
-                  properties:
-                    name:
-                      type: string
-                      description: The name of the framework's module.
-                      maxLength: 64
-                    state:
-                      type: string
-                      description: An Unsupported adapter is not attached, because its framework is too old. A Failed one
-                        has raised an error, and the program continues without it. Unknown means that no adapter has this
-                        name.
-                      enum:
-                      - Failed
-                      - Unsupported
-                      - Active
-                      - Disabled
-                      - Unknown
-                    message:
-                      type: string
-                      description: The versions or the error.
-                      maxLength: 500
               transport:
                 type: string
                 description: How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown
@@ -2710,12 +2681,12 @@ spec:
               nodes:
                 type: integer
                 description: The number of rank pods while an elastic job has fewer than spec.nodes. Otherwise it is absent.
-              ready:
-                type: string
-                description: Pods with a connected agent out of all rank pods, such as `7/8`.
-              spares:
-                type: string
-                description: Ready spare pods out of those requested, such as `1/1`. Absent if none are requested.
+              readyPods:
+                type: integer
+                description: The number of rank pods with a connected agent.
+              readySpares:
+                type: integer
+                description: The number of spare pods that are ready. Absent if none are requested.
               restarts:
                 type: object
                 description: The number of restarts, by cause.
@@ -2737,326 +2708,6 @@ spec:
                     type: integer
                     description: Restarts for a suspected hang in which the ranks completed another step before they were
                       killed.
-              failureHistory:
-                type: array
-                description: The newest failures and older ones that still count toward a limit, oldest first. The causes
-                  of all but the last are shortened.
-                maxItems: 20
-                x-kubernetes-list-type: atomic
-                items:
-                  type: object
-                  description: A problem that ended an attempt, and the cost of recovering from it.
-                  required:
-                  - reason
-                  - cause
-                  - at
-                  properties:
-                    reason:
-                      type: string
-                      description: The machine-readable name of the problem. See docs/reference/reasons.md.
-                    cause:
-                      type: string
-                      description: The cause of the problem. It begins with the most specific information, such as the exception.
-                      maxLength: 2048
-                    remedy:
-                      type: string
-                      description: The action that solves the problem. Absent if no action is needed.
-                      maxLength: 512
-                    rank:
-                      type: integer
-                      description: The global rank that has the problem, if known.
-                    slot:
-                      type: integer
-                      description: The index of the first pod that has the problem, if known.
-                    pod:
-                      type: string
-                      description: The name of that pod, if known.
-                      maxLength: 253
-                    node:
-                      type: string
-                      description: The node that has the problem, if known.
-                    diagnosticsURI:
-                      type: string
-                      description: The location in the store of the ranks' stack traces and last log lines, with one JSON
-                        file per pod.
-                      maxLength: 1280
-                    at:
-                      type: string
-                      description: When the operator detected the failure, in RFC 3339 format.
-                      format: date-time
-                    errorType:
-                      type: string
-                      description: The class of the exception that ended the rank, or UsageError or CommandNotFound.
-                      maxLength: 128
-                    output:
-                      type: string
-                      description: The whole error and the lines before it, as the rank has printed them. Only the newest
-                        failure has it.
-                      maxLength: 2048
-                    signature:
-                      type: string
-                      description: The name of the known error, which docs/jobs/troubleshooting.md explains. Absent if the
-                        error is not a known one.
-                    isVerified:
-                      type: boolean
-                      description: Whether the GPU driver or the GPU probe has confirmed the error. Otherwise it is known
-                        only from the ranks.
-                    countsTowardLimit:
-                      type: boolean
-                      description: Whether the failure counts toward the restart limit. Drains, preemptions and requested
-                        restarts do not.
-                    checkpoint:
-                      type: object
-                      description: The checkpoint that could not be restored or loaded.
-                      required: &id002
-                      - step
-                      - attempt
-                      properties:
-                        step:
-                          type: integer
-                          description: The training step at which the checkpoint was written.
-                        attempt:
-                          type: integer
-                          description: The attempt that wrote the checkpoint.
-                    action:
-                      type: string
-                      description: The remedy that the operator has tried in addition to the restart.
-                      enum:
-                      - TryAnotherNode
-                      - RecreatePods
-                      - PassOverCheckpoint
-                    step:
-                      type: integer
-                      description: The last step that the job completed before the failure.
-                    madeProgress:
-                      type: boolean
-                      description: Whether the job had saved a later step than ever before since its previous failure.
-                    incarnation:
-                      type: integer
-                      description: The serial number of the failed pod, which is the last number in its name.
-                    attempt:
-                      type: integer
-                      description: The attempt that failed.
-                    failedAt:
-                      type: string
-                      description: When the failure occurred according to the agent, in RFC 3339 format with milliseconds.
-                      format: date-time
-                    restored:
-                      type: object
-                      description: The checkpoint restored after the failure. If it is absent and `tier` is none, the job
-                        restarted at step 0.
-                      required: *id002
-                      properties:
-                        step:
-                          type: integer
-                          description: The training step at which the checkpoint was written.
-                        attempt:
-                          type: integer
-                          description: The attempt that wrote the checkpoint.
-                    tier:
-                      type: string
-                      description: 'The source of the restored checkpoint: memory, directory, peer (a replica in another pod),
-                        store or none. Absent until the ranks restart.'
-                      enum: &id004
-                      - memory
-                      - directory
-                      - automatic
-                      - peer
-                      - store
-                      - none
-                    lostSteps:
-                      type: integer
-                      description: Number of completed steps that had to be repeated. Absent unless it is known where training
-                        continued.
-                    start:
-                      type: object
-                      description: How the ranks of an attempt were started after a restart.
-                      required: &id007
-                      - attempt
-                      - kind
-                      properties:
-                        attempt:
-                          type: integer
-                          description: The attempt that was started.
-                        kind:
-                          type: string
-                          description: Warm if the ranks were forked from parents that had done their imports, and Cold if
-                            they started from the beginning.
-                          enum: &id008
-                          - Warm
-                          - Cold
-                        cause:
-                          type: string
-                          description: The reason for a cold start, or for the delay of a warm one.
-                          maxLength: 200
-                    resume:
-                      type: object
-                      description: Whether an attempt has continued from the checkpoint that was restored for it.
-                      required:
-                      - attempt
-                      properties:
-                        attempt:
-                          type: integer
-                          description: The attempt that resumed.
-                        outcome:
-                          type: string
-                          description: Pending until training continues. Then Verified if the training state equals the saved
-                            one, Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot
-                            be compared or its data differs. Failed if the script started at another step, and Unverified
-                            otherwise.
-                          enum: &id003
-                          - Pending
-                          - Verified
-                          - Loaded
-                          - Mismatch
-                          - Unverified
-                          - Failed
-                        cause:
-                          type: string
-                          description: The observation that the outcome is based on. The failure history omits it for Verified
-                            and Loaded.
-                          maxLength: 768
-                        step:
-                          type: integer
-                          description: The step from which training continued. Absent if it was not observed.
-                    stages:
-                      type: object
-                      description: The duration of each recovery stage in milliseconds.
-                      properties:
-                        detect:
-                          type: integer
-                          description: Time from the failure until the operator could detect it. Pod and node failures are
-                            dated by when Kubernetes reported them.
-                        decide:
-                          type: integer
-                          description: Time until the operator decided to restart. For a hang, this includes collecting and
-                            analyzing stack traces.
-                        kill:
-                          type: integer
-                          description: Time until all ranks of the failed attempt had exited in the remaining pods.
-                        pods:
-                          type: integer
-                          description: Time until all pods were ready, a checkpoint was selected, and the agents were instructed
-                            to start the ranks.
-                        restore:
-                          type: integer
-                          description: Time until every pod had fetched its checkpoint shards and launched its ranks.
-                        start:
-                          type: integer
-                          description: Time until every rank had completed the rendezvous and loaded its checkpoint shard.
-                        firstStep:
-                          type: integer
-                          description: Time until the first training step after the restart completed.
-                    falsePositive:
-                      type: boolean
-                      description: Whether the restart was unnecessary because the ranks made progress again before they were
-                        killed.
-                    recoveredSeconds:
-                      type: integer
-                      description: Time from the failure to the next completed step. Absent if another failure or a suspension
-                        came first.
-              resume:
-                type: object
-                description: Whether the latest attempt that resumed or restarted has continued from its checkpoint.
-                required:
-                - attempt
-                properties:
-                  attempt:
-                    type: integer
-                    description: The attempt that resumed.
-                  outcome:
-                    type: string
-                    description: Pending until training continues. Then Verified if the training state equals the saved one,
-                      Mismatch if it is provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared
-                      or its data differs. Failed if the script started at another step, and Unverified otherwise.
-                    enum: *id003
-                  cause:
-                    type: string
-                    description: The observation that the outcome is based on. The failure history omits it for Verified and
-                      Loaded.
-                    maxLength: 768
-                  step:
-                    type: integer
-                    description: The step from which training continued. Absent if it was not observed.
-                  checkpoint:
-                    type: object
-                    description: The checkpoint that was restored. Absent if there was none.
-                    required: *id002
-                    properties:
-                      step:
-                        type: integer
-                        description: The training step at which the checkpoint was written.
-                      attempt:
-                        type: integer
-                        description: The attempt that wrote the checkpoint.
-                  isAutomatic:
-                    type: boolean
-                    description: Whether that checkpoint is an automatic save, which is outside the script's directory.
-                  base:
-                    type: object
-                    description: The script's own checkpoint that was restored to its directory together with an automatic
-                      save.
-                    required: *id002
-                    properties:
-                      step:
-                        type: integer
-                        description: The training step at which the checkpoint was written.
-                      attempt:
-                        type: integer
-                        description: The attempt that wrote the checkpoint.
-                  remedy:
-                    type: string
-                    description: The action that makes the next resume work. If it is set, the job also has a warning.
-                    maxLength: 512
-                  continuedTime:
-                    type: string
-                    description: When a script first completed a step or a save in this attempt, in RFC 3339 format.
-                    format: date-time
-              excludedNodes:
-                type: array
-                description: Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes.
-                maxItems: 32
-                x-kubernetes-list-type: atomic
-                items:
-                  type: object
-                  description: A node that is excluded from scheduling for this job because of failures, a health signal or
-                    its termination.
-                  required:
-                  - node
-                  - reason
-                  - message
-                  - until
-                  properties:
-                    node:
-                      type: string
-                      description: The name of the excluded node.
-                    reason:
-                      type: string
-                      description: Why the node is excluded. A Terminating or Flagged node stays excluded for as long as it
-                        has the signal or cordon.
-                      enum:
-                      - RepeatedFailures
-                      - GpuFault
-                      - NetworkPartition
-                      - PreflightFailed
-                      - PodNotStarted
-                      - PodLost
-                      - Straggler
-                      - Terminating
-                      - Flagged
-                      - UnhealthyDevice
-                    message:
-                      type: string
-                      description: A human-readable explanation of the node exclusion.
-                      maxLength: 128
-                    until:
-                      type: string
-                      description: When the node exclusion expires, in RFC 3339 format.
-                      format: date-time
-                    required:
-                      type: boolean
-                      description: Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other
-                        node can run the pod.
               className:
                 type: string
                 description: The DeepSeekJobClass from which the job has its settings. Absent if it has none.
@@ -3134,8 +2785,8 @@ spec:
                         type: string
               conditions:
                 type: array
-                description: The state in the form that `kubectl wait`, Helm and Flux understand. See docs/reference/reasons.md.
-                maxItems: 6
+                description: The state, admission, checkpoint health and resume, for `kubectl wait`. See docs/reference/reasons.md.
+                maxItems: 9
                 x-kubernetes-list-type: map
                 items:
                   type: object
@@ -3161,6 +2812,31 @@ spec:
                       type: integer
                 x-kubernetes-list-map-keys:
                 - type
+              lastFailure:
+                type: object
+                description: The newest problem that ended an attempt. `kubectl deepseek status --history` shows more.
+                properties:
+                  reason:
+                    type: string
+                    description: The machine-readable name of the problem. See docs/reference/reasons.md.
+                  cause:
+                    type: string
+                    description: The cause of the problem. It begins with the most specific information, such as the exception.
+                    maxLength: 2048
+                  at:
+                    type: string
+                    description: When the operator detected the failure, in RFC 3339 format.
+                    format: date-time
+                  rank:
+                    type: integer
+                    description: The global rank that has the problem, if known.
+                  node:
+                    type: string
+                    description: The node that has the problem, if known.
+                  recoveredSeconds:
+                    type: integer
+                    description: Time from the failure to the next completed step. Absent if another failure or a suspension
+                      came first.
               progress:
                 type: object
                 description: Training progress and efficiency.
@@ -3173,39 +2849,12 @@ spec:
                     type: integer
                     description: The step at which training ends. A custom script has one only if its training framework reports
                       it.
-                  recordsPerEpoch:
-                    type: integer
-                    description: The number of records on which the built-in trainer trains, without held-out and skipped
-                      ones. Absent for plain text.
-                  stepsPerEpoch:
-                    type: integer
-                    description: The built-in trainer's steps in one pass over the data, at the batch size with which the
-                      attempt began.
                   loss:
                     type: string
                     description: The latest training loss.
                   evalLoss:
                     type: string
                     description: The latest evaluation loss.
-                  metrics:
-                    type: array
-                    description: The first 12 named metrics. The job's history has all of them.
-                    maxItems: 12
-                    x-kubernetes-list-type: atomic
-                    items:
-                      type: object
-                      description: A metric that the script reports or a log rule captures.
-                      required:
-                      - name
-                      - value
-                      properties:
-                        name:
-                          type: string
-                          description: The name that the script or the log rule uses.
-                          maxLength: 48
-                        value:
-                          type: string
-                          description: The latest value.
                   tokensPerSecond:
                     type: integer
                     description: Training throughput of the whole job.
@@ -3223,22 +2872,13 @@ spec:
                   stageStep:
                     type: integer
                     description: The step within that stage, as the script's own log shows it.
-                  skippedSteps:
-                    type: integer
-                    description: Number of completed steps whose optimizer update was skipped.
                   lostSteps:
                     type: integer
                     description: Total number of completed steps that had to be repeated after restarts.
-                  rollbacks:
-                    type: integer
-                    description: Number of rollbacks to an older checkpoint because training diverged.
                   ettr:
                     type: string
                     description: 'Effective training time ratio, such as `0.973`: the time spent on steps that were not lost,
                       divided by the time since the ranks first started. Suspensions are excluded.'
-                  ettrLastHour:
-                    type: string
-                    description: The effective training time ratio over the last hour.
               checkpoints:
                 type: object
                 description: The checkpoints that the job has written or restored.
@@ -3246,7 +2886,7 @@ spec:
                   lastCheckpoint:
                     type: object
                     description: The latest complete checkpoint, either in the memory of all pods or in the store.
-                    required: &id005
+                    required: &id002
                     - step
                     - attempt
                     - tier
@@ -3262,7 +2902,13 @@ spec:
                         type: string
                         description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
                           save in the pods.'
-                        enum: *id004
+                        enum: &id003
+                        - memory
+                        - directory
+                        - automatic
+                        - peer
+                        - store
+                        - none
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
@@ -3271,7 +2917,7 @@ spec:
                     type: object
                     description: The latest checkpoint in the store that the job can resume from. While it is set, the job
                       never restarts at step 0.
-                    required: *id005
+                    required: *id002
                     properties:
                       step:
                         type: integer
@@ -3283,928 +2929,36 @@ spec:
                         type: string
                         description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
                           save in the pods.'
-                        enum: *id004
+                        enum: *id003
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                         format: date-time
-                  runStart:
-                    type: integer
-                    description: The first attempt of the job's run. Absent unless an earlier run has the same name. The checkpoints
-                      and outputs of lower attempts are kept.
-                  stored:
-                    type: object
-                    description: The committed checkpoints of the run in the store, as the job last saw them.
-                    required:
-                    - count
-                    - sizeBytes
-                    properties:
-                      count:
-                        type: integer
-                        description: The number of checkpoints, including pinned and abandoned ones.
-                      sizeBytes:
-                        type: integer
-                        description: Their total size. Unfinished uploads, outputs, logs and diagnostics are not included.
-                  restored:
-                    type: object
-                    description: The checkpoint that was restored for the current attempt. `resume` says whether training
-                      has continued from it.
-                    required: *id002
-                    properties:
-                      step:
-                        type: integer
-                        description: The training step at which the checkpoint was written.
-                      attempt:
-                        type: integer
-                        description: The attempt that wrote the checkpoint.
                   unsavedSteps:
                     type: integer
                     description: The number of completed steps that a crash would lose now. Absent unless the job is running
                       and shows its step.
-                  saves:
-                    type: object
-                    description: The saves that a `command` makes in addition to its own. Absent until its training loop has
-                      begun.
-                    required:
-                    - onRequest
-                    properties:
-                      onRequest:
-                        type: boolean
-                        description: Whether the script saves its last step before a drain, a suspension or an update, and
-                          on a user's request.
-                      limitation:
-                        type: object
-                        description: The reason why a kind of save is not made, or not at every step.
-                        required: &id006
-                        - cause
-                        properties:
-                          cause:
-                            type: string
-                            description: The setting or the condition that prevents the saves.
-                            maxLength: 512
-                          remedy:
-                            type: string
-                            description: The change that would allow them.
-                            maxLength: 512
-                      automatic:
-                        type: object
-                        description: The automatic saves between the script's own. Absent if they are turned off or no step
-                          has completed yet.
-                        properties:
-                          intervalSeconds:
-                            type: integer
-                            description: The training time between two saves. Absent if none are made.
-                          costMilliseconds:
-                            type: integer
-                            description: The time for which each one pauses the training. Absent until the third one, because
-                              the first two are slower.
-                          overheadPercent:
-                            type: string
-                            description: The measured share of this attempt's training time that they have taken, such as
-                              `1.7`.
-                          longPauses:
-                            type: boolean
-                            description: True if training waits for an ordinary `torch.save`, and not only for a copy of the
-                              tensors. Short pauses need PyTorch 2.6 or later, and objects that do not call `torch.save` themselves.
-                          limitation:
-                            type: object
-                            description: The reason why a kind of save is not made, or not at every step.
-                            required: *id006
-                            properties:
-                              cause:
-                                type: string
-                                description: The setting or the condition that prevents the saves.
-                                maxLength: 512
-                              remedy:
-                                type: string
-                                description: The change that would allow them.
-                                maxLength: 512
-                  onRestart:
-                    type: object
-                    description: The command and the checkpoint that a restart of a custom script would use now. Absent until
-                      it has a checkpoint.
-                    required:
-                    - command
-                    properties:
-                      command:
-                        type: string
-                        description: The command with `checkpoint.resumeArgs`. Long words are shortened, and only the checkpoint's
-                          variables are replaced.
-                        maxLength: 1024
-                      path:
-                        type: string
-                        description: The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. Absent if
-                          an automatic save is loaded.
-                        maxLength: 1024
-                      adapter:
-                        type: string
-                        description: The framework whose adapter passes the checkpoint to it. Absent if the script must load
-                          the checkpoint itself.
-                        maxLength: 1024
-                  storeLimitation:
-                    type: string
-                    description: Describes a guarantee that is weaker on this job's checkpoint store. Absent if there is none.
-                    maxLength: 2048
               internal:
                 type: object
-                description: Bookkeeping of the operator and its plugin. These fields can change in any release, so do not
-                  depend on them.
+                description: Opaque state of the operator. It can change in any release. `kubectl deepseek status` shows what
+                  matters.
                 properties:
                   ranksStarted:
                     type: boolean
                     description: Whether the agents may start the ranks of the current attempt. It is persisted before they
                       are instructed.
-                  nextIncarnation:
-                    type: integer
-                    description: The serial number of the next pod. It is persisted before the pod is created.
-                  handledRestartRequest:
-                    type: string
-                    description: The last value of the annotation ciuic.io/restarted-at that the operator has handled.
-                    maxLength: 64
-                  revision:
-                    type: object
-                    description: The spec that the job's pods were built from, or with which the job failed.
-                    required:
-                    - generation
-                    properties:
-                      generation:
-                        type: integer
-                        description: The metadata.generation of that spec.
-                      hashes:
-                        type: array
-                        description: A hash of each editable field that does not have its default value, as `field=hash`.
-                        maxItems: 128
-                        x-kubernetes-list-type: atomic
-                        items:
-                          type: string
                   hasEarlyEdit:
                     type: boolean
                     description: Whether an edit from before the first checkpoint is not applied yet. It can still be corrected
                       or undone.
-                  supersededAttempt:
-                    type: integer
-                    description: The last attempt before an edit has made the job start over. Later attempts have higher numbers.
-                  stop:
-                    type: object
-                    description: A planned interruption, for which the job is saving its progress. Absent if there is none.
-                    required:
-                    - cause
-                    - since
-                    - deadline
-                    properties:
-                      cause:
-                        type: string
-                        description: 'Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle
-                          pod must be deleted. Preemption: a scheduler has withdrawn the admission. Growth: an elastic job
-                          gets more pods. Shortage: the job lacks pods, and shrinks or releases the others. Restart: a user
-                          has requested one. Deadline: the job has reached its time limit.'
-                        enum:
-                        - Drain
-                        - Replacement
-                        - Suspension
-                        - Update
-                        - Preemption
-                        - Growth
-                        - Shortage
-                        - Restart
-                        - Deadline
-                        - Finish
-                      since:
-                        type: string
-                        description: When the stop began, in RFC 3339 format.
-                        format: date-time
-                      deadline:
-                        type: string
-                        description: When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended
-                          while uploads are active.
-                        format: date-time
-                      pod:
-                        type: object
-                        description: The pod termination that began a drain. The pod may be gone before the ranks in other
-                          pods exit.
-                        required:
-                        - reason
-                        - cause
-                        properties:
-                          reason:
-                            type: string
-                            description: The machine-readable name of the problem. See docs/reference/reasons.md.
-                          cause:
-                            type: string
-                            description: The cause of the problem. It begins with the most specific information, such as the
-                              exception.
-                            maxLength: 2048
-                          remedy:
-                            type: string
-                            description: The action that solves the problem. Absent if no action is needed.
-                            maxLength: 512
-                          rank:
-                            type: integer
-                            description: The global rank that has the problem, if known.
-                          slot:
-                            type: integer
-                            description: The index of the first pod that has the problem, if known.
-                          pod:
-                            type: string
-                            description: The name of that pod, if known.
-                            maxLength: 253
-                          node:
-                            type: string
-                            description: The node that has the problem, if known.
-                          diagnosticsURI:
-                            type: string
-                            description: The location in the store of the ranks' stack traces and last log lines, with one
-                              JSON file per pod.
-                            maxLength: 1280
-                          incarnation:
-                            type: integer
-                            description: The serial number of the pod.
-                  success:
-                    type: object
-                    description: The work of the current attempt has finished. The job is Complete once its results are in
-                      the store.
-                    required:
-                    - at
-                    - message
-                    properties:
-                      at:
-                        type: string
-                        description: When the operator saw that the work had finished, in RFC 3339 format.
-                        format: date-time
-                      message:
-                        type: string
-                        description: How the ranks have ended.
-                        maxLength: 2048
-                      uploadedSlots:
-                        type: array
-                        description: The pods that have nothing left to upload, so that their loss does no harm.
-                        maxItems: 4096
-                        x-kubernetes-list-type: atomic
-                        items:
-                          type: integer
-                      uploadedAt:
-                        type: string
-                        description: When all results were in the store, in RFC 3339 format. The first pod then records there
-                          that the run has completed.
-                        format: date-time
-                  start:
-                    type: object
-                    description: How the ranks of an attempt were started after a restart.
-                    required: *id007
-                    properties:
-                      attempt:
-                        type: integer
-                        description: The attempt that was started.
-                      kind:
-                        type: string
-                        description: Warm if the ranks were forked from parents that had done their imports, and Cold if they
-                          started from the beginning.
-                        enum: *id008
-                      cause:
-                        type: string
-                        description: The reason for a cold start, or for the delay of a warm one.
-                        maxLength: 200
-                  lastStartTime:
-                    type: string
-                    description: When the ranks were last started, or a failed start of a pod was last counted, in RFC 3339
-                      format.
-                    format: date-time
-                  nextStartTime:
-                    type: string
-                    description: When the ranks may start again after a repeated failure, in RFC 3339 format.
-                    format: date-time
-                  failedStarts:
-                    type: integer
-                    description: The counted failures of init containers and agents since the ranks were last started.
-                  recreateBelow:
-                    type: integer
-                    description: The pods with a lower serial number are recreated. It is 0 unless that was ordered since
-                      the last newer checkpoint.
-                  hasTrained:
-                    type: boolean
-                    description: Whether this job has ever completed a step or a save.
-                  capacityWait:
-                    type: object
-                    description: The wait for pods that cannot be created or scheduled. Absent while the job has all of its
-                      pods.
-                    required:
-                    - since
-                    properties:
-                      since:
-                        type: string
-                        description: When the job began to wait, last gained a pod or released its pods, in RFC 3339 format.
-                        format: date-time
-                      heldPods:
-                        type: integer
-                        description: The most pods that the job has had since it last requested them.
-                      refused:
-                        type: boolean
-                        description: Whether the API server refuses to create the missing pods, usually because of a ResourceQuota.
-                      releases:
-                        type: integer
-                        description: How often the job has released its pods during this wait.
-                      retryTime:
-                        type: string
-                        description: When the job may request its pods again, in RFC 3339 format. Absent unless it has released
-                          them.
-                        format: date-time
-                  repairs:
-                    type: array
-                    description: The containers and pods that were replaced since the job last made progress.
-                    maxItems: 1024
-                    x-kubernetes-list-type: atomic
-                    items:
-                      type: object
-                      description: A restart of a container or the replacement of a pod, after the container has lost its
-                        GPUs.
-                      required:
-                      - slot
-                      - action
-                      - incarnation
-                      - boot
-                      - at
-                      properties:
-                        slot:
-                          type: integer
-                          description: The index of the pod.
-                        action:
-                          type: string
-                          description: The latest repair in this slot. Each is tried once until the job makes progress.
-                          enum:
-                          - RestartContainer
-                          - ReplacePod
-                        incarnation:
-                          type: integer
-                          description: The serial number of the pod that failed.
-                        boot:
-                          type: string
-                          description: Identifies the agent process, and thus the container, that failed.
-                          maxLength: 32
-                        at:
-                          type: string
-                          description: When the operator ordered the repair, in RFC 3339 format.
-                          format: date-time
-                  preflight:
-                    type: object
-                    description: The latest preflight results. `kubectl deepseek doctor` displays them.
-                    properties:
-                      passedPodsHash:
-                        type: string
-                        description: Identifies the set of pods that has passed. They are not checked again.
-                      findings:
-                        type: array
-                        description: The problems that were found, errors first.
-                        maxItems: 8
-                        x-kubernetes-list-type: atomic
-                        items:
-                          type: object
-                          description: A problem that a preflight check found.
-                          required:
-                          - code
-                          - severity
-                          - message
-                          - remedy
-                          properties:
-                            code:
-                              type: string
-                              description: A stable identifier of the problem. See docs/cluster/network.md.
-                              maxLength: 80
-                            severity:
-                              type: string
-                              description: An Error prevents the ranks from starting.
-                              enum:
-                              - Error
-                              - Warning
-                            message:
-                              type: string
-                              description: A description of the problem and the affected pods.
-                              maxLength: 512
-                            remedy:
-                              type: string
-                              description: How to resolve the problem.
-                              maxLength: 512
-                      facts:
-                        type: array
-                        description: The versions and settings of the pods.
-                        maxItems: 24
-                        x-kubernetes-list-type: atomic
-                        items:
-                          type: object
-                          description: One value of a property that is compared across pods.
-                          required:
-                          - name
-                          - value
-                          - pods
-                          properties:
-                            name:
-                              type: string
-                              description: The property, such as torch or MTU.
-                              maxLength: 80
-                            value:
-                              type: string
-                              description: The version or setting.
-                              maxLength: 80
-                            pods:
-                              type: integer
-                              description: The number of pods with this value.
-                            outliers:
-                              type: string
-                              description: The first pods with this value. Absent for the most common value.
-                              maxLength: 160
-                      interface:
-                        type: string
-                        description: 'The interface that `network.interface: auto` selected.'
-                        maxLength: 80
-                      interfaces:
-                        type: array
-                        description: The interfaces that were considered, starting with the selected one.
-                        maxItems: 24
-                        x-kubernetes-list-type: atomic
-                        items:
-                          type: object
-                          description: 'A network that `network.interface: auto` considered.'
-                          required:
-                          - name
-                          - address
-                          properties:
-                            name:
-                              type: string
-                              description: The name of the interface in slot 0.
-                              maxLength: 80
-                            address:
-                              type: string
-                              description: The address and prefix length of the interface in slot 0.
-                              maxLength: 80
-                            podNetwork:
-                              type: boolean
-                              description: Whether the interface has the pod's IP address.
-                            megabitsPerSecond:
-                              type: integer
-                              description: The lowest TCP throughput between two pods, or 0 if the network is unusable.
-                            reason:
-                              type: string
-                              description: Why the interface was selected or rejected.
-                              maxLength: 160
-                      peakMegabitsPerSecond:
-                        type: integer
-                        description: The highest throughput of any interface that was selected for this job.
-                      variables:
-                        type: array
-                        description: The tuning variables that the agent sets for the ranks.
-                        maxItems: 24
-                        x-kubernetes-list-type: atomic
-                        items:
-                          type: object
-                          description: An environment variable that has a default value for the ranks.
-                          required:
-                          - name
-                          - value
-                          - reason
-                          properties:
-                            name:
-                              type: string
-                              description: The name of the variable.
-                              maxLength: 80
-                            value:
-                              type: string
-                              description: The value in slot 0.
-                              maxLength: 160
-                            reason:
-                              type: string
-                              description: Why the variable has this value.
-                              maxLength: 160
-                      benchmark:
-                        type: object
-                        description: The results of `preflight.benchmark`.
-                        required:
-                        - gigaflops
-                        properties:
-                          allReduceMegabitsPerSecond:
-                            type: integer
-                            description: The median bus bandwidth of the pairs of pods. Absent if the job has one pod.
-                          portMegabitsPerSecond:
-                            type: integer
-                            description: The total rate of a typical pod's RDMA ports, counting at most one for each rank.
-                              Absent without RDMA.
-                          gigaflops:
-                            type: integer
-                            description: The median matrix multiplication speed of the pods.
-                          nodes:
-                            type: array
-                            description: The slowest pods.
-                            maxItems: 8
-                            x-kubernetes-list-type: atomic
-                            items:
-                              type: object
-                              description: The benchmark results of one pod.
-                              required:
-                              - slot
-                              - gigaflops
-                              properties:
-                                slot:
-                                  type: integer
-                                  description: The index of the pod.
-                                node:
-                                  type: string
-                                  description: The node of the pod.
-                                allReduceMegabitsPerSecond:
-                                  type: integer
-                                  description: The bus bandwidth with the better of the pod's two partners.
-                                gigaflops:
-                                  type: integer
-                                  description: The matrix multiplication speed of the pod's slowest device.
-                      replacements:
-                        type: integer
-                        description: The number of slow nodes that have been replaced.
-                  slowRank:
-                    type: object
-                    description: 'A straggler: a rank that computes more slowly than the others and delays them.'
-                    required:
-                    - rank
-                    - since
-                    - percent
-                    properties:
-                      rank:
-                        type: integer
-                        description: The global rank of the straggler.
-                      since:
-                        type: string
-                        description: When the rank was first detected as slow, in RFC 3339 format.
-                        format: date-time
-                      percent:
-                        type: integer
-                        description: The rank's compute time, including data loading, as a percentage of that of equivalent
-                          ranks.
-                      waitsForData:
-                        type: boolean
-                        description: Whether a rank of a custom script loses most of this time before its forward passes.
-                      selfCompared:
-                        type: boolean
-                        description: Whether `percent` refers to the rank's own earlier steps, because no other rank is equivalent.
-                      sustained:
-                        type: boolean
-                        description: Whether the rank has been slow for at least a minute, which raises the SlowRank warning.
-                      loadPercent:
-                        type: integer
-                        description: The node's load average per CPU, in percent, when the straggler was reported.
-                      gpu:
-                        type: string
-                        description: The metrics of the rank's GPU compared with the other GPUs, when the straggler was reported.
-                        maxLength: 256
-                  highestStep:
-                    type: integer
-                    description: Highest step that all ranks have completed. It goes down when the job restarts from an earlier
-                      checkpoint.
-                  goodput:
-                    type: object
-                    description: The timing data from which the effective training time ratio is computed.
-                    required:
-                    - since
-                    - marks
-                    properties:
-                      since:
-                        type: string
-                        description: When the ranks first started, in RFC 3339 format with milliseconds.
-                        format: date-time
-                      suspendedMilliseconds:
-                        type: integer
-                        description: The total duration of the job's past suspensions.
-                      suspendedSince:
-                        type: string
-                        description: When the current suspension began, in RFC 3339 format with milliseconds. Accounting is
-                          paused while it is set.
-                        format: date-time
-                      attempt:
-                        type: integer
-                        description: The attempt that completed the latest step. The time between its steps counts as productive.
-                      stepOffset:
-                        type: integer
-                        description: The number added to the job's step in `marks`, if a script counts from zero again and
-                          had no checkpoint restored.
-                      marks:
-                        type: array
-                        description: 'Progress samples: the first two, two per 10 minutes of the last hour, and the latest
-                          ones. Values between samples are interpolated linearly.'
-                        minItems: 1
-                        maxItems: 24
-                        x-kubernetes-list-type: atomic
-                        items:
-                          type: object
-                          description: A sample of the job's elapsed and productive time, taken when a training step completed.
-                          required:
-                          - step
-                          - elapsedMilliseconds
-                          - productiveMilliseconds
-                          properties:
-                            step:
-                              type: integer
-                            elapsedMilliseconds:
-                              type: integer
-                              description: Time since the ranks first started, excluding suspensions.
-                            productiveMilliseconds:
-                              type: integer
-                              description: The part of the elapsed time that was spent on steps that were not lost.
-                  saveRequest:
-                    type: object
-                    description: The latest request from `kubectl deepseek checkpoints save`.
-                    required:
-                    - id
-                    - since
-                    - attempt
-                    properties:
-                      id:
-                        type: string
-                        description: The value of the annotation ciuic.io/save-requested-at.
-                        maxLength: 64
-                      since:
-                        type: string
-                        description: When the operator received the request, in RFC 3339 format.
-                        format: date-time
-                      attempt:
-                        type: integer
-                        description: The attempt that was asked to save.
-                      outcome:
-                        type: string
-                        description: Saved means that the checkpoint is in the store, or in the checkpoint directory if the
-                          job has no store.
-                        enum:
-                        - Pending
-                        - Saved
-                        - Failed
-                      step:
-                        type: integer
-                        description: The step that is saved. Absent until the ranks have agreed on one.
-                      snapshot:
-                        type: object
-                        description: The in-memory snapshot that is uploaded for the request, if the job takes snapshots.
-                        required: *id002
-                        properties:
-                          step:
-                            type: integer
-                            description: The training step at which the checkpoint was written.
-                          attempt:
-                            type: integer
-                            description: The attempt that wrote the checkpoint.
-                      limitation:
-                        type: object
-                        description: The reason why a kind of save is not made, or not at every step.
-                        required: *id006
-                        properties:
-                          cause:
-                            type: string
-                            description: The setting or the condition that prevents the saves.
-                            maxLength: 512
-                          remedy:
-                            type: string
-                            description: The change that would allow them.
-                            maxLength: 512
-                  discoveredDirectory:
-                    type: string
-                    description: The first checkpoint directory that the script has named.
-                  countsSaves:
-                    type: boolean
-                    description: If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no
-                      step.
-                  waitSeriesSince:
-                    type: string
-                    description: When the first of the consecutive waits without an alert began, in RFC 3339 format. Their
-                      total is limited too.
-                    format: date-time
-                  quarantined:
-                    type: array
-                    description: Checkpoints that could not be restored or loaded. They are pinned, and not used again.
-                    maxItems: 8
-                    x-kubernetes-list-type: atomic
-                    items:
-                      type: object
-                      required:
-                      - step
-                      - attempt
-                      - message
-                      properties:
-                        step:
-                          type: integer
-                          description: The training step at which the checkpoint was written.
-                        attempt:
-                          type: integer
-                          description: The attempt that wrote the checkpoint.
-                        message:
-                          type: string
-                          description: The error that prevented the checkpoint from being restored.
-                          maxLength: 512
-                        isAutomatic:
-                          type: boolean
-                          description: Whether it is an automatic save of a script.
-                        isInjected:
-                          type: boolean
-                          description: Whether the error was in a load that an adapter had injected.
-                  abandonedAttempt:
-                    type: integer
-                    description: The checkpoints of the attempts up to this one are not restored, because injected loads have
-                      failed.
-                  parent:
-                    type: integer
-                    description: The attempt that the current attempt continues from.
-                  lineage:
-                    type: array
-                    description: The most recent attempts that led to the current one. Older ones are recorded in the store.
-                    maxItems: 16
-                    x-kubernetes-list-type: atomic
-                    items:
-                      type: object
-                      description: An attempt's link in the lineage. It has this form in messages, in the job status and in
-                        the checkpoint store.
-                      required:
-                      - attempt
-                      properties:
-                        attempt:
-                          type: integer
-                          description: The number of the attempt.
-                        parent:
-                          type: integer
-                          description: The attempt whose training this one continues.
-                        restored:
-                          type: object
-                          description: The checkpoint from which it resumed. Absent if it started at step 0.
-                          required: *id002
-                          properties:
-                            step:
-                              type: integer
-                              description: The training step at which the checkpoint was written.
-                            attempt:
-                              type: integer
-                              description: The attempt that wrote the checkpoint.
-                        skippedSamples:
-                          type: array
-                          description: The sample ranges that the attempt must skip in addition to those recorded in its restored
-                            checkpoint.
-                          maxItems: 8
-                          x-kubernetes-list-type: atomic
-                          items:
-                            type: object
-                            description: A range of samples on which training diverged. An attempt that restores an older
-                              checkpoint skips them.
-                            required: &id009
-                            - start
-                            - end
-                            properties:
-                              start:
-                                type: integer
-                                description: The index of the first skipped sample.
-                              end:
-                                type: integer
-                                description: The exclusive end of the range of skipped sample indices.
-                              lrFactor:
-                                type: number
-                                description: The learning rate is multiplied by this factor from the restored step onward.
-                        runId:
-                          type: string
-                          description: Identifies the training to experiment trackers. An attempt inherits it with a checkpoint,
-                            also from an earlier job.
-                  rollback:
-                    type: object
-                    description: A return to an older checkpoint, after training diverged or on a user's request. The next
-                      attempt carries it out.
-                    required:
-                    - toStep
-                    properties:
-                      toStep:
-                        type: integer
-                        description: The newest step that may be restored.
-                      skip:
-                        type: object
-                        description: A range of samples on which training diverged. An attempt that restores an older checkpoint
-                          skips them.
-                        required: *id009
-                        properties:
-                          start:
-                            type: integer
-                            description: The index of the first skipped sample.
-                          end:
-                            type: integer
-                            description: The exclusive end of the range of skipped sample indices.
-                          lrFactor:
-                            type: number
-                            description: The learning rate is multiplied by this factor from the restored step onward.
-                  savedGeneration:
-                    type: integer
-                    description: The metadata.generation of the spec in the job's DeepSeekJobRecord.
-                  classSettings:
-                    type: string
-                    description: The settings that the job's class had when the job got it, as JSON.
                   classError:
                     type: string
                     description: Why the new job cannot get its class. It does not start until the job or the class is corrected.
                     maxLength: 1024
-                  knownScript:
-                    type: object
-                    description: The entry script with which the current revision of a job first ran, if its code is not pinned.
-                    required:
-                    - digest
-                    - attempt
-                    - generation
-                    properties:
-                      digest:
-                        type: string
-                        maxLength: 64
-                      attempt:
-                        type: integer
-                      generation:
-                        type: integer
-                  drainDeadline:
-                    type: object
-                    description: The time that the last drain was given. It is kept to explain lost steps after the pod is
-                      gone.
-                    required:
-                    - attempt
-                    - graceSeconds
-                    properties:
-                      attempt:
-                        type: integer
-                        description: The attempt that was drained.
-                      graceSeconds:
-                        type: integer
-                        description: The shortest grace period with which one of its pods was deleted.
-                  unusedAttempts:
-                    type: integer
-                    description: The number of attempts just before the current one that were superseded by a change of size
-                      before they started.
-                  schedulers:
-                    type: array
-                    description: The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before
-                      one is created.
-                    maxItems: 4
-                    x-kubernetes-list-type: atomic
-                    items:
-                      type: string
-                      enum:
-                      - Kueue
-                      - Volcano
-                      - KAI
-                      - Kubernetes
-                  minUptimeReached:
-                    type: boolean
-                    description: Whether the ranks have run for 10 minutes without interruption. This shows that the job can
-                      work, but is no progress.
-                  announcesRestart:
-                    type: boolean
-                    description: True while `reason` and `message` describe the failure that caused a restart, not something
-                      the job waits for.
-                  failuresWithoutProgress:
-                    type: integer
-                    description: The failures that count toward watchdog.restarts.max.
-                  allocatedAt:
+                  data:
                     type: string
-                    description: When all pods first had nodes since `startTime`, in RFC 3339 format. The time limit counts
-                      from here.
-                    format: date-time
-                  savedStep:
-                    type: integer
-                    description: The highest step that was saved before the last failure. A checkpoint of a later step is
-                      progress.
-                  phaseDurations:
-                    type: array
-                    description: The measured phase durations from which hang timeouts are computed.
-                    maxItems: 16
-                    x-kubernetes-list-type: atomic
-                    items:
-                      type: object
-                      description: The p99 time between progress updates of the ranks in one training phase.
-                      required:
-                      - phase
-                      - p99Milliseconds
-                      properties:
-                        phase:
-                          type: string
-                          description: The current activity of a rank, which selects its hang timeout.
-                          enum:
-                          - init
-                          - compile
-                          - restore
-                          - step
-                          - eval
-                          - checkpoint
-                          - data
-                          - exit
-                          - profile
-                          - script
-                          - export
-                        p99Milliseconds:
-                          type: integer
-                  longestPauseSeconds:
-                    type: integer
-                    description: The longest known save or evaluation. It limits how far the learned step timeout can shrink.
-                  phaseDurationsHash:
-                    type: string
-                    description: Hash of the settings that the phase durations were measured with, such as the model, world
-                      size and image.
-                  diagnosticsRequestId:
-                    type: integer
-                    description: The ID of the latest request to the agents to collect diagnostics.
-                  diagnosticsRequestTime:
-                    type: string
-                    description: When the operator requested diagnostics for the current stall, in RFC 3339 format.
-                    format: date-time
+                    description: The rest of the state, in a private format.
+                x-kubernetes-preserve-unknown-fields: true
             default:
               observedGeneration: 0
         x-kubernetes-validations:
