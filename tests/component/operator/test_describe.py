@@ -13,7 +13,7 @@ SCREEN_ROWS, SCREEN_COLUMNS = 60, 200
 
 
 @pytest.mark.parametrize(("nodes", "failures"), [(2, 1), pytest.param(128, 2, marks=pytest.mark.suite("components"))])
-async def test_description_fits_on_two_screens(
+async def test_description_of_a_minimal_spec_fits_on_two_screens(
     operator: OperatorProcess, job: LiveJob, monkeypatch: pytest.MonkeyPatch, nodes: int, failures: int
 ) -> None:
     await operator.start()
