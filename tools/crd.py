@@ -14,7 +14,7 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.job_class import CLASS_KIND, CLASSES, FIELDS_WITHOUT_SERVER_DEFAULT, ClassSpec
 from ciuic_api.spec.mutability import TRANSITIONS
 from ciuic_api.status.job import STATUS_GROUPS, JobStatus, group_fields
-from ciuic_api.status.packing import LAST_FAILURE_FIELDS, split_status
+from ciuic_api.stored_status import LAST_FAILURE_FIELDS, split_status
 from ciuic_api.verdicts import NODE_RECORD_KIND, NODE_RECORDS, VerdictRecord
 
 INT_OR_STRING = "x-kubernetes-int-or-string"

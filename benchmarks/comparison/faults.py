@@ -21,7 +21,7 @@ from benchmarks.comparison.schemes import NAME, PATIENCE, TIMEOUT_SECONDS, Resou
 from benchmarks.comparison.workloads import SAVE_STEP, Workload
 from ciuic.hook.saves.save_requests import WARMUP_SAVES
 from ciuic_api.names import LABEL_SLOT, SPARE, slot_label
-from ciuic_api.status.packing import unpack_status
+from ciuic_api.stored_status import unpack_status
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import LAYOUT, drop_packets

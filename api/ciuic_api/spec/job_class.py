@@ -22,7 +22,7 @@ from pydantic import Field
 from ciuic_api import GROUP, VERSION
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, CONTAINER, Resource
 from ciuic_api.schema import Name, Schema, bounded, cel, parse_quantity, with_rules, without_nulls
-from ciuic_api.status.packing import unpack_status
+from ciuic_api.stored_status import unpack_status
 
 from .checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3
 from .job import CUSTOM_ACCELERATOR_RULE, Accelerator, CustomAccelerator

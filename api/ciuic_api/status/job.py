@@ -15,11 +15,11 @@ from ciuic_api.reasons import WARNINGS
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schema import OMIT_IF_EMPTY, Schema, Truncated
 from ciuic_api.spec.scheduling import SchedulerName
+from ciuic_api.stored_status import unpack_status
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import Tier, Transport
 
 from .goodput import Goodput, Stages
-from .packing import unpack_status
 from .preflight import PreflightStatus
 from .problems import MESSAGE_MAX, JobWarning, Problem
 from .resume import MAX_QUARANTINED, RestartPreview, ResumeResult, ResumeStatus, Start

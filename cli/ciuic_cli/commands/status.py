@@ -12,7 +12,7 @@ from rich.text import Text
 
 from ciuic_api.names import ANNOTATION_OWNER
 from ciuic_api.status.job import State
-from ciuic_api.status.packing import unpack_status
+from ciuic_api.stored_status import unpack_status
 from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
 from ciuic_cli.views.history import render_history

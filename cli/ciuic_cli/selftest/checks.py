@@ -9,7 +9,7 @@ from ciuic_api.names import AGENT_PYTHON
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
-from ciuic_api.status.packing import unpack_status
+from ciuic_api.stored_status import unpack_status
 from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_api.wire.preflight import GpuFact
 from deepseekjob.cluster.job_summary import JobSummary, Pod, read_preflight, summarize_job

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 
 from ciuic_api.schema import Schema
 from ciuic_api.status.job import STATUS_GROUPS, JobStatus, flatten_fields
-from ciuic_api.status.packing import unpack_status
+from ciuic_api.stored_status import unpack_status
 
 T = TypeVar("T", bound=Schema)
 Json = dict[str, Any]

@@ -13,7 +13,7 @@ from ciuic_api.device_claims import CLAIM_TEMPLATES, CLAIMS, DEVICE_CLASSES
 from ciuic_api.records import RECORD_PLURAL, History, Part, build_record
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schedulers.kueue import KUEUE
-from ciuic_api.status.packing import pack_status
+from ciuic_api.stored_status import pack_status
 from ciuic_operator.runtime.errors import LeaseLost, NotFound
 from ciuic_operator.runtime.kube import client
 from ciuic_operator.runtime.kube.client import NODES, PODS, Kube

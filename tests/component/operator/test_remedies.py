@@ -15,7 +15,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.signatures import SIGNATURES
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.status.packing import pack_status
+from ciuic_api.stored_status import pack_status
 from ciuic_operator import planner
 from ciuic_operator.controller.parse_job import parse
 from tests.support import ROOT

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from ciuic_api.status.packing import unpack_status
+from ciuic_api.stored_status import unpack_status
 from tests.support import FAKE_TRAINER, WORKLOADS
 from tests.support.cluster.ranks import Ranks
 from tests.support.processes.api_client import ApiReader, reader

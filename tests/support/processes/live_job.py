@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB, LABEL_SLOT, parse_slot_label, token_audience
-from ciuic_api.status.packing import unpack_status
+from ciuic_api.stored_status import unpack_status
 from ciuic_api.wire.messages import AgentState
 from tests.support.fakes.agent import FakeAgent, read_agent_config, read_ca_bundle
 from tests.support.processes.api_client import ApiReader, reader

@@ -26,7 +26,7 @@ from ciuic_api.records import RECORD_PLURAL
 from ciuic_api.runtime.token_bucket import TokenBucket
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.spec.job_class import CLASSES
-from ciuic_api.status.packing import pack_status
+from ciuic_api.stored_status import pack_status
 from ciuic_api.verdicts import NODE_RECORD_NAME, NODE_RECORDS
 from ciuic_operator.runtime.errors import Forbidden, LeaseLost, NotFound, ResponseTooLarge
 

@@ -5,7 +5,7 @@ from pydantic import ValidationError
 
 from ciuic_api.records import encode_data
 from ciuic_api.status.job import Failure, JobStatus
-from ciuic_api.status.packing import MAX_DECODED_BYTES, pack_status, unpack_status
+from ciuic_api.stored_status import MAX_DECODED_BYTES, pack_status, unpack_status
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.controller.stored_fields import read_status
 from tools.crd import custom_resource_definition
