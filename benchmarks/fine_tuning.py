@@ -20,6 +20,7 @@ import matplotlib.style
 from huggingface_hub import snapshot_download
 from matplotlib.figure import Figure
 
+from benchmarks.ranks import wait
 from tests.support import ROOT, benchmark_report
 from tests.support.chat_models import make_messages
 from tests.support.processes.ranks import fork_server, job
@@ -65,10 +66,7 @@ def run_built_in_trainer(context: ForkServerContext, model: str, directory: Path
     }
     with job(context, directory / "job", fields, world_size=1) as running:
         attempt = running.start(1)
-        for process in attempt.processes:
-            process.join(timeout=3600)
-        if any(attempt.wait()):
-            raise SystemExit(attempt.outputs())
+        wait(attempt)
     eval_losses = {record["step"]: record["loss"] for record in attempt.records("eval")}
     return Run(attempt.losses(), eval_losses, sum(step["milliseconds"] for step in attempt.records("step")) / 1000)
 
