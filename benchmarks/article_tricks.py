@@ -23,7 +23,7 @@ from ciuic_agent.ranks.processes import PR_SET_THP_DISABLE, prctl
 from ciuic_store.backends.s3 import S3Store
 from tests.support import benchmark_report, corpus
 from tests.support.processes.ranks import fork_server, job
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 SEEDS = (1, 2, 3)
 TRAINING_STEPS, WARMUP_STEPS = 150, 45

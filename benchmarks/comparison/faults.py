@@ -26,9 +26,9 @@ from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import LAYOUT, drop_packets
 from tests.support.cluster.training_nodes import FIRST_NODE
-from tests.support.processes.api_client import reader
 from tools.localcluster import nodes
 from tools.localcluster.layout import Node
+from tools.processes.api_client import reader
 
 SECOND_NODE = Node(2)
 TAINT = "comparison/reserved:NoSchedule"

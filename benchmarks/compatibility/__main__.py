@@ -21,8 +21,8 @@ from benchmarks.compatibility.framework import Framework, Program
 from benchmarks.compatibility.interruptions import INTERRUPTIONS, run_interruptions
 from benchmarks.compatibility.scenario import FAULTS, run_scenario
 from tests.support import ROOT
-from tests.support.processes import api_server, operator_process
-from tests.support.processes.s3_server import S3Server
+from tools.processes import api_server, operator_process
+from tools.processes.s3_server import S3Server
 
 PAGE = ROOT / "docs/scripts/compatibility.md"
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from benchmarks.compatibility.framework import SAVE_STEPS, Framework, Program
 from benchmarks.compatibility.scenario import Run, compare_losses, get_step, start_run
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.s3_server import S3Server
+from tools.processes.api_server import ApiServer
+from tools.processes.s3_server import S3Server
 
 PAUSE_STEPS = {"drain": 7, "suspension": 12, "crash": 19}
 INTERRUPTIONS = tuple(PAUSE_STEPS)

@@ -18,13 +18,13 @@ from typing import Any
 from benchmarks.compatibility.framework import SAVE_STEPS, STEPS, VOLUME, Framework, LossParser, Program
 from ciuic_api.names import LABEL_SLOT
 from ciuic_api.status.resume import CONTINUED
-from tests.support.fakes.agent import read_agent_config
-from tests.support.processes.agents import AgentProcess
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.agent_process import AgentProcess
+from tools.processes.api_server import ApiServer
+from tools.processes.jobs import read_agent_config
+from tools.processes.kubelet import Pods
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 FAULTS = ("killed rank", "hang", "lost pod", "kill during a save")
 SITE = Path(__file__).parent / "site"

@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from ciuic_agent.threads import Worker
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.waiting import GUARD_SECONDS
 
 TRANSFER_WORKERS = ("data requests", "logs", "uploads")
 """The other workers, such as the writer of the pod's log, live as long as their process."""

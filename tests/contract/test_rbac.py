@@ -7,7 +7,7 @@ import yaml
 
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
 from tests.support import ROOT
-from tests.support.operator_permissions import RULES
+from tools.processes.operator_permissions import RULES
 
 DOCUMENTS = [d for d in yaml.safe_load_all((ROOT / "deploy/install.yaml").read_text()) if d]
 OPERATOR = "deepseekjob"

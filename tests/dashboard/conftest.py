@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.support.browsers import launch_browser
-from tests.support.waiting import GUARD_SECONDS
 from tools.localcluster.layout import Layout
+from tools.processes.waiting import GUARD_SECONDS
 
 
 @pytest.fixture(scope="module")

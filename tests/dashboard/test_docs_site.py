@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.support import ROOT
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.waiting import GUARD_SECONDS
 
 pytestmark = pytest.mark.suite("pods")
 

@@ -20,9 +20,9 @@ from tests.support.cluster.governance import RESTRICTED, GovernedNamespace, gove
 from tests.support.cluster.jobs import TrainingJob
 from tests.support.cluster.pod_events import record_pod_transitions
 from tests.support.plugins.selection import list_suites
-from tests.support.processes.api_client import reader
-from tests.support.processes.api_server import ESTABLISHED, binary
 from tests.support.recorded_traces import PodTransitions
+from tools.processes.api_client import reader
+from tools.processes.api_server import ESTABLISHED, binary
 
 RELEASE = "deepseekjob"
 RELEASE_NAMESPACE = "deepseekjob-system"

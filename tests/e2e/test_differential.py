@@ -14,7 +14,7 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.differential.corpus import PROGRAMS, SCRIPTS, Program
 from tests.support.differential.runs import MAX_PLAIN_RESTARTS, JobEnd, Run, compare
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("pods")
 

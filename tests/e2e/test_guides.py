@@ -17,7 +17,7 @@ from tests.support.cluster import jobs
 from tests.support.cluster.commands import bind_command
 from tests.support.documentation import TEXTS, extract_script
 from tests.support.kube_objects import job_class
-from tests.support.processes.api_server import binary
+from tools.processes.api_server import binary
 
 pytestmark = pytest.mark.suite("pods")
 PAGES = [page for page in TEXTS if not page.startswith("docs/zh/") and extract_script(page)]

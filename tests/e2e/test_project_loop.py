@@ -19,7 +19,7 @@ from tests.support.cluster.governance import SIDECAR_IMAGE, GovernedNamespace
 from tests.support.cluster.jobs import TrainingJob, wait_until
 from tests.support.kube_objects import job_class
 from tests.support.projects import publish_wheel, serve_index, write_files
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.waiting import GUARD_SECONDS
 
 TRAIN = """
 import json, os, sys, time

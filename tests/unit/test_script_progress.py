@@ -18,7 +18,7 @@ from ciuic.system import ptrace
 from ciuic_agent.ranks.reporting import MetricsTracker, read_rank_states
 from ciuic_api.wire.messages import decode_report, encode
 from tests.support.builders import quiesced_report
-from tests.support.waiting import until
+from tools.processes.waiting import until
 
 
 @pytest.fixture

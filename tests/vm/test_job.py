@@ -16,14 +16,15 @@ import pytest
 from tests.support import WORKLOADS
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import bind_command
-from tests.support.processes import api_server, operator_process, schedulers
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.s3_server import S3Server
+from tests.support.processes import schedulers
 from tests.vm import machine
 from tests.vm.guest import worker
 from tests.vm.test_node import VERSION, prepare_cache
 from tools.localcluster import archives, builds, images, packages
 from tools.localcluster.layout import Layout
+from tools.processes import api_server, operator_process
+from tools.processes.api_server import ApiServer
+from tools.processes.s3_server import S3Server
 
 pytestmark = machine.MARKS
 IMAGE = "localhost/host-programs:1"

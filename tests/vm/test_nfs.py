@@ -17,13 +17,14 @@ from tests.support.cluster.jobs import wait_until
 from tests.support.differential.corpus import SAVE_STYLES, Storage, describe_sharded_program
 from tests.support.differential.processes import run_deepseek_job
 from tests.support.differential.runs import Run
-from tests.support.processes import api_server, operator_process, schedulers
-from tests.support.processes.api_server import ApiServer
+from tests.support.processes import schedulers
 from tests.support.processes.fuse_mounts import mount_with_fusepy
 from tests.vm import machine
 from tests.vm.guest import nfs
 from tools.localcluster import packages
 from tools.localcluster.layout import BRIDGE_IP, Layout
+from tools.processes import api_server, operator_process
+from tools.processes.api_server import ApiServer
 
 pytestmark = [pytest.mark.suite("storage"), *machine.REQUIREMENTS]
 LIBRARIES = {

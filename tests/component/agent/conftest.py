@@ -10,11 +10,12 @@ import pytest
 from ciuic_store.repository import CheckpointRepository
 from tests.support.builders import agent_config
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import JOB_UID, AgentProcess
-from tests.support.processes.api_server import free_ports
+from tests.support.processes.agents import JOB_UID
 from tests.support.processes.runs import new_run
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.agent_process import AgentProcess
+from tools.processes.api_server import free_ports
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import GUARD_SECONDS
 
 
 @pytest.fixture

@@ -15,10 +15,11 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support.checkpoint_files import write_file
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import JOB_UID, AgentProcess, start_directive
+from tests.support.processes.agents import JOB_UID, start_directive
 from tests.support.processes.runs import PREFIX
-from tests.support.processes.s3_server import S3Server
 from tests.support.projects import pack_snapshot, publish_wheel, serve_index
+from tools.processes.agent_process import AgentProcess
+from tools.processes.s3_server import S3Server
 
 PASSWORD = "index-password"
 

@@ -11,8 +11,8 @@ from ciuic_store.parts import SaveKind
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, owner, read, save
-from tests.support.processes.s3_server import S3Server
 from tests.support.stored_files import describe_part, upload_part, view_part
+from tools.processes.s3_server import S3Server
 
 
 def open_run(directory: Path, uid: str = "mine") -> CheckpointRepository:

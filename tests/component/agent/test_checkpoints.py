@@ -14,9 +14,10 @@ from ciuic_api.wire.messages import AgentState, Report, RunState, StoreState
 from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, StartDecision, select_checkpoint
 from tests.component.agent.conftest import NewAgent
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, attempt_link, quiesce_directive, rank_command, start_directive
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tests.support.processes.agents import attempt_link, quiesce_directive, rank_command, start_directive
+from tools.processes.agent_process import AgentProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 SLOTS = (0, 1)
 

@@ -8,7 +8,7 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, WORLD, file, new_run, owner, put, save, scan_run
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 
 def test_checkpoint_is_visible_only_after_commit(s3: S3Server, run: CheckpointRepository) -> None:

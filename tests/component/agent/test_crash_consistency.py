@@ -33,7 +33,7 @@ from ciuic_store.repository import CheckpointRepository
 from tests.support.builders import agent_config
 from tests.support.processes.agents import attempt_link, quiesce_directive
 from tests.support.processes.runs import owner
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 SLOTS = (0, 1)
 FIRST = attempt_link(1)

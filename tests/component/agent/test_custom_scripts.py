@@ -14,9 +14,10 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support import ROOT, WORKLOADS
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, attempt_link, start_directive
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tests.support.processes.agents import attempt_link, start_directive
+from tools.processes.agent_process import AgentProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 EXAMPLES = ROOT / "deploy/examples"
 WITH_PACKAGES = WORKLOADS / "with_packages.py"

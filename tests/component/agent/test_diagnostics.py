@@ -26,8 +26,8 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import rank_command, start_directive
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 
 @pytest.fixture

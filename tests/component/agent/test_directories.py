@@ -20,11 +20,12 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support.checkpoint_files import read_tree, write_file
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import JOB_UID, AgentProcess, attempt_link, quiesce_directive, start_directive
+from tests.support.processes.agents import JOB_UID, attempt_link, quiesce_directive, start_directive
 from tests.support.processes.runs import corrupt_file
-from tests.support.processes.s3_server import S3Server
 from tests.support.stored_files import describe_part, read_stored_files
-from tests.support.waiting import eventually
+from tools.processes.agent_process import AgentProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 SCRIPT = """
 import os, shutil, sys, time

@@ -11,7 +11,8 @@ from tests.component.agent.test_ranks import quiesce
 from tests.support.error_texts import ABORT, FULL_GPU
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.fakes.gpu_driver import install_driver, set_driver_state
-from tests.support.processes.agents import AgentProcess, start_directive
+from tests.support.processes.agents import start_directive
+from tools.processes.agent_process import AgentProcess
 
 ABORTING = f"""
 import signal, time

@@ -17,8 +17,9 @@ from tests.component.agent.test_diagnostics import get_innermost_function, reque
 from tests.component.agent.test_hangs import SCRIPT
 from tests.component.agent.test_ranks import has_exited, quiesce, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, rank_command, start_directive
-from tests.support.waiting import eventually
+from tests.support.processes.agents import rank_command, start_directive
+from tools.processes.agent_process import AgentProcess
+from tools.processes.waiting import eventually
 
 EXIT_CODES = {Chaos.KILL: -9, Chaos.SEGFAULT: -11, Chaos.EXIT: 1, Chaos.ERROR: 1}
 STALL_FUNCTIONS = {

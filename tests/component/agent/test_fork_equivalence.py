@@ -19,11 +19,11 @@ from tests.component.agent.test_ranks import quiesce
 from tests.support import simulated_gpus
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
-from tests.support.processes.api_server import free_ports
-from tests.support.processes.launcher import COVERAGE_VARIABLE
 from tests.support.python_versions import NEWEST, OLDEST, install_python
-from tests.support.waiting import GUARD_SECONDS, eventually
 from tools.localcluster.conda_forge import Package
+from tools.processes.api_server import free_ports
+from tools.processes.launcher import COVERAGE_VARIABLE
+from tools.processes.waiting import GUARD_SECONDS, eventually
 
 PROLOGUE = "import os, pathlib, sys, slow\n"
 EPILOGUE = """

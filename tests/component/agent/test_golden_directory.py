@@ -16,8 +16,8 @@ from tests.support.checkpoint_files import read_tree
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.golden_checkpoint import WRITES_GOLDEN
 from tests.support.processes.agents import JOB_UID, attempt_link, quiesce_directive, start_directive
-from tests.support.processes.s3_server import S3Server
 from tests.support.stored_files import read_stored_files
+from tools.processes.s3_server import S3Server
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "directory-checkpoint-v2"
 SCRIPT = "import os, time; print(f\"training from {os.environ['CIUIC_RESUME_FROM']};\"); time.sleep(600)"

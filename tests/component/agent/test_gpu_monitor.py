@@ -12,7 +12,7 @@ from tests.component.agent.test_ranks import quiesce, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.fakes.gpu_driver import install_driver, set_driver_state
 from tests.support.processes.agents import rank_command
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 
 @pytest.fixture

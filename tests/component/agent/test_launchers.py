@@ -16,7 +16,8 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, quiesce
 from tests.support import WORKLOADS
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, start_directive
+from tests.support.processes.agents import start_directive
+from tools.processes.agent_process import AgentProcess
 
 WORKER = """
 import os, pathlib, signal, sys, time

@@ -14,8 +14,8 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import rank_command
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually, until
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually, until
 
 KEY = "runs/team/tiny/logs/attempt-1/rank-00000.jsonl"
 

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from tests.component.agent.conftest import NewAgent
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 SIGTERM_DURING_IMPORT = """
 import os, runpy, signal, sys, types

@@ -16,7 +16,7 @@ from tests.component.agent.test_ranks import has_exited
 from tests.support import corpus
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import attempt_link, start_directive
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 pytestmark = pytest.mark.suite("components")
 

@@ -12,8 +12,8 @@ from ciuic_agent.operator_client import OperatorClient
 from ciuic_api.wire.messages import Directive, PeerHealth, RankState, Report
 from tests.support.builders import agent_config, quiesced_report, training_report
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.api_server import free_ports
-from tests.support.waiting import eventually
+from tools.processes.api_server import free_ports
+from tools.processes.waiting import eventually
 
 
 async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,8 +18,9 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import has_exited, quiesce
 from tests.support import WORKLOADS
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, start_directive
-from tests.support.waiting import eventually
+from tests.support.processes.agents import start_directive
+from tools.processes.agent_process import AgentProcess
+from tools.processes.waiting import eventually
 
 WORKER = """
 import os, pathlib, signal, subprocess, sys, time

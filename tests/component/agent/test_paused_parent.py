@@ -11,7 +11,7 @@ import pytest
 
 from ciuic.hook.forks.forking import POLL_SECONDS
 from ciuic.ipc.fork_points import STANDBY
-from tests.support.waiting import GUARD_SECONDS, eventually
+from tools.processes.waiting import GUARD_SECONDS, eventually
 
 PARENT = """
 import os, pathlib, signal, sys

@@ -6,7 +6,8 @@ import signal
 from ciuic_api.wire.messages import Listener, Peer, Report
 from tests.component.agent.conftest import NewAgent
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, quiesce_directive
+from tests.support.processes.agents import quiesce_directive
+from tools.processes.agent_process import AgentProcess
 
 
 async def connect_peers(agent_server: FakeAgentServer, *agents: AgentProcess) -> list[Listener]:

@@ -14,7 +14,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener, Peer
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 AUTHORIZATION = "Bearer token"
 

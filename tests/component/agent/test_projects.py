@@ -15,9 +15,10 @@ from tests.component.agent.projects import PASSWORD, Image, Job, image, job
 from tests.component.agent.test_ranks import quiesce
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import read_tree, write_file
-from tests.support.processes.agents import AgentProcess, quiesce_directive, start_directive
+from tests.support.processes.agents import quiesce_directive, start_directive
 from tests.support.projects import pack_snapshot, publish_wheel, serve_index
-from tests.support.waiting import eventually
+from tools.processes.agent_process import AgentProcess
+from tools.processes.waiting import eventually
 
 __all__ = ["image", "job"]
 

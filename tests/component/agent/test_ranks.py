@@ -14,9 +14,10 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, LogPattern, Report
 from tests.component.agent.conftest import NewAgent
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import RANK_SCRIPT, AgentProcess, quiesce_directive, rank_command, start_directive
-from tests.support.processes.api_server import free_ports
-from tests.support.waiting import eventually
+from tests.support.processes.agents import RANK_SCRIPT, quiesce_directive, rank_command, start_directive
+from tools.processes.agent_process import AgentProcess
+from tools.processes.api_server import free_ports
+from tools.processes.waiting import eventually
 
 PRINT_ON_TRIGGER = """
 import pathlib, sys, time

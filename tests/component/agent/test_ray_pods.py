@@ -11,7 +11,8 @@ from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Actor, AgentState
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, start_directive
+from tests.support.processes.agents import start_directive
+from tools.processes.agent_process import AgentProcess
 
 FILES = {
     "ray/__init__.py": "",

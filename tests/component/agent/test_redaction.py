@@ -11,7 +11,7 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import quiesce
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 # The padding puts the token across the positions at which quoted lines are truncated.
 SCRIPT = f"""

@@ -27,8 +27,8 @@ from tests.component.agent.test_checkpoints import SLOTS, Job
 from tests.support.builders import agent_config
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import quiesce_directive
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 
 @dataclass

@@ -24,7 +24,7 @@ from tests.support.processes.runs import (
     save,
     scan_run,
 )
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 
 def test_a_restored_checkpoint_expires_like_any_other(s3: S3Server, run: CheckpointRepository) -> None:

@@ -14,8 +14,8 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import JOB_UID, attempt_link
 from tests.support.processes.runs import FIRST, config, file, new_run, owner, save, scan_run
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import GUARD_SECONDS
 
 
 def test_checkpoint_with_a_missing_shard_is_reported_and_skipped(s3: S3Server, run: CheckpointRepository) -> None:

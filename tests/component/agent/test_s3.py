@@ -28,7 +28,7 @@ from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import PREFIX, config, content, put
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 FAKE_ENDPOINT = "https://s3.example.com"
 SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"

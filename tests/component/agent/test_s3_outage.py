@@ -12,8 +12,8 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_checkpoints import Job
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.fakes.overloaded_s3 import overloaded
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 
 @contextmanager

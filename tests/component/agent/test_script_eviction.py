@@ -11,9 +11,10 @@ from ciuic_operator.model.world import Agent
 from tests.component.agent.conftest import NewAgent
 from tests.support.builders import PATH, job, pod, replace, world
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import JOB_UID, AgentProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tests.support.processes.agents import JOB_UID
+from tools.processes.agent_process import AgentProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 SCRIPT = """
 import os, pathlib, signal, sys, time

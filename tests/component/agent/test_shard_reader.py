@@ -11,8 +11,8 @@ from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support.processes.runs import FIRST, WORLD, content, corrupt_file, file, new_run, put, put_data, read, save
-from tests.support.processes.s3_server import S3Server
 from tests.support.shards import GATE_UP, SHAPES, shard
+from tools.processes.s3_server import S3Server
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1, PART_BYTES, 2 * PART_BYTES + 17])

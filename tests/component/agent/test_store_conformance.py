@@ -34,8 +34,8 @@ from tests.support.processes.agents import attempt_link
 from tests.support.processes.ceph_server import serve_ceph
 from tests.support.processes.minio_server import serve_minio
 from tests.support.processes.runs import FIRST, WORLD, apply_retention, content, owner, put, put_data, read, save
-from tests.support.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
+from tools.processes.waiting import GUARD_SECONDS
 
 EXTERNAL_URL = os.environ.get("CONFORMANCE_URL", "")
 CEPH = pytest.param("ceph", marks=pytest.mark.suite("storage"))

@@ -27,8 +27,9 @@ from tests.component.agent.test_ranks import quiesce
 from tests.support import WORKLOADS
 from tests.support.builders import NOW
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess, start_directive
+from tests.support.processes.agents import start_directive
 from tests.support.processes.hooked import HookedAttempt
+from tools.processes.agent_process import AgentProcess
 
 pytestmark = pytest.mark.suite("components")
 RANKS = 3

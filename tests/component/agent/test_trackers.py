@@ -18,7 +18,7 @@ from tests.component.agent.test_ranks import quiesce
 from tests.support import environments
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
-from tests.support.processes.api_server import free_ports
+from tools.processes.api_server import free_ports
 
 pytestmark = pytest.mark.suite("frameworks")
 

@@ -32,9 +32,9 @@ from tests.component.agent.test_uploader import (
     upload_other_shard,
 )
 from tests.support.processes.runs import FIRST, PREFIX, WORLD, content, read, save
-from tests.support.processes.s3_server import S3Server
 from tests.support.processes.volumes import small_volume
-from tests.support.waiting import GUARD_SECONDS, eventually
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import GUARD_SECONDS, eventually
 
 
 def open_directory(path: Path) -> Store:

@@ -35,8 +35,8 @@ from ciuic_store.repository import CheckpointRepository
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import file, save
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 WORLD = 2
 CHECKPOINT = CheckpointId(20, 1)

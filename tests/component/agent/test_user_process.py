@@ -7,9 +7,9 @@ from ciuic_agent.interpreter import build_python_path
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.test_ranks import start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import get_process_name
 from tests.support.python_versions import OLDEST, install_python
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.agent_process import get_process_name
+from tools.processes.waiting import GUARD_SECONDS
 
 IMPORT_ALL = """
 import importlib, pkgutil, sys

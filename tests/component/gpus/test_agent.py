@@ -11,8 +11,9 @@ from tests.component.agent.test_ranks import has_exited, quiesce
 from tests.support import WORKLOADS, corpus, simulated_gpus
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.plugins.selection import HAS_TORCH
-from tests.support.processes.agents import AgentProcess, start_directive
+from tests.support.processes.agents import start_directive
 from tests.support.simulated_gpus.attempts import PROBLEMS
+from tools.processes.agent_process import AgentProcess
 
 __all__ = ["agent_server", "new_agent"]
 pytestmark = pytest.mark.skipif(not HAS_TORCH, reason="the ranks need PyTorch")

@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from tests.support import ROOT, simulated_gpus
-from tests.support.processes.api_server import free_ports
 from tests.support.simulated_gpus.attempts import PROBLEMS
+from tools.processes.api_server import free_ports
 
 pytestmark = pytest.mark.suite("frameworks")
 ARGUMENTS = {

@@ -17,8 +17,8 @@ from tests.support import simulated_gpus
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.fakes.hub import serve_mirror
 from tests.support.fakes.modelscope import serve_modelscope
-from tests.support.processes.s3_server import S3Server
 from tests.support.simulated_gpus.attempts import PROBLEMS
+from tools.processes.s3_server import S3Server
 from tools.recipes import CONFIGS, RECIPES, Recipe
 
 __all__ = ["agent_server", "credentials", "new_agent", "prefork", "run", "s3"]

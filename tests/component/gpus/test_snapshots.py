@@ -13,10 +13,10 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support import corpus, simulated_gpus
-from tests.support.processes.api_server import free_ports
 from tests.support.processes.ranks import single_rank_env
 from tests.support.shards import open_verified
 from tests.support.simulated_gpus.attempts import PROBLEMS
+from tools.processes.api_server import free_ports
 
 pytestmark = pytest.mark.suite("frameworks")
 

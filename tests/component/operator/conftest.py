@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import api_server, operator_process
-from tests.support.processes.api_server import ApiServer
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
+from tools.processes import api_server, operator_process
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import OperatorProcess
 
 
 @pytest.fixture(scope="session")

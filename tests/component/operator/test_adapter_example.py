@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.adapter_example import EXAMPLE, install_example
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 PAUSE = """
 import os, time, minitrain

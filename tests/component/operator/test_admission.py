@@ -18,9 +18,9 @@ import pytest
 
 from tests.support.cluster.commands import Command, bind_command
 from tests.support.cluster.jobs import wait_until
-from tests.support.processes import api_server
-from tests.support.processes.api_server import ApiServer, Response, free_ports, get_jobs_path
 from tests.support.processes.installation import run_helm, run_installed_operator, wait_for_admission
+from tools.processes import api_server
+from tools.processes.api_server import ApiServer, Response, free_ports, get_jobs_path
 
 Json = dict[str, Any]
 LABEL = "ciuic.io/checkpoint-path"

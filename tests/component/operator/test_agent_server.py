@@ -26,7 +26,7 @@ from ciuic_operator.runtime.agent_server.server import (
 )
 from ciuic_operator.runtime.tenant_limits import TenantLimits
 from tests.support.builders import training_report
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 JOB = "job-uid"
 PEER = Peer(pod_uid="pod-0", pod_name="tiny-0-0", namespace="team", job="tiny", job_uid=JOB, slot=0, incarnation=0)

@@ -15,11 +15,11 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.run_archive import RunArchive, list_runs
 from deepseekjob.cluster import kube
 from tests.support.cluster.commands import bind_command
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 SCRIPT = """
 import os, signal, sys, time

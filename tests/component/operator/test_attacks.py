@@ -14,10 +14,10 @@ from ciuic_api.wire.messages import AgentState
 from ciuic_operator.runtime import label_webhook
 from tests.support.attacks.objects import create_large_objects, editing_jobs
 from tests.support.attacks.sockets import Ports, attacking
-from tests.support.processes.api_server import ApiServer, free_ports
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer, free_ports
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("host")
 

@@ -16,11 +16,11 @@ from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Orders
 from ciuic_agent.peers.heartbeat import PING_INTERVAL_SECONDS
 from tests.support import WORKLOADS
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 
 @dataclass

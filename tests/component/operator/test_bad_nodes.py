@@ -9,10 +9,10 @@ from typer.testing import CliRunner, Result
 
 from ciuic_api.wire.messages import GpuFault
 from ciuic_cli.__main__ import app
-from tests.support.processes.api_server import ApiServer
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 GOOD, BAD, FREE = NODES = ("verdict-good", "verdict-bad", "verdict-free")
 PREFERENCE = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [BAD]}]}

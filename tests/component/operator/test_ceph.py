@@ -9,9 +9,9 @@ import pytest
 from tests.support.differential.corpus import PROGRAMS
 from tests.support.differential.processes import BUCKET, run_deepseek_job, run_plain_job
 from tests.support.differential.runs import compare
-from tests.support.processes.api_server import ApiServer
 from tests.support.processes.ceph_server import serve_ceph
-from tests.support.processes.operator_process import OperatorProcess
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import OperatorProcess
 
 pytestmark = pytest.mark.suite("storage")
 

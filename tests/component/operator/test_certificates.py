@@ -32,12 +32,12 @@ from ciuic_operator.runtime.errors import Forbidden, OperatorError
 from ciuic_operator.runtime.kube.client import Kube
 from ciuic_operator.runtime.kube.objects import PodRecord, hash_ca_bundle
 from ciuic_operator.runtime.settings import Settings
-from tests.support.fakes.agent import read_ca_bundle
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import CA_SECRET, RELEASE_NAMESPACE, OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer
+from tools.processes.jobs import read_ca_bundle
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import CA_SECRET, RELEASE_NAMESPACE, OperatorProcess
+from tools.processes.waiting import eventually
 
 NOW = datetime.now(UTC)
 CONFIG = Settings()

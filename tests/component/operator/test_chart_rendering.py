@@ -11,7 +11,7 @@ from ciuic_api.names import LABEL_LEADER
 from ciuic_operator.model.node_signals import Source, parse_signal_table
 from tests.support import CHART
 from tests.support.node_signals import encode_presets
-from tests.support.processes.api_server import binary
+from tools.processes.api_server import binary
 
 RECEIVER = {"name": "oncall", "type": "slack", "secretName": "robot"}
 

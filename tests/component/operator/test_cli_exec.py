@@ -8,8 +8,8 @@ from kubernetes import client
 
 from deepseekjob.cluster.kube import MAX_CONCURRENCY, Cluster
 from tests.support.kube_objects import job_body
-from tests.support.processes.api_server import free_ports
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.api_server import free_ports
+from tools.processes.waiting import GUARD_SECONDS
 
 
 async def run_in_pod(request: web.Request) -> web.WebSocketResponse:

@@ -9,10 +9,10 @@ from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.liveness import Liveness, check_operator
 from tests.support import FAKES, c_library
-from tests.support.processes.api_server import ApiServer
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 HOUR = 3600
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes.api_server import ApiServer, get_jobs_path
+from tools.processes.api_server import ApiServer, get_jobs_path
 
 Json = dict[str, Any]
 SAVED = {"step": 1, "attempt": 1, "tier": "store", "at": "2026-01-01T00:00:00Z"}

@@ -6,8 +6,8 @@ import math
 import pytest
 
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 SCREEN_ROWS, SCREEN_COLUMNS = 60, 200
 

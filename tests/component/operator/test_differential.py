@@ -11,8 +11,8 @@ import pytest
 from tests.support.differential.corpus import PROGRAMS, Program
 from tests.support.differential.processes import run_deepseek_job, run_plain_job
 from tests.support.differential.runs import Comparison, compare
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.operator_process import operator_process
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import operator_process
 
 MAX_CONCURRENT_PROGRAMS = 5
 

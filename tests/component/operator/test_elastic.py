@@ -13,12 +13,12 @@ from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.operator.test_handoff import get_committed_step
 from tests.component.operator.test_training_rules import applied
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 NODES = 3
 STEPS = 100_000

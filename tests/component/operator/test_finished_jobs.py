@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 from ciuic_api.names import ANNOTATION_RESTART
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 
 def list_series(operator: OperatorProcess, job: LiveJob) -> list[str]:

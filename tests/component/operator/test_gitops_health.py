@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import GUARD_SECONDS
 
 MANIFEST = """
 apiVersion: ciuic.io/v1alpha1

@@ -14,9 +14,9 @@ from ciuic_api.wire.agent_config import CA_BUNDLE_FILE
 from ciuic_api.wire.messages import PeerHealth
 from tests.support.fakes.agent import FakeAgent
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.schedulers import add_node, run_process
-from tests.support.waiting import eventually
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 SIDECAR = {"spec": {"containers": [{"name": "shipper", "image": "shipper"}]}}
 

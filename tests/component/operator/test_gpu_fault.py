@@ -9,11 +9,11 @@ import pytest
 
 from ciuic_api.names import ANNOTATION_AVOID
 from tests.support.fakes.gpu_driver import install_driver, set_driver_state
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 NODES = {"tiny-0-0": "well", "tiny-1-1": "broken"}
 FREE = "free"

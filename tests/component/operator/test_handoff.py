@@ -12,11 +12,11 @@ import pytest
 
 from ciuic_store.snapshots.memory_tier import HEADER_BYTES, MemoryTier
 from tests.support.processes.agents import build_fake_trainer_environ
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 FINAL = {"step": 13, "attempt": 1}
 """The ranks idle after this step, which is not one of a regular checkpoint."""

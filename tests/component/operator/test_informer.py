@@ -14,7 +14,7 @@ from ciuic_operator.runtime.errors import Gone, Unavailable, WatchTimeout
 from ciuic_operator.runtime.kube.client import ListMeta, Page
 from ciuic_operator.runtime.kube.informer import MAX_UNOWNED_PER_NAMESPACE, Store, Watch
 from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 Change = tuple[str | None, str | None]
 

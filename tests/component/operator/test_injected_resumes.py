@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from tests.support import WORKLOADS
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("components")
 

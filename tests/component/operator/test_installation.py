@@ -19,8 +19,6 @@ from deepseekjob import Task
 from deepseekjob.project.datasets import plan_datasets
 from tests.support import ROOT
 from tests.support.documentation import SAMPLES, complete_spec
-from tests.support.processes import api_server
-from tests.support.processes.api_server import ApiServer, free_ports
 from tests.support.processes.installation import (
     EXAMPLES,
     LABEL_EXAMPLE,
@@ -29,8 +27,10 @@ from tests.support.processes.installation import (
     wait_for_admission,
 )
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import RELEASE_NAMESPACE
-from tests.support.waiting import eventually, until
+from tools.processes import api_server
+from tools.processes.api_server import ApiServer, free_ports
+from tools.processes.operator_process import RELEASE_NAMESPACE
+from tools.processes.waiting import eventually, until
 
 pytestmark = pytest.mark.suite("default", "integrations")
 

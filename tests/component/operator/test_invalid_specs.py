@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 
 async def test_operator_survives_a_hostile_job_and_reports_a_template_typo(

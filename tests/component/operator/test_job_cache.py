@@ -14,7 +14,7 @@ from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.runtime.errors import NotFound, Unavailable
 from ciuic_operator.runtime.kube.client import JobKey
 from tests.support.kube_objects import job_body
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 
 class Clock:

@@ -10,10 +10,10 @@ import pytest
 
 from tests.support.cluster.commands import bind_command
 from tests.support.kube_objects import job_class
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 STORE = {"path": "s3://shared/runs", "secretName": "keys", "s3": {"endpoint": "https://s3.example.com"}}
 

@@ -18,7 +18,7 @@ from ciuic_operator.runtime.errors import LeaseLost, NotFound
 from ciuic_operator.runtime.kube import client
 from ciuic_operator.runtime.kube.client import NODES, PODS, Kube
 from ciuic_operator.runtime.kube.transport import CALL_SECONDS, Query, Transport
-from tests.support.operator_permissions import RULES
+from tools.processes.operator_permissions import RULES
 
 POD = {"metadata": {"name": "p", "uid": "u", "resourceVersion": "1"}}
 ANSWER = POD | {"metadata": POD["metadata"] | {"continue": ""}, "items": None, "status": {"authenticated": False}}

@@ -15,8 +15,8 @@ from ciuic_operator.runtime import label_webhook
 from ciuic_operator.runtime.agent_server.certificates import issue_server_certificate, make_authority, server_context
 from ciuic_operator.runtime.kube.client import LABEL_WEBHOOK_NAME, Kube
 from ciuic_operator.runtime.kube.transport import Transport
-from tests.support.processes.api_server import ApiServer, free_ports
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer, free_ports
+from tools.processes.waiting import eventually
 
 PATH = "s3://bucket/run"
 METADATA = {"labels": {LABEL: PATH}}

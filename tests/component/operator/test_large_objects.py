@@ -4,8 +4,8 @@ import pytest
 
 from tests.support.attacks import objects
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 
 @pytest.mark.suite("components")

@@ -13,7 +13,7 @@ import pytest
 from ciuic_operator.runtime.errors import AlreadyExists, Conflict, Forbidden, LeaseRefused, Unavailable
 from ciuic_operator.runtime.kube.client import Kube
 from ciuic_operator.runtime.kube.leader_election import Lease
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 SECONDS = 0.5
 

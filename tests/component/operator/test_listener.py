@@ -12,7 +12,7 @@ from aiohttp import web
 
 from ciuic_api.runtime import listener
 from ciuic_api.runtime.listener import Connection, Limits, Listener
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 LIMITS = Limits(
     connections=12, connections_per_source=8, request_bytes=10_000, total_bytes=25_000, rate_per_source=1000

@@ -16,12 +16,12 @@ import pytest
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support import WORKLOADS
 from tests.support.fakes.overloaded_s3 import overloaded
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 RANK = WORKLOADS / "poisoned_rank.py"
 STEPS = 2000

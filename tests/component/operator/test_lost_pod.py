@@ -14,11 +14,11 @@ from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
 from tests.component.operator.test_long_training import RANK, newest
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 
 @pytest.mark.suite("components")

@@ -18,13 +18,13 @@ import yaml
 from tests.support.documentation import TEXTS
 from tests.support.fakes.chat_server import chat_server_in_thread
 from tests.support.fakes.gpu_driver import install_driver, set_driver_state
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
 from tests.support.processes.prometheus import call_api, install_prometheus, run_alertmanager, run_prometheus
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
 from tools.gen import CHART, find_helm
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 RUNBOOK = "https://docs.example.com/monitoring/"
 SCRIPT = """

@@ -20,14 +20,14 @@ from tests.support.node_signals import (
     Flag,
     encode_presets,
 )
-from tests.support.processes import api_server
-from tests.support.processes.api_client import reader
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess, grant
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes import api_server
+from tools.processes.api_client import reader
+from tools.processes.api_server import ApiServer
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess, grant
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("components")
 

@@ -10,7 +10,7 @@ from ciuic_api.names import CONTAINER
 from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
 from tests.support import builders
-from tests.support.processes.api_server import ApiServer
+from tools.processes.api_server import ApiServer
 
 COMMAND = ["python", "train.py"]
 INTENDED_DIFFERENCES = {

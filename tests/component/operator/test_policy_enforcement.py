@@ -14,15 +14,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import api_server
-from tests.support.processes.api_server import ApiServer
 from tests.support.processes.installation import run_helm, run_installed_operator, wait_for_admission
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.networks import CURRENT, enter_new_namespace, run
-from tests.support.processes.operator_process import RELEASE_NAMESPACE
-from tests.support.waiting import until
 from tools.localcluster import binaries, go_build
 from tools.localcluster.layout import Layout
+from tools.processes import api_server
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import RELEASE_NAMESPACE
+from tools.processes.waiting import until
 
 pytestmark = [pytest.mark.suite("integrations"), pytest.mark.timeout(1800)]
 

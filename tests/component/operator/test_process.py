@@ -14,10 +14,10 @@ from ciuic_api.wire.messages import AgentState
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.records import read_failures, read_history, read_ranks
 from tests.support.fakes.chat_server import Reply, chat_server
-from tests.support.processes.api_server import ApiServer
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
-from tests.support.waiting import eventually
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
+from tools.processes.waiting import eventually
 
 SHORT_LEASE_SECONDS = "6"
 BLOCKING_OPERATOR = """

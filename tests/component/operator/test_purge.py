@@ -19,12 +19,12 @@ from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunSummary
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.runs import FIRST, save
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 CODE = f"code/{'a' * 64}.tar.gz"
 SCRIPT = """

@@ -16,10 +16,10 @@ from ciuic.system import procfs
 from tests.component.agent.test_ray_hook import IMITATED_OPENRLHF
 from tests.support import WORKLOADS, environments
 from tests.support.checkpoint_files import write_file
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("frameworks")
 

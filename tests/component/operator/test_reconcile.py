@@ -26,7 +26,7 @@ from ciuic_operator.runtime.errors import Conflict, LeaseLost, NotFound, Unavail
 from ciuic_operator.runtime.tenant_limits import TenantLimits
 from tests.support.builders import pod
 from tests.support.kube_objects import job_body
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 

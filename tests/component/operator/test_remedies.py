@@ -21,12 +21,12 @@ from ciuic_operator.controller.parse_job import parse
 from tests.support import ROOT
 from tests.support.builders import world
 from tests.support.chat_models import get_template, write_tokenizer
-from tests.support.processes.api_server import ApiServer, get_jobs_path
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
 from tools.crd import model_schema
+from tools.processes.api_server import ApiServer, get_jobs_path
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
 
 Json = dict[str, Any]
 SOURCES = (

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.component.operator.test_launching import Launch, launch
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 __all__ = ["launch"]
 pytestmark = pytest.mark.suite("components")

@@ -19,11 +19,11 @@ from typer.testing import CliRunner
 from ciuic_cli.__main__ import app
 from deepseekjob.cluster.location import RunLocation
 from tests.support.cluster.commands import bind_command
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import CA_SECRET, RELEASE_NAMESPACE, OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import CA_SECRET, RELEASE_NAMESPACE, OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 SCRIPT = """
 import os, pathlib, sys, time

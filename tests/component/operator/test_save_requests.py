@@ -13,11 +13,11 @@ from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
 from tests.support import ROOT, WORKLOADS
 from tests.support.cluster.commands import bind_command
 from tests.support.plugins.selection import HAS_TORCH
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 SCRIPT = ROOT / "tests/support/workloads/saving_loop.py"
 

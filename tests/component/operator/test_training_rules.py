@@ -6,7 +6,7 @@ import pytest
 
 from ciuic_api.training.spec import Training
 from tests.support.deepspeed_configs import AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK
-from tests.support.processes.api_server import ApiServer, Response
+from tools.processes.api_server import ApiServer, Response
 
 Json = dict[str, Any]
 LLAMA = {

@@ -23,7 +23,7 @@ from ciuic_operator.runtime.errors import (
     WatchTimeout,
 )
 from ciuic_operator.runtime.kube.transport import MAX_CONCURRENT_REQUESTS, Transport
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 

@@ -21,14 +21,14 @@ from typing import Any
 import pytest
 
 from tests.support import ROOT, WORKLOADS
-from tests.support.processes import api_server
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import grant, operator_process
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import eventually
 from tools.baseline import read_baseline
+from tools.processes import api_server
+from tools.processes.api_server import ApiServer
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import grant, operator_process
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("components")
 

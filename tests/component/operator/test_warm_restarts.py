@@ -10,7 +10,7 @@ import pytest
 
 from ciuic_api.names import LABEL_SLOT
 from tests.component.operator.test_launching import Launch, launch
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 __all__ = ["launch"]
 pytestmark = pytest.mark.suite("components")

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import operator_process
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.operator_process import OperatorProcess
+from tools.processes import operator_process
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import OperatorProcess
 
 
 @pytest.fixture(scope="module")

@@ -14,15 +14,15 @@ import pytest
 from ciuic_api.schedulers.kueue import LABEL_PRIORITY_CLASS, LABEL_QUEUE
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support import WORKLOADS
-from tests.support.processes import api_server
 from tests.support.processes.agents import build_fake_trainer_environ
-from tests.support.processes.api_server import ApiServer
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
-from tests.support.processes.s3_server import S3Server
 from tests.support.processes.schedulers import KUEUE_API, RACK, add_node, create_objects, run_kube_scheduler, run_kueue
-from tests.support.waiting import eventually
+from tools.processes import api_server
+from tools.processes.api_server import ApiServer
+from tools.processes.kubelet import Pods
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("integrations")
 

@@ -9,12 +9,12 @@ import pytest
 from ciuic_api.names import Resource
 from ciuic_api.schedulers.kueue import KUEUE, LABEL_QUEUE, RESOURCE_FLAVORS
 from ciuic_api.schedulers.volcano import VOLCANO
-from tests.support.processes import api_server
-from tests.support.processes.api_server import ApiServer
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.schedulers import create_objects
-from tests.support.waiting import eventually
+from tools.processes import api_server
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 
 @pytest.fixture(scope="module")

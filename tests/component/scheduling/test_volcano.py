@@ -6,12 +6,12 @@ from collections.abc import Iterator
 import pytest
 
 from tests.component.scheduling.test_native_pod_group import TEMPLATE, list_nodes
-from tests.support.processes import api_server
-from tests.support.processes.api_server import ApiServer
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.operator_process import OperatorProcess
 from tests.support.processes.schedulers import add_node, create_objects, run_volcano
-from tests.support.waiting import eventually
+from tools.processes import api_server
+from tools.processes.api_server import ApiServer
+from tools.processes.operator_process import OperatorProcess
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("integrations")
 

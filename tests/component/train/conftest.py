@@ -10,8 +10,8 @@ import pytest
 from ciuic_store.backends import s3 as store
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support.processes.ranks import fork_server
-from tests.support.processes.s3_server import S3Server
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import GUARD_SECONDS
 
 
 @pytest.fixture(scope="session")

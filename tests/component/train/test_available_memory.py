@@ -15,8 +15,8 @@ from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import Mark
 from tests.support.processes.ranks import job
-from tests.support.processes.s3_server import S3Server
 from tests.support.shards import open_verified
+from tools.processes.s3_server import S3Server
 
 
 def with_free_disk(free_bytes: int) -> None:

@@ -15,8 +15,8 @@ from ciuic.ipc.progress import ProgressReader
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO
 from ciuic_trainer.metrics.compute_timer import WINDOW_STEPS
 from tests.support.processes.ranks import Attempt, job
-from tests.support.waiting import until
 from tests.support.workloads.injections import inject_at_steps
+from tools.processes.waiting import until
 
 TIME_SLICE_SECONDS = 0.0005
 """The time slice is much shorter than a step's compute time, so every step is affected."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.train.jobs import SHORT_RUN, STEPS, training
 from tests.support.processes.ranks import job
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 CACHE_BYTES = 300_000
 """This holds about half of the shards."""

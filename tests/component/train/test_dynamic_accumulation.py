@@ -18,9 +18,9 @@ from ciuic_trainer.optim.dynamic_accumulation import (
     read_prometheus_load,
     update_accumulation,
 )
-from tests.support.processes.api_server import free_ports
 from tests.support.processes.prometheus import run_prometheus
-from tests.support.waiting import eventually
+from tools.processes.api_server import free_ports
+from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("integrations")
 

@@ -11,7 +11,7 @@ from ciuic_trainer.data.dataset import Split
 from tests.component.train.jobs import SHORT_RUN, shard_bytes, training
 from tests.component.train.test_world_size import Run
 from tests.support.processes.ranks import call, job
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 SEED, LENGTH, SAMPLES_PER_STEP = 7, 64, 8
 

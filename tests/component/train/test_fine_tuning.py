@@ -25,7 +25,7 @@ from tests.component.train.jobs import commit_snapshot
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
 from tests.support.fakes.hub import serve_mirror
 from tests.support.processes.ranks import Attempt, Job, call, job, single_rank_env
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 # Answers of very different lengths reveal a loss that is normalized per micro-batch or per rank.
 CONVERSATIONS = [

@@ -33,9 +33,9 @@ from tests.support.golden_checkpoint import (
     training_spec,
 )
 from tests.support.processes.ranks import call, job
-from tests.support.processes.s3_server import S3Server
 from tests.support.shards import open_verified
 from tests.support.workloads.injections import print_cursors
+from tools.processes.s3_server import S3Server
 
 PREFIX = "runs/team/golden"
 

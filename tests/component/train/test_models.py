@@ -14,7 +14,7 @@ from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from tests.component.train.jobs import LIKE_V2_LITE, MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read
 from tests.support.processes.ranks import call, job
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 MORE = pytest.mark.suite("components")
 SIZES = {

@@ -31,7 +31,7 @@ from ciuic_trainer.pretrained.source import Pretrained, resolve_model
 from tests.component.train.jobs import SHORT_RUN, commit_snapshot, training
 from tests.support.fakes.hub import serve_mirror
 from tests.support.processes.ranks import job
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 BLOCK = (24, 40)
 """Neither size divides the dimensions of the Tiny model, so the last blocks are incomplete."""

@@ -27,9 +27,9 @@ from ciuic_trainer.data.dataset import DTYPE, FORMAT, Manifest, Shard, Split
 from ciuic_trainer.data.sources import RemoteFiles
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import ObjectRange, RemoteFolder
-from tests.support.processes.s3_server import SECRET_KEY, S3Server
 from tests.support.processes.volumes import small_volume
-from tests.support.waiting import until
+from tools.processes.s3_server import SECRET_KEY, S3Server
+from tools.processes.waiting import until
 
 SIZE_BYTES = 64 * 1024
 CONTENTS = [bytes([number]) * SIZE_BYTES for number in range(6)]

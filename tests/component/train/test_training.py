@@ -30,8 +30,8 @@ from tests.component.train.jobs import (
 )
 from tests.support.processes.ranks import Attempt, Job, call, job
 from tests.support.shards import open_verified
-from tests.support.waiting import until
 from tests.support.workloads.injections import inject_at_steps
+from tools.processes.waiting import until
 
 
 @pytest.fixture(scope="module")

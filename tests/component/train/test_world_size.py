@@ -18,8 +18,8 @@ from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from tests.support.processes.ranks import Attempt, Job, job
-from tests.support.processes.s3_server import S3Server
 from tests.support.shards import open_verified
+from tools.processes.s3_server import S3Server
 
 STEPS = 9
 EVERY = 3

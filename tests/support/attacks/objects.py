@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from ciuic_api import API_VERSION, KIND, PLURAL, names
-from tests.support.processes.api_server import ApiServer
+from tools.processes.api_server import ApiServer
 
 Json = dict[str, Any]
 OBJECT_BYTES = 1_300_000

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import pytest
 
 from tests.support import ROOT
-from tests.support.processes.api_server import run_command
+from tools.processes.api_server import run_command
 
 
 class Command(Protocol):

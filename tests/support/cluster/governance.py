@@ -16,7 +16,7 @@ from tests.support.cluster import jobs
 from tests.support.cluster.cleanup import CLUSTER_OBJECTS, LABEL, fresh_namespace, remove_pods
 from tests.support.cluster.commands import Command, bind_command
 from tests.support.kube_objects import job_class
-from tests.support.processes.api_server import binary
+from tools.processes.api_server import binary
 
 RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
 SIDECAR_IMAGE = "ciuic/deepseek-train:dev"

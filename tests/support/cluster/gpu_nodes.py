@@ -11,8 +11,8 @@ from tests.support import WORKLOADS, simulated_gpus
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import bind_command
 from tests.support.cluster.training_nodes import FIRST_NODE, OTHER_NODES
-from tests.support.processes.api_server import binary
 from tools.localcluster.layout import Layout
+from tools.processes.api_server import binary
 
 NODES = (FIRST_NODE, *OTHER_NODES)
 MOUNT = "/simulator"

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from ciuic_api.stored_status import unpack_status
 from tests.support import FAKE_TRAINER, WORKLOADS
 from tests.support.cluster.ranks import Ranks
-from tests.support.processes.api_client import ApiReader, reader
-from tests.support.waiting import GUARD_SECONDS, compute_pause_seconds
+from tools.processes.api_client import ApiReader, reader
+from tools.processes.waiting import GUARD_SECONDS, compute_pause_seconds
 from tools.python_environment import cache_directory
 
 T = TypeVar("T")

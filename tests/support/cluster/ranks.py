@@ -14,8 +14,8 @@ from signal import Signals
 
 from ciuic.ipc.fork_points import PROCESS_NAME
 from ciuic.ipc.progress import Progress, ProgressReader
-from tests.support.waiting import GUARD_SECONDS, until
 from tools.localcluster import cgroups
+from tools.processes.waiting import GUARD_SECONDS, until
 
 TICK_SECONDS = 0.005
 SLOW_TICK_SECONDS, NEAR_STEPS = 0.1, 4

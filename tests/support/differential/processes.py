@@ -14,13 +14,13 @@ from ciuic_api.names import LABEL_SLOT, SPARE
 from tests.support import environments
 from tests.support.differential.corpus import Fault, Storage
 from tests.support.differential.runs import MAX_PLAIN_RESTARTS, JobEnd, Run
-from tests.support.processes.api_server import ApiServer, free_ports, get_jobs_path
-from tests.support.processes.kubelet import Pods
 from tests.support.processes.live_job import LiveJob
-from tests.support.processes.s3_server import S3Server
 from tests.support.python_versions import install_python
 from tests.support.stacks import install_stack
-from tests.support.waiting import GUARD_SECONDS, eventually
+from tools.processes.api_server import ApiServer, free_ports, get_jobs_path
+from tools.processes.kubelet import Pods
+from tools.processes.s3_server import S3Server
+from tools.processes.waiting import GUARD_SECONDS, eventually
 
 POLL_SECONDS = 2.0
 """Many jobs run at once, so frequent polls would cost more than the jobs."""

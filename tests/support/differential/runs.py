@@ -17,8 +17,8 @@ from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from tests.support.differential.comparison import Outcome, list_harms
 from tests.support.differential.corpus import Fault, Program, Storage
 from tests.support.processes.fuse_mounts import mount_with_s3fs, mount_without_rename
-from tests.support.processes.s3_server import UPLOADS_DIRECTORY
 from tests.support.processes.volumes import small_volume
+from tools.processes.s3_server import UPLOADS_DIRECTORY
 
 MAX_PLAIN_RESTARTS = 3
 COLLEAGUE_SAVE_SECONDS = 3.0

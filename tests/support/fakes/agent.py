@@ -4,13 +4,10 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 
 import aiohttp
-import msgspec
 
 from ciuic.protocol.phases import Phase
-from ciuic_api import names
 from ciuic_api.wire import agent_config, messages
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import AgentFailure, AgentState, Directive, GpuFault, Preflight, RankState, Report
@@ -115,19 +112,3 @@ class FakeAgent:
                     return
                 else:
                     return
-
-
-def read_agent_config(pod: dict[str, object]) -> AgentConfig:
-    """Extract the agent configuration from a pod manifest."""
-    spec = msgspec.convert(pod["spec"], dict[str, object])
-    for container in msgspec.convert(spec["containers"], list[dict[str, object]]):
-        if container["name"] == names.CONTAINER:
-            for entry in msgspec.convert(container["env"], list[dict[str, object]]):
-                if entry["name"] == agent_config.ENV:
-                    return agent_config.decode(str(entry["value"]))
-    raise AssertionError("the pod has no agent configuration")
-
-
-def read_ca_bundle(pod: dict[str, Any]) -> str:
-    """Return the CA bundle that the kubelet would write next to the pod's token."""
-    return str(pod["metadata"]["annotations"][names.ANNOTATION_AGENT_SERVER_CA])

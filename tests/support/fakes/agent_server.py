@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from ciuic_api.wire import messages
 from ciuic_api.wire.messages import Directive, Report
-from tests.support.waiting import GUARD_SECONDS, eventually
+from tools.processes.waiting import GUARD_SECONDS, eventually
 
 
 @dataclass

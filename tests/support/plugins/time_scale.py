@@ -7,15 +7,12 @@ process, the API server and S3 stay in real time.
 Computation also appears 4 times as slow. Choose a scale at which a busy host cannot trigger a timeout that fails the test.
 """
 
-import os
-from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
 
 from tests.support import FAKES, c_library
-
-SCALE_VARIABLE, LIBRARY_VARIABLE = "TIME_SCALE", "TIME_SCALE_LIBRARY"
+from tools.processes.launcher import LIBRARY_VARIABLE, SCALE_VARIABLE
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -40,11 +37,3 @@ def time_scale(request: pytest.FixtureRequest) -> int:
     monkeypatch.setenv(SCALE_VARIABLE, str(factor))
     monkeypatch.setenv(LIBRARY_VARIABLE, str(request.getfixturevalue("time_scale_library")))
     return int(factor)
-
-
-def add_time_scale(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a new process with the time scale of the running test."""
-    if SCALE_VARIABLE not in os.environ:
-        return dict(environment)
-    libraries = f"{os.environ[LIBRARY_VARIABLE]} {environment.get('LD_PRELOAD', '')}".strip()
-    return {**environment, "LD_PRELOAD": libraries, SCALE_VARIABLE: os.environ[SCALE_VARIABLE]}

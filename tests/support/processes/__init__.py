@@ -1,1 +1,1 @@
-"""Real servers, operators, agents and ranks that run as local processes."""
+"""What only tests add to `tools.processes`: more servers, mounts, networks and ranks without an agent."""

@@ -10,12 +10,12 @@ from pathlib import Path
 import botocore.session
 
 from tests.support.cluster.jobs import wait_until
-from tests.support.processes.api_server import free_ports
-from tests.support.processes.s3_server import ACCESS_KEY, SECRET_KEY
 from tests.support.processes.schedulers import run_process
-from tests.support.waiting import GUARD_SECONDS
 from tools.localcluster import packages
 from tools.localcluster.layout import Layout
+from tools.processes.api_server import free_ports
+from tools.processes.s3_server import ACCESS_KEY, SECRET_KEY
+from tools.processes.waiting import GUARD_SECONDS
 
 PACKAGES = {"ceph-mon": "ceph-mon", "ceph-osd": "ceph-osd", "radosgw": "radosgw"}
 SETTINGS = """

@@ -10,7 +10,7 @@ gc.disable()
 importlib.import_module("ciuic_trainer.warm_imports")
 # Each rank would import these, and with them pytest and boto3, to find the functions that it is asked to run.
 importlib.import_module("tests.support.processes.ranks")
-importlib.import_module("tests.support.processes.s3_server")
+importlib.import_module("tools.processes.s3_server")
 importlib.import_module("ciuic_trainer.commands.tokenize")
 gc.freeze()
 gc.enable()

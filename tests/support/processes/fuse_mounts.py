@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from tests.support import FAKES
-from tests.support.processes.api_server import start
-from tests.support.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
-from tests.support.waiting import until
 from tools.localcluster import packages
 from tools.localcluster.layout import Layout
+from tools.processes.api_server import start
+from tools.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
+from tools.processes.waiting import until
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ciuic.ipc import flight_recorder, processes, progress, rank_env
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.waiting import GUARD_SECONDS
 
 
 class HookedAttempt:

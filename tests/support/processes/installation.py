@@ -8,10 +8,10 @@ from pathlib import Path
 import yaml
 
 from tests.support import CHART, ROOT
-from tests.support.processes import api_server
-from tests.support.processes.api_server import ESTABLISHED, ApiServer
-from tests.support.processes.operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
-from tests.support.waiting import GUARD_SECONDS, until
+from tools.processes import api_server
+from tools.processes.api_server import ESTABLISHED, ApiServer
+from tools.processes.operator_process import RELEASE_NAMESPACE, operator_process, write_account_kubeconfig
+from tools.processes.waiting import GUARD_SECONDS, until
 
 EXAMPLES = ROOT / "deploy/examples"
 LABEL_EXAMPLE = EXAMPLES / "checkpoint-label.yaml"

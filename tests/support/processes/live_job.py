@@ -4,20 +4,15 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
-from ciuic_api.names import LABEL_INCARNATION, LABEL_JOB, LABEL_SLOT, parse_slot_label, token_audience
-from ciuic_api.stored_status import unpack_status
+from ciuic_api.names import LABEL_INCARNATION, LABEL_SLOT, parse_slot_label
 from ciuic_api.wire.messages import AgentState
-from tests.support.fakes.agent import FakeAgent, read_agent_config, read_ca_bundle
-from tests.support.processes.api_client import ApiReader, reader
-from tests.support.processes.api_server import ApiServer
-from tests.support.waiting import GUARD_SECONDS, eventually
+from tests.support.fakes.agent import FakeAgent
+from tools.processes.jobs import Job, read_agent_config, read_ca_bundle
+from tools.processes.waiting import GUARD_SECONDS, eventually
 
 
 @dataclass
-class LiveJob:
-    api: ApiServer
-    namespace: str
-    name: str = "tiny"
+class LiveJob(Job):
     agents: dict[str, FakeAgent] = field(default_factory=dict)
     """The fake agents by pod name."""
     labels: dict[str, str] = field(default_factory=lambda: {"ciuic.io/watchdog": "true"})
@@ -31,25 +26,6 @@ class LiveJob:
             "spec": {"nodes": 2, "accelerator": "cpu", **work, **spec},
         }
         self.api.kubectl("apply", "--server-side", "-f", "-", stdin=body)
-
-    @property
-    def _reader(self) -> ApiReader:
-        return reader(self.api.kubeconfig)
-
-    def kubectl(self, *args: str) -> str:
-        return self.api.kubectl(*args, "-n", self.namespace)
-
-    def body(self) -> dict[str, Any]:
-        body = self._reader.job(self.namespace, self.name)
-        assert body, f"there is no job {self.name}"
-        return body
-
-    def status(self) -> dict[str, Any]:
-        status: dict[str, Any] = unpack_status(self.body().get("status") or {})
-        return status
-
-    def pods(self) -> dict[str, dict[str, Any]]:
-        return {pod["metadata"]["name"]: pod for pod in self._reader.pods(self.namespace, f"{LABEL_JOB}={self.name}")}
 
     def uids(self) -> dict[str, str]:
         return {name: pod["metadata"]["uid"] for name, pod in self.pods().items()}
@@ -77,17 +53,6 @@ class LiveJob:
     async def wait_for_pods(self, *names: str) -> None:
         await eventually(f"pods {names}", lambda: set(self.pods()) == set(names), pause=0.1)
 
-    def bind(self, pod_name: str, node: str) -> None:
-        """Bind a pod to a node. Without a kubelet, a bound pod stays Terminating after deletion."""
-        target = {"apiVersion": "v1", "kind": "Node", "name": node}
-        binding = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": pod_name}, "target": target}
-        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod_name}/binding"
-        self.api.write("POST", path, binding)
-
-    def set_phase(self, pod_name: str, phase: str) -> None:
-        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod_name}/status"
-        self.api.write("PATCH", path, {"status": {"phase": phase}})
-
     def mark_unschedulable(self, pod_name: str) -> None:
         """Report that no node fits a pod, as the scheduler would. A pod that was just deleted is ignored."""
         message = "0/3 nodes are available: 3 Insufficient cpu. preemption: 0/3 nodes are available."
@@ -107,17 +72,6 @@ class LiveJob:
             slot=parse_slot_label(labels[LABEL_SLOT]),
             read_ca_bundle=lambda: read_ca_bundle(pod),
         )
-
-    def token(self, pod_name: str, audience: str = "") -> str:
-        """Request a service account token that is bound to the pod."""
-        pod = self.pods()[pod_name]
-        config = read_agent_config(pod)
-        audience = audience or token_audience(config.namespace, config.job, config.job_uid)
-        bound = {"apiVersion": "v1", "kind": "Pod", "name": pod_name, "uid": pod["metadata"]["uid"]}
-        spec = {"audiences": [audience], "boundObjectRef": bound}
-        request = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec}
-        path = f"/api/v1/namespaces/{self.namespace}/serviceaccounts/default/token"
-        return str(self.api.write("POST", path, request)["status"]["token"])
 
     def connect(self) -> None:
         """Start a fake agent for each pod that has none."""

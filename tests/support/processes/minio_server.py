@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.jobs import wait_until
-from tests.support.processes.api_server import free_ports
-from tests.support.processes.s3_server import ACCESS_KEY, SECRET_KEY
-from tests.support.waiting import GUARD_SECONDS
 from tools.localcluster import binaries
 from tools.localcluster.conda_forge import Package
 from tools.localcluster.layout import Layout
+from tools.processes.api_server import free_ports
+from tools.processes.s3_server import ACCESS_KEY, SECRET_KEY
+from tools.processes.waiting import GUARD_SECONDS
 
 MINIO = Package(
     "minio-server-2024.02.06.21.36.22-hbcca054_0.conda",

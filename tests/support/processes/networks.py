@@ -18,8 +18,8 @@ from ciuic_api.status.job import JobStatus
 from ciuic_operator.planner import plan
 from tests.support import builders
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import AgentProcess
-from tests.support.waiting import eventually
+from tools.processes.agent_process import AgentProcess
+from tools.processes.waiting import eventually
 
 CLONE_NEWNET = 0x40000000
 CURRENT = Path("/proc/thread-self/ns/net")

@@ -11,10 +11,10 @@ from typing import Any
 
 import yaml
 
-from tests.support.processes.api_server import free_ports
-from tests.support.waiting import GUARD_SECONDS, until
 from tools.localcluster import packages
 from tools.localcluster.layout import Layout
+from tools.processes.api_server import free_ports
+from tools.processes.waiting import GUARD_SECONDS, until
 
 PROMETHEUS = packages.AptPackage("prometheus", ("prometheus", "promtool"))
 

@@ -27,8 +27,8 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.snapshots.memory_tier import SnapshotHeader
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
-from tests.support.processes.api_server import free_ports
-from tests.support.processes.s3_server import S3Server
+from tools.processes.api_server import free_ports
+from tools.processes.s3_server import S3Server
 
 STALL_TIMEOUT_SECONDS = 600.0
 """A wait fails if no rank makes progress for this long."""

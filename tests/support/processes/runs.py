@@ -16,7 +16,7 @@ from ciuic_store.repository import CheckpointRepository
 from ciuic_store.retention import select_deletions
 from tests.support.builders import agent_config
 from tests.support.processes.agents import JOB_UID, attempt_link
-from tests.support.processes.s3_server import S3Server
+from tools.processes.s3_server import S3Server
 
 WORLD = 2
 PREFIX = "runs/team/tiny"

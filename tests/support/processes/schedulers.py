@@ -11,10 +11,10 @@ from typing import Any
 
 import yaml
 
-from tests.support.processes.api_server import ApiServer, free_ports, start
-from tests.support.waiting import until
 from tools.localcluster import binaries, go_build
 from tools.localcluster.layout import Layout
+from tools.processes.api_server import ApiServer, free_ports, start
+from tools.processes.waiting import until
 
 KUEUE_MODULE = "sigs.k8s.io/kueue"
 KUEUE = go_build.Target("kueue", "0.17.0", (f"{KUEUE_MODULE}/cmd/kueue",))

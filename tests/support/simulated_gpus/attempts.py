@@ -14,9 +14,9 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Digest, Observations, Save, TrainingStage
 from ciuic.ipc.progress import Progress
 from tests.support import workloads
-from tests.support.processes.api_server import free_ports
 from tests.support.processes.hooked import HookedAttempt
 from tests.support.simulated_gpus.frameworks import Program
+from tools.processes.api_server import free_ports
 
 PROBLEMS = ("SIMGPU RACE", "SIMGPU MISMATCH", "launched but not computed", "the startup hook")
 

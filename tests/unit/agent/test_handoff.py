@@ -12,7 +12,7 @@ from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff
 from ciuic_store.backends.transfers import TransferCanceledError
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 FINAL = CheckpointId(7, 1)
 

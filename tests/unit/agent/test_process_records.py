@@ -21,7 +21,7 @@ from ciuic.protocol.records import Finding
 from ciuic_agent.ranks.hidden_failures import ProgramExits
 from ciuic_agent.ranks.processes import Witness, find_exit
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.waiting import GUARD_SECONDS
 
 UNUSED_PID = 2**30
 RECORD = ProcessRecord(

@@ -5,7 +5,7 @@ import threading
 from functools import partial
 
 from ciuic_agent.ranks.output import RankOutput, render_line
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 
 def test_output_counts_as_processed_only_after_the_last_line() -> None:

@@ -13,7 +13,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import MemoryTierFull
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 
 async def test_transient_error_is_reported_as_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:

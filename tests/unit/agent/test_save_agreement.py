@@ -16,7 +16,7 @@ from ciuic.hook.saves import save_requests as protocol
 from ciuic.hook.saves.meetings import Meetings
 from ciuic.hook.saves.rank_local import rank_local_saves
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Answer, Orders, SaverState, StopSave
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.waiting import GUARD_SECONDS
 
 STEPS = 12
 

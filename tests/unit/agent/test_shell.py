@@ -16,7 +16,7 @@ from ciuic_api.wire.agent_config import ENV as CONFIG_ENV
 from ciuic_api.wire.messages import Directive
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import read_tree
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.waiting import GUARD_SECONDS
 
 SCRIPT = """
 import json, os, sys

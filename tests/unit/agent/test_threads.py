@@ -8,7 +8,7 @@ import pytest
 from ciuic_agent.ranks.processes import RankProcess, start_forwarding
 from ciuic_agent.threads import Worker, keep_running
 from ciuic_api.runtime.tasks import describe_failure
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 
 @pytest.mark.parametrize("kind", ["thread", "task"])

@@ -15,7 +15,7 @@ from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.parts import FileChangedError, FileEntry, FileVersion
 from ciuic_store.volume_watch import DEADLINE_SECONDS, MIN_CPU_SECONDS, find_blocked_volume, watch_volume
 from tests.support.stored_files import describe_part, view_part
-from tests.support.waiting import eventually
+from tools.processes.waiting import eventually
 
 
 def find_after_the_deadline() -> str | None:

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.waiting import GUARD_SECONDS
+from tools.processes.waiting import GUARD_SECONDS
 
 
 def test_sigterm_during_the_imports_stops_the_operator(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from benchmarks.__main__ import BENCHMARKS
 from tests.support import ROOT, host_load
 from tests.support.benchmark_report import merge_sections, write
 from tests.support.host_load import Sample, find_load_before, find_load_during
-from tests.support.waiting import until
+from tools.processes.waiting import until
 
 
 def test_section_replaces_the_one_with_the_same_heading() -> None:

@@ -9,7 +9,7 @@ Invariants:
 - Objects are decoded by the caller, which reads only the fields that it needs. The watches of pods and groups are limited to
   objects with a job's label.
 - Every response is limited in bytes. A tenant chooses the size of its objects, so the pages of a list shrink to fit.
-- A new call needs a rule in tests/support/operator_permissions.py, which tests compare with these calls and the chart's roles.
+- A new call needs a rule in tools/processes/operator_permissions.py, which tests compare with these calls and the chart's roles.
 """
 
 import asyncio

@@ -14,17 +14,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from ciuic_api.names import LEASE_NAMESPACE
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
-from tests.support.node_signals import encode_presets
-from tests.support.operator_permissions import RULES
-from tests.support.plugins.time_scale import add_time_scale
-from tests.support.processes import launcher
-from tests.support.processes.api_server import ApiServer, free_ports
-from tests.support.waiting import GUARD_SECONDS, eventually
+from tools.processes import launcher
+from tools.processes.api_server import ApiServer, free_ports
+from tools.processes.launcher import add_time_scale
+from tools.processes.operator_permissions import RULES
+from tools.processes.waiting import GUARD_SECONDS, eventually
+from tools.python_environment import ROOT
 
 RELEASE_NAMESPACE = "deepseekjob-system"
 ACCOUNT = "operator"
+NODE_SIGNAL_PRESETS = yaml.load((ROOT / "charts/deepseekjob/files/node-signals.yaml").read_text(), yaml.CSafeLoader)
 CA_SECRET = "deepseekjob-agent-server-ca"
 LEASE_SECONDS = 30
 """The Lease lasts twice the default, so that a slow API server does not cost the operator its leadership."""
@@ -109,7 +112,7 @@ class OperatorProcess:
             "CIUIC_AGENT_SERVER_HOST": "127.0.0.1",
             "CIUIC_AGENT_SERVER_PORT": str(self.agent_server_port),
             "CIUIC_AGENT_SERVER_CA_SECRET": CA_SECRET,
-            "CIUIC_NODE_SIGNALS": encode_presets("termination"),
+            "CIUIC_NODE_SIGNALS": json.dumps(NODE_SIGNAL_PRESETS["termination"]),
             "CIUIC_METRICS_PORT": str(self.metrics_port),
             "CIUIC_LEASE_SECONDS": str(LEASE_SECONDS),
             "CIUIC_STALL_SECONDS": "3600",  # Scaled clocks would make a slow host look like a stall.

@@ -11,7 +11,9 @@ from pathlib import Path
 import msgspec
 
 from ciuic_api.wire.agent_config import StoreConfig
-from tests.support.processes.api_server import binary, free_ports
+from tools.localcluster import binaries
+from tools.localcluster.layout import Layout
+from tools.processes.api_server import free_ports
 
 ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
 UPLOADS_DIRECTORY = ".sgwtmp"
@@ -59,10 +61,11 @@ class S3Server:
         return {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
 
     def start(self) -> None:
+        executable = binaries.install(Layout.from_environment(), binaries.VERSITYGW) / "versitygw"
         environment = os.environ | {"ROOT_ACCESS_KEY": ACCESS_KEY, "ROOT_SECRET_KEY": SECRET_KEY}
         with (self._directory / "gateway.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [binary("versitygw"), "--port", f"127.0.0.1:{self.port}", "posix", str(self.bucket_path.parent)],
+                [executable, "--port", f"127.0.0.1:{self.port}", "posix", str(self.bucket_path.parent)],
                 env=environment,
                 stdout=log,
                 stderr=log,

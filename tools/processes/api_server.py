@@ -1,12 +1,11 @@
 """A private etcd and kube-apiserver on loopback ports.
 
-There are no controllers or kubelets, so only the test changes pods. It can run alongside the local cluster.
+There are no controllers or kubelets, so only the caller changes pods. It can run alongside the local cluster.
 """
 
 import ctypes
 import json
 import os
-import shutil
 import signal
 import socket
 import ssl
@@ -17,12 +16,13 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tests.support.waiting import GUARD_SECONDS, until
 from tools.crd import (
     class_resource_definition,
     custom_resource_definition,
@@ -31,9 +31,9 @@ from tools.crd import (
 )
 from tools.localcluster.binaries import install_api_server
 from tools.localcluster.layout import Layout
-from tools.python_environment import cache_directory
+from tools.localcluster.output import Failure, tail
+from tools.processes.waiting import GUARD_SECONDS, until
 
-CACHE = cache_directory()
 TOKEN = "the-admin-of-this-test"
 ESTABLISHED = ("get", "crd/deepseekjobs.ciuic.io", "-o", "jsonpath={.status.conditions[?(@.status=='True')].type}")
 """These kubectl arguments list the CRD's true conditions. `kubectl wait` fails if there are none yet."""
@@ -132,7 +132,10 @@ def running(
     ports = free_ports(3)
     etcd_url, url = f"http://127.0.0.1:{ports[0]}", f"https://127.0.0.1:{ports[2]}"
     (directory / "tokens.csv").write_text(f"{TOKEN},admin,admin,system:masters\n")
-    subprocess.run(["openssl", "genrsa", "-out", str(directory / "sa.key"), "2048"], check=True, capture_output=True)
+    key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+    (directory / "sa.key").write_bytes(
+        key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
+    )
     etcd = [
         binaries["etcd"], "--data-dir", str(directory / "etcd"), "--unsafe-no-fsync", "--log-level=error",
         "--listen-client-urls", etcd_url, "--advertise-client-urls", etcd_url,
@@ -179,7 +182,7 @@ def running(
 
 
 def start(command: list[str], log: BinaryIO, environment: dict[str, str]) -> subprocess.Popen[bytes]:
-    """Start a process that is killed when the test process exits."""
+    """Start a process that is killed when this process exits."""
     return subprocess.Popen(command, stdout=log, stderr=log, env=environment, preexec_fn=die_with_parent)
 
 
@@ -187,12 +190,12 @@ def die_with_parent() -> None:
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 
 
+@cache
 def binary(name: str) -> str:
-    cached = CACHE / "bin/current" / name
-    path = str(cached) if cached.exists() else shutil.which(name)
-    if path is None:
-        pytest.fail(f"{name} was not found. Run `make test` to install it with the local cluster.")
-    return path
+    """Return the path of kubectl or helm: that of the local cluster, or else one that is installed on first use."""
+    layout = Layout.from_environment()
+    linked = layout.bin / name
+    return str(linked if linked.exists() else install_api_server(layout)[name])
 
 
 _reserved_sockets: list[socket.socket] = []
@@ -222,7 +225,7 @@ def wait_ready(url: str, processes: list[subprocess.Popen[bytes]], log: Path) ->
                 return
         except (urllib.error.URLError, ConnectionError, TimeoutError) as error:
             if any(process.poll() is not None for process in processes):
-                pytest.fail(f"no API server ({error}); its log ends with:\n{log.read_text()[-2000:]}")
+                raise Failure(f"The API server or etcd has exited ({error}):\n{tail(log)}") from error
             time.sleep(0.1)
 
 

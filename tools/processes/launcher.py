@@ -28,6 +28,7 @@ PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 COVERAGE_VARIABLE = "COVERAGE_PROCESS_CONFIG"
 COVERAGE_SAVE_SECONDS = 0.5
 POLL_SECONDS = 0.005
+SCALE_VARIABLE, LIBRARY_VARIABLE = "TIME_SCALE", "TIME_SCALE_LIBRARY"
 
 
 class Process:
@@ -61,6 +62,14 @@ class Process:
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
+
+
+def add_time_scale(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of a new process with the time scale of the running test, if any."""
+    if SCALE_VARIABLE not in os.environ:
+        return dict(environment)
+    libraries = f"{os.environ[LIBRARY_VARIABLE]} {environment.get('LD_PRELOAD', '')}".strip()
+    return {**environment, "LD_PRELOAD": libraries, SCALE_VARIABLE: os.environ[SCALE_VARIABLE]}
 
 
 def start_python(

@@ -15,9 +15,8 @@ from ciuic_api.names import LABEL_SLOT, parse_slot_label
 from ciuic_api.status.job import RepairAction
 from ciuic_api.wire.agent_config import CA_BUNDLE_FILE, STORE_KEYS, STORE_KEYS_ENV
 from ciuic_store.backends.credentials import DATA_SYMLINK
-from tests.support.fakes.agent import read_agent_config, read_ca_bundle
-from tests.support.processes.agents import AgentProcess
-from tests.support.processes.live_job import LiveJob
+from tools.processes.agent_process import AgentProcess
+from tools.processes.jobs import Job, read_agent_config, read_ca_bundle
 
 TOKEN_SECONDS = 600.0
 """Service account tokens are refreshed at this interval."""
@@ -35,7 +34,7 @@ runpy.run_module("ciuic_agent", run_name="__main__", alter_sys=True)
 class Pods:
     """The agent processes of a job whose ranks run `script`, or what the spec says if it is None."""
 
-    def __init__(self, job: LiveJob, directory: Path, environment: dict[str, str], script: Path | None) -> None:
+    def __init__(self, job: Job, directory: Path, environment: dict[str, str], script: Path | None) -> None:
         self._job = job
         self._directory = directory
         self._environment = environment
