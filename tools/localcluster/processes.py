@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import select
@@ -16,6 +17,8 @@ from tools.localcluster.output import Failure
 
 TERM_SECONDS = 15.0
 KILL_SECONDS = 15.0
+PIDFD_SEND_SIGNAL, PIDFD_OPEN = 424, 434
+"""The numbers of these system calls on x86-64 and arm64. The Python of conda is built without functions for them."""
 
 
 @dataclass(frozen=True)
@@ -101,7 +104,7 @@ def resume(record: Record) -> None:
     """Send SIGCONT to a daemon, in case a killed test left it paused."""
     with _open_pidfd(record) as pidfd:
         if pidfd is not None:
-            signal.pidfd_send_signal(pidfd, signal.SIGCONT)
+            _call_kernel(PIDFD_SEND_SIGNAL, pidfd, signal.SIGCONT, 0, 0)
 
 
 def stop(record_file: Path, name: str) -> bool:
@@ -117,7 +120,7 @@ def _stop(record: Record, name: str) -> bool:
         if pidfd is None:
             return False
         for number, seconds in ((signal.SIGTERM, TERM_SECONDS), (signal.SIGKILL, KILL_SECONDS)):
-            signal.pidfd_send_signal(pidfd, number)
+            _call_kernel(PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
             if select.select([pidfd], [], [], seconds)[0]:
                 return True
         raise Failure(f"{name} (PID {record.pid}) did not exit after SIGKILL. Inspect /proc/{record.pid}/stack.")
@@ -127,7 +130,7 @@ def _stop(record: Record, name: str) -> bool:
 def _open_pidfd(record: Record) -> Iterator[int | None]:
     """Yield a pidfd for the recorded process, or None if it is not running."""
     try:
-        pidfd = os.pidfd_open(record.pid)
+        pidfd = _call_kernel(PIDFD_OPEN, record.pid, 0)
     except ProcessLookupError:
         yield None
         return
@@ -136,3 +139,10 @@ def _open_pidfd(record: Record) -> Iterator[int | None]:
         yield pidfd if is_alive(record) else None
     finally:
         os.close(pidfd)
+
+
+def _call_kernel(*arguments: int) -> int:
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, arguments))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
