@@ -113,7 +113,7 @@ class LocalCluster(Cluster):
             ) from None
 
     def prepare(self) -> list[str]:
-        run(*LOCALCLUSTER, "up", "--build-images=demo")
+        run(*LOCALCLUSTER, "up", "--build-images")
         layout = Layout.from_environment()
         os.environ["PATH"] = f"{layout.bin}:{os.environ['PATH']}"
         os.environ["KUBECONFIG"] = str(layout.kubeconfig)
@@ -169,7 +169,7 @@ class NamedCluster(Cluster):
         for name in release.IMAGES:
             image, reference = builds.IMAGES[name], f"{registry.repository(name)}:{tag}"
             dockerfile = builds.ROOT / image.dockerfile
-            arguments = {**image.local_arguments, **builds.DEMO_ARGUMENTS} if name == "trainer" else {}
+            arguments = dict(image.local_arguments)
             if self._loader is None:
                 release.push_image(reference, dockerfile, arguments, architecture)
                 continue

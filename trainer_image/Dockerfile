@@ -45,7 +45,7 @@ RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requir
 
 # Build DeepSpeed against the installed torch, and precompile the shared-memory all-reduce and CPU Adam ops so that jobs
 # do not compile them at startup. These baselines replace -march=native, which would tie the image to the build machine's
-# CPU. The built-in trainer uses neither op, so `make demo` saves several minutes with DEEPSPEED_OPS=0.
+# CPU. The built-in trainer uses neither op, so the local cluster saves several minutes with DEEPSPEED_OPS=0.
 ARG DEEPSPEED_OPS=1
 ARG MARCH_X86_64
 ARG MARCH_AARCH64

@@ -24,14 +24,7 @@ def build_parser() -> argparse.ArgumentParser:
     up.add_argument(
         "--nodes", type=int, metavar="N", help="number of nodes (default: unchanged, or 1 for a new cluster)"
     )
-    up.add_argument(
-        "--build-images",
-        nargs="?",
-        const=builds.ImageSelection.ALL,
-        type=builds.ImageSelection,
-        choices=list(builds.ImageSelection),
-        help="also build the project's images: all (the default), or only what the demo needs",
-    )
+    up.add_argument("--build-images", action="store_true", help="also build the project's images")
     commands.add_parser("check", help="check that this host can run the cluster, without changing anything")
     down = commands.add_parser("down", help="remove the cluster but keep cached binaries and images")
     down.add_argument("--purge", action="store_true", help="delete cached images too")

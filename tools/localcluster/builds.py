@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import subprocess
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -17,16 +16,8 @@ ROOT = HERE.parent.parent
 # This limit applies to layers that no image uses. Layers in use are always kept, so rebuilds take seconds.
 # One version of the PyTorch layer takes 6 GB.
 CACHE_MEGABYTES = 8_000
-DEMO_ARGUMENTS = {"DEEPSPEED_OPS": "0"}
-"""These build arguments leave out the slow steps of the trainer image that the demo does not need."""
-
-
-class ImageSelection(enum.StrEnum):
-    """The images that `up --build-images` builds."""
-
-    ALL = "all"
-    DEMO = "demo"
-    """The trainer image has no precompiled DeepSpeed ops, which only custom scripts use, and test images are left out."""
+WITHOUT_OPS = {"CUDA_OPS": "0", "DEEPSPEED_OPS": "0"}
+"""The demo and the tests share one trainer image, without the DeepSpeed ops that take minutes to compile."""
 
 
 @dataclass(frozen=True)
@@ -43,9 +34,11 @@ class Image:
 IMAGES = {
     "operator": Image("ciuic/deepseekjob-operator:0.1.0", "operator/Dockerfile"),
     "agent": Image("ciuic/deepseekjob-agent:0.1.0", "agent/Dockerfile"),
-    "trainer": Image("ciuic/deepseek-train:dev", "trainer_image/Dockerfile", local_arguments={"CUDA_OPS": "0"}),
+    "trainer": Image("ciuic/deepseek-train:dev", "trainer_image/Dockerfile", local_arguments=WITHOUT_OPS),
     # This stands in for a user's image in tests. It shares the trainer's library layers but has no project code.
-    "stock": Image("ciuic/stock-pytorch:test", "trainer_image/Dockerfile", target="dependencies"),
+    "stock": Image(
+        "ciuic/stock-pytorch:test", "trainer_image/Dockerfile", target="dependencies", local_arguments=WITHOUT_OPS
+    ),
 }
 
 
@@ -103,7 +96,7 @@ def build_project_image(layout: Layout, short_name: str, arguments: dict[str, st
     buildctl(layout, "prune", "--keep-storage", str(CACHE_MEGABYTES))
 
 
-def build_project_images(layout: Layout, selection: ImageSelection) -> None:
+def build_project_images(layout: Layout) -> None:
     """Build the project's images. The small ones are built while the trainer image is building."""
     ensure_base(layout)
 
@@ -111,11 +104,9 @@ def build_project_images(layout: Layout, selection: ImageSelection) -> None:
         for image in (IMAGES["operator"], IMAGES["agent"]):
             build(layout, image.name, ROOT / image.dockerfile, ROOT, {})
 
-    trainer_arguments = DEMO_ARGUMENTS if selection is ImageSelection.DEMO else {}
     with background.prefetch(build_small_images):
-        build_project_image(layout, "trainer", trainer_arguments)
-    if selection is ImageSelection.ALL:
-        build_project_image(layout, "stock", {})
+        build_project_image(layout, "trainer", {})
+    build_project_image(layout, "stock", {})
     build_project_image(layout, "operator", {})
     build_project_image(layout, "agent", {})
 

@@ -31,11 +31,11 @@ from tools.localcluster.layout import BRIDGE_IP, FIRST_NODE, S3_ACCESS_KEY, S3_B
 from tools.localcluster.output import Failure, print_message, progress
 
 
-def up(layout: Layout, node_count: int | None, image_selection: builds.ImageSelection | None = None) -> None:
+def up(layout: Layout, node_count: int | None, build_images: bool = False) -> None:
     """Create or repair the cluster and wait until it is ready.
 
     If `node_count` is None, an existing cluster keeps its nodes and a new cluster gets one node. With
-    `image_selection`, those images are built too, overlapping with any compilation.
+    `build_images`, the project's images are built too, overlapping with any compilation.
     """
     version = binaries.select_cluster_version(layout)
     compiled = [binaries.PAUSE, binaries.BUILDKIT, binaries.VERSITYGW]
@@ -50,13 +50,13 @@ def up(layout: Layout, node_count: int | None, image_selection: builds.ImageSele
         packages.ensure(layout, packages.CLUSTER_PACKAGES)
         binaries.ensure(layout, [*binaries.KUBERNETES[version], binaries.select_containerd(version), binaries.PAUSE])
         _prepare_host(layout, node_count, version)
-        if image_selection is not None:
+        if build_images:
             _start_components(layout, [components.get_by_name(layout, "containerd")])
             with locking.exclusive(layout, "build-lock"):
                 images.ensure_base(layout)
                 binaries.ensure(layout, [binaries.BUILDKIT])
                 _start_components(layout, [components.get_by_name(layout, "buildkitd")])
-                builds.build_project_images(layout, image_selection)
+                builds.build_project_images(layout)
         binaries.ensure(layout, compiled)
     _start_components(layout, components.list_all(layout))
     builds.distribute_agent_image(layout)
