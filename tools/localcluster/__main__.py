@@ -85,7 +85,7 @@ def run(layout: Layout, arguments: argparse.Namespace) -> int:
     if arguments.command == "env":
         print(f"export KUBECONFIG={shlex.quote(str(layout.kubeconfig))} PATH={shlex.quote(str(layout.bin))}:$PATH")
         return 0
-    preflight.require_root()
+    preflight.require_privileges()
     if arguments.command in ("check", "up"):
         preflight.check_host(layout)
     if arguments.command == "check":

@@ -10,7 +10,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from tools.localcluster import locking
+from tools.localcluster import locking, privileges
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure, print_message, progress
 
@@ -53,7 +53,7 @@ def ensure(layout: Layout, required: dict[str, str]) -> None:
         names = " ".join(missing)
         if shutil.which("apt-get") is None:
             raise Failure(f"apt-get is not available. Install the equivalents of these Debian packages: {names}.")
-        if os.geteuid() != 0:
+        if not privileges.can_install_packages():
             raise Failure(f"Packages are missing. Install them with `sudo apt-get install {names}`.")
         print_message(f"Installing Debian packages: {names}")
         _run_apt(layout, "update")

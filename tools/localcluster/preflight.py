@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from tools.localcluster import binaries, components, network
+from tools.localcluster import binaries, components, network, privileges
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure
 
@@ -17,15 +16,18 @@ FIRST_RUN_DISK_GB = 20
 LATER_RUN_DISK_GB = 2
 
 
-def require_root() -> None:
-    """Raise Failure unless this process runs as root."""
-    if os.geteuid() != 0:
-        raise Failure("The local cluster needs root to create containers and networks. Run the command with `sudo -E`.")
+def require_privileges() -> None:
+    """Raise Failure unless this process may create containers."""
+    if not privileges.can_run_pods():
+        raise Failure(
+            "The local cluster needs root with the right to create mounts, networks and cgroups."
+            " Run the command with `sudo -E`, on a host or in a privileged container."
+        )
 
 
 def check_host(layout: Layout) -> None:
     """Raise a Failure that lists the problems that would prevent the cluster from starting."""
-    require_root()
+    require_privileges()
     network.reject_other_cluster(layout)
     binaries.select_cluster_version(layout)
     if network.find_owner() is not None:

@@ -1,13 +1,12 @@
 """Test the host checks that run before the cluster changes anything."""
 
-import os
 import socket
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tools.localcluster import components, network, preflight
+from tools.localcluster import components, network, preflight, privileges
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure
 
@@ -24,7 +23,7 @@ def add_process(pid: str, name: str, network_namespace: str = "host") -> None:
 @pytest.fixture
 def layout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
     """Simulate a suitable host without a cluster."""
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(privileges, "can_run_pods", lambda: True)
     monkeypatch.setattr(network, "find_owner", lambda: None)
     monkeypatch.setattr(components, "COMPONENTS", ())
     monkeypatch.setattr(preflight, "FIRST_RUN_DISK_GB", 0)
@@ -34,7 +33,7 @@ def layout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
 
 
 def test_root_is_required(layout: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(privileges, "can_run_pods", lambda: False)
     with pytest.raises(Failure, match="sudo -E"):
         preflight.check_host(layout)
 

@@ -12,7 +12,7 @@ import pytest
 from tests.support import ROOT
 from tools import demo
 from tools.demo_clusters import LocalCluster, NamedCluster
-from tools.localcluster import registries
+from tools.localcluster import privileges, registries
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure
 
@@ -74,7 +74,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Programs:
     """Imitate an ordinary user of a Mac."""
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("DEEPSEEKJOB_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr(os, "geteuid", lambda: 501)
+    monkeypatch.setattr(privileges, "can_run_pods", lambda: False)
     monkeypatch.setattr(sys, "platform", "darwin")
     monkeypatch.setattr(registries, "_pip_config", lambda _: "")
 

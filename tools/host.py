@@ -1,0 +1,37 @@
+"""What the demo and the tests need from the host. This module works before any package is installed."""
+
+import enum
+import os
+import platform
+import shutil
+
+from tools.localcluster import privileges
+
+
+class Need(enum.Enum):
+    """Each value names the tests that cannot run without it."""
+
+    LINUX = "tests of the agent, the ranks and the local cluster, which need Linux"
+    PODS = "tests with real pods, which need root on a host or in a privileged container, and no PODS=0"
+    MOUNTS = "tests with full volumes or separate disks and networks, which need the right to mount (CAP_SYS_ADMIN)"
+    OTHER_USER = "tests that act as another user, which need the right to switch users (CAP_SETUID)"
+    COMPILER = "tests with a faster clock, a fake GPU driver or compiled code, which need g++"
+
+
+def provides(need: Need) -> bool:
+    match need:
+        case Need.LINUX:
+            return platform.system() == "Linux"
+        case Need.PODS:
+            return os.environ.get("PODS") != "0" and privileges.can_run_pods()
+        case Need.MOUNTS:
+            return privileges.can_mount()
+        case Need.OTHER_USER:
+            return privileges.can_switch_user()
+        case Need.COMPILER:
+            return shutil.which("g++") is not None or privileges.can_install_packages()
+
+
+def may_skip() -> bool:
+    """Return whether tests may be skipped for an unmet need. CI forbids that with NO_SKIP=1."""
+    return os.environ.get("NO_SKIP") != "1"
