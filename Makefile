@@ -9,7 +9,7 @@ IN_VENV = PATH="$(CURDIR)/.venv/bin:$$PATH"
 help: ## list the targets
 	@awk -F ': .*## ' '/^[a-z-]+: .*## / { printf "%-12s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: ## train a small model, kill a rank and watch the job recover, on a local cluster or on CONTEXT=name
+demo: ## train a small model, kill a rank and watch the job recover; PODS=0 uses processes, CONTEXT=name your cluster
 	@python3 -m tools.demo
 
 demo-down: ## remove the demo and the local cluster; with CONTEXT=name the demo and the operator

@@ -1,12 +1,14 @@
 """Run the demo: install the operator, start a training job, kill one rank and show the recovery.
 
-Without CONTEXT, it starts the local cluster. It installs into an existing cluster only if CONTEXT names it. This module needs
-no third-party packages, so it can check the host before anything is installed.
+Without CONTEXT, it starts the local cluster, or runs pods as processes if the host allows no containers or PODS=0 is
+set. It installs into an existing cluster only if CONTEXT names it. This module needs no third-party packages, so it can
+check the host before anything is installed.
 """
 
 import contextlib
 import json
 import os
+import platform
 import string
 import subprocess
 import sys
@@ -15,11 +17,12 @@ import time
 from pathlib import Path
 from typing import Any
 
+from tools import host
 from tools.demo_clusters import LOCALCLUSTER, Cluster, LocalCluster, NamedCluster, run
-from tools.localcluster import background, binaries
+from tools.localcluster import background, binaries, conda_forge, python_packages
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure, report
-from tools.python_environment import ensure_environment
+from tools.python_environment import ensure_conda_environment, ensure_environment
 
 ROOT = Path(__file__).parent.parent
 NAMESPACE = "deepseekjob-demo"
@@ -149,6 +152,11 @@ def get_job_status(cluster: Cluster) -> dict[str, Any]:
     return dict(found.get("status") or {})
 
 
+def announce_kill() -> None:
+    if not sys.stdout.isatty():  # On a terminal, this line would corrupt the live status view.
+        print(f"{time.strftime('%H:%M:%S')}  The demo has killed rank 1.", flush=True)
+
+
 def kill_rank(cluster: Cluster, finished: threading.Event) -> None:
     """Send SIGKILL to rank 1 when it reaches `KILL_AT_STEP`."""
     while not finished.wait(1.0):
@@ -157,8 +165,7 @@ def kill_rank(cluster: Cluster, finished: threading.Event) -> None:
                 "-n", NAMESPACE, "get", "pods", "-l", "ciuic.io/slot=1", "-o", "name", quiet=True
             ).split()
             cluster.kubectl("-n", NAMESPACE, "exec", pod[-1], "--", "python", "-c", KILL_RANK_SCRIPT, quiet=True)
-            if not sys.stdout.isatty():  # On a terminal, this line would corrupt the live status view.
-                print(f"{time.strftime('%H:%M:%S')}  The demo has killed rank 1.", flush=True)
+            announce_kill()
             return
 
 
@@ -176,9 +183,8 @@ def watch_job(cluster: Cluster, plugin: Path) -> None:
         finished.set()
 
 
-def print_summary(cluster: Cluster) -> None:
-    """Print the result and commands to try next. Raise Failure if the job did not complete."""
-    status = get_job_status(cluster)
+def print_result(status: dict[str, Any]) -> None:
+    """Print how the job ended. Raise Failure if it did not complete."""
     if status.get("state") != "Complete":
         raise Failure(f"The job ended in state {status.get('state')}: {status.get('message')}")
     failure = status.get("lastFailure", {})
@@ -188,6 +194,11 @@ def print_summary(cluster: Cluster) -> None:
     print(f"  Failure: {failure.get('cause', 'none')}")
     if (seconds := failure.get("recoveredSeconds")) is not None:
         print(f"  Attempt {status['attempt']} resumed from a checkpoint after {seconds} s.")
+
+
+def print_summary(cluster: Cluster) -> None:
+    """Print the result and commands to try next. Raise Failure if the job did not complete."""
+    print_result(get_job_status(cluster))
     print_heading("Next steps")
     print("  # Run this first, so that kubectl finds the cluster and the plugin:")
     for command in cluster.list_shell_commands():
@@ -249,13 +260,47 @@ def run_demo(cluster: Cluster) -> None:
     offer_dashboard(cluster, plugin)
 
 
+def uses_processes() -> bool:
+    """Return whether pods run as processes. The prebuilt programs for that are pinned only for x86-64 Linux."""
+    is_supported = (sys.platform, platform.machine()) == ("linux", "x86_64")
+    if os.environ.get("PODS") == "0" and not is_supported:
+        raise Failure("PODS=0 needs x86-64 Linux. Name a cluster instead: `make demo CONTEXT=NAME`.")
+    return is_supported and not host.provides(host.Need.PODS)
+
+
+def start_process_demo() -> None:
+    """Install what `tools.process_demo` needs, and replace this process with it."""
+    cause = "PODS=0 is set" if os.environ.get("PODS") == "0" else "This user cannot create containers here"
+    print(f"{cause}, so the demo runs pods as processes, without images or the Helm chart.")
+    print_heading("Downloading Kubernetes, an S3 server and PyTorch (on the first run only)")
+    layout = Layout.from_environment()
+
+    def download_servers() -> None:
+        binaries.install_api_server(layout)
+        binaries.install(layout, binaries.MINIO)
+
+    python_packages.install_tool(layout, conda_forge.RATTLER)  # Both downloads need it.
+    with background.prefetch(download_servers):
+        programs = ensure_conda_environment("demo", "demo", with_project=True) / "bin"
+    download_servers()
+    # From here on, all connections are local.
+    environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+    environment |= {"PATH": f"{programs}:{os.environ['PATH']}", "PYTHONNOUSERSITE": "1"}
+    os.execve(programs / "python", [str(programs / "python"), "-m", "tools.process_demo"], environment)
+
+
 def main() -> None:
     try:
         context = os.environ.get("CONTEXT")
         if not context and os.environ.get("REGISTRY") and sys.argv[1:] != ["down"]:
             raise Failure("REGISTRY is set, but the local cluster uses none. Name your cluster with CONTEXT=NAME.")
-        action = remove_demo if sys.argv[1:] == ["down"] else run_demo
-        action(NamedCluster(context) if context else LocalCluster())
+        if context or not uses_processes():
+            action = remove_demo if sys.argv[1:] == ["down"] else run_demo
+            action(NamedCluster(context) if context else LocalCluster())
+        elif sys.argv[1:] == ["down"]:
+            print("The demo without pods leaves nothing running. To remove a local cluster, run this command as root.")
+        else:
+            start_process_demo()
     except Failure as error:
         report(error)
         sys.exit(1)

@@ -41,6 +41,7 @@ DEV = LockFile("dev", ("agent", "cli", "operator", "trainer"), ("dev",), uses_te
 LOCK_FILES = (
     DEV,  # This comes first, because it constrains others.
     LockFile("check", ("agent", "cli", "operator"), ("dev",)),
+    LockFile("demo", DEV.extras, python_version="3.13", options=(WITHOUT_TORCH,)),
     LockFile("agent", ("agent",)),
     LockFile("cli", ("cli",)),
     LockFile("operator", ("operator",)),

@@ -11,12 +11,14 @@ complete one costs nothing. Concurrent callers wait for the first.
 import argparse
 import hashlib
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 
-from tools.localcluster import locking, python_packages
+from tools.localcluster import binaries, conda_forge, locking, python_packages
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure, print_message, report
 
@@ -24,6 +26,10 @@ ROOT = Path(__file__).resolve().parent.parent
 REQUIREMENTS = ROOT / "requirements"
 DEVELOPMENT_ENVIRONMENT = ROOT / ".venv"
 UV = "uv==0.13.9"
+MICROMAMBA = conda_forge.Package(
+    "micromamba-2.9.0-0.tar.bz2", "8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd", ("micromamba",)
+)
+INSTALL_TIMEOUT_SECONDS = 1800
 _MARKER = ".installed"
 _STDERR_FD = 2
 """pytest replaces `sys.stderr` with an object that has no file descriptor."""
@@ -58,6 +64,44 @@ def ensure_environment(name: str, *, python: str = sys.executable, with_project:
     venv = cache_directory() / f"venv-{_hash_inputs(name, with_project)[:12]}"
     _synchronize(venv, name, python, with_project=with_project, compile_bytecode=False)
     return venv
+
+
+def ensure_conda_environment(name: str, requirements: str, *, with_project: bool = False) -> Path:
+    """Return a cached x86-64 environment with its own Python and a small CPU build of PyTorch.
+
+    These come from requirements/conda/<name>.lock. That file is frozen. It is the output of `micromamba env export
+    --explicit`, without the channel's URL and with SHA-256 checksums. requirements/<requirements>.txt adds the rest.
+    """
+    layout = Layout.from_environment()
+    conda_lock, pip_lock = REQUIREMENTS / f"conda/{name}.lock", REQUIREMENTS / f"{requirements}.txt"
+    digest = hashlib.sha256(conda_lock.read_bytes() + pip_lock.read_bytes())
+    if with_project:
+        digest.update(_hash_inputs(requirements, with_project).encode())
+    prefix = layout.cache / f"stack-{digest.hexdigest()[:12]}"
+    with locking.exclusive(layout, f"{prefix.name}.lock"):
+        if not (prefix / _MARKER).exists():
+            print_message(f"Installing PyTorch for CPUs and requirements/{requirements}.txt into {prefix}")
+            shutil.rmtree(prefix, ignore_errors=True)
+            _install_conda_packages(layout, conda_lock, prefix)
+            install = ("pip", "install", f"--python={prefix}/bin/python", "--no-deps")
+            run_uv(f"install {pip_lock.name}", *install, "--require-hashes", f"--requirements={pip_lock}")
+            if with_project:
+                run_uv("install the project", *install, "--editable=.")
+            (prefix / _MARKER).touch()
+    return prefix
+
+
+def _install_conda_packages(layout: Layout, lock: Path, prefix: Path) -> None:
+    micromamba = binaries.install(layout, MICROMAMBA) / "micromamba"
+    channel = conda_forge.find_channel_url(layout)
+    with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
+        print("@EXPLICIT", *(f"{channel}/{line}" for line in lock.read_text().split()), sep="\n", file=file, flush=True)
+        command = [str(micromamba), "create", "--yes", "--quiet", "--no-pyc", f"--prefix={prefix}", "--file", file.name]
+        environ = os.environ | {"MAMBA_ROOT_PREFIX": str(layout.cache / "mamba")}
+        if subprocess.run(command, env=environ, timeout=INSTALL_TIMEOUT_SECONDS).returncode != 0:
+            raise Failure(
+                f"Cannot install {lock}. Check the network, or set {conda_forge.CHANNEL_VARIABLE} to a mirror's URL."
+            )
 
 
 def _hash_inputs(name: str, with_project: bool) -> str:

@@ -9,7 +9,7 @@ from packaging.utils import canonicalize_name
 
 from tests.support import ROOT
 from tests.support.stacks import STACKS
-from tools.lock_files import DEV, LOCK_FILES, LockFile
+from tools.lock_files import DEV, LOCK_FILES, WITHOUT_TORCH, LockFile
 
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 each_lock_file = pytest.mark.parametrize("lock", LOCK_FILES, ids=lambda lock: lock.name)
@@ -33,6 +33,8 @@ def test_declared_dependencies_are_locked(lock: LockFile) -> None:
         declared += SETTINGS["dependency-groups"][group]
     versions = read_versions(lock)
     for requirement in map(Requirement, declared):
+        if WITHOUT_TORCH in lock.options and requirement.name in ("torch", "torchao"):
+            continue
         assert versions[canonicalize_name(requirement.name)] in requirement.specifier
 
 
@@ -53,7 +55,7 @@ def test_make_check_needs_no_torch() -> None:
     assert "torch" not in read_versions(lock)
 
 
-@pytest.mark.parametrize("stack", STACKS)
+@pytest.mark.parametrize("stack", [*STACKS, "demo"])
 def test_a_conda_lock_file_has_only_versions_and_hashes(stack: str) -> None:
     for line in (ROOT / f"requirements/conda/{stack}.lock").read_text().splitlines():
         assert re.fullmatch(r"(linux-64|noarch)/[\w.+-]+#[0-9a-f]{64}", line)

@@ -60,6 +60,11 @@ HELM = Package(
     "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b",
     ("helm",),
 )
+MINIO = Package(
+    "minio-server-2025.01.20.14.49.07-hbcca054_1.conda",
+    "64ec235861580506d91aea596e7459afe2587322567246a35b247318606db43b",
+    ("minio",),
+)
 
 _SERVER = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 _NODE = ("kubelet", "kube-proxy")

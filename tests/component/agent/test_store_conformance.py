@@ -32,7 +32,7 @@ from tests.support.builders import agent_config
 from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.ceph_server import serve_ceph
-from tests.support.processes.minio_server import serve_minio
+from tests.support.processes.old_minio import serve_old_minio
 from tests.support.processes.runs import FIRST, WORLD, apply_retention, content, owner, put, put_data, read, save
 from tools.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
 from tools.processes.waiting import GUARD_SECONDS
@@ -118,7 +118,7 @@ def start_backend(name: str, directory: Path, stack: ExitStack) -> StoreConfig:
         stack.callback(server.stop)
         return server.config()
     bucket = name if name in DIALECTS else "checkpoints"
-    servers = {"minio": serve_minio, "ceph": serve_ceph}
+    servers = {"minio": serve_old_minio, "ceph": serve_ceph}
     endpoint = stack.enter_context(servers[name](directory, bucket) if name in servers else serve_dialects())
     return StoreConfig(bucket=bucket, prefix="runs", endpoint=endpoint, path_style=True)
 

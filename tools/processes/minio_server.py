@@ -1,36 +1,23 @@
-"""A MinIO server from February 2024, which predates support for `If-None-Match: *`."""
+"""A prebuilt S3 server for x86-64. Unlike `S3Server`, it does not store objects as plain files."""
 
 import os
-import platform
-import subprocess
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
-from tests.support.cluster.jobs import wait_until
 from tools.localcluster import binaries
 from tools.localcluster.conda_forge import Package
 from tools.localcluster.layout import Layout
-from tools.processes.api_server import free_ports
+from tools.processes.api_server import free_ports, start
 from tools.processes.s3_server import ACCESS_KEY, SECRET_KEY
-from tools.processes.waiting import GUARD_SECONDS
-
-MINIO = Package(
-    "minio-server-2024.02.06.21.36.22-hbcca054_0.conda",
-    "cd0762095119d5ce1e0bff718c032b1061f3bcea23a153d8092840b9d983ef96",
-    ("minio",),
-)
+from tools.processes.waiting import GUARD_SECONDS, until
 
 
 @contextmanager
-def serve_minio(directory: Path, bucket: str) -> Iterator[str]:
+def serve_minio(directory: Path, bucket: str, package: Package = binaries.MINIO) -> Iterator[str]:
     """Run the server with one empty bucket and yield its endpoint."""
-    if platform.machine() != "x86_64":
-        pytest.skip("the pinned MinIO package is for x86-64")
-    executable = binaries.install(Layout.from_environment(), MINIO) / "minio"
+    executable = binaries.install(Layout.from_environment(), package) / "minio"
     address = f"127.0.0.1:{free_ports(1)[0]}"
     (directory / "data" / bucket).mkdir(parents=True)
     environment = os.environ | {
@@ -40,12 +27,12 @@ def serve_minio(directory: Path, bucket: str) -> Iterator[str]:
         "MINIO_BROWSER": "off",
         "MINIO_UPDATE": "off",
     }
-    with subprocess.Popen(
-        [executable, "server", "--quiet", "--address", address, directory / "data"], env=environment
-    ) as server:
+    command = [str(executable), "server", "--quiet", "--address", address, str(directory / "data")]
+    log = directory / "minio.log"
+    with log.open("wb") as output, start(command, output, environment) as server:
 
         def is_ready() -> bool:
-            assert server.poll() is None, "MinIO has exited"
+            assert server.poll() is None, f"MinIO has exited: {log.read_text()}"
             try:
                 with urllib.request.urlopen(f"http://{address}/minio/health/cluster", timeout=GUARD_SECONDS):
                     return True
@@ -53,7 +40,7 @@ def serve_minio(directory: Path, bucket: str) -> Iterator[str]:
                 return False
 
         try:
-            wait_until("MinIO is ready", is_ready)
+            until(is_ready)
             yield f"http://{address}"
         finally:
             server.kill()
