@@ -24,8 +24,11 @@ setup: ## create .venv with all dependencies, including PyTorch
 check: .venv ## run lint, type and import checks and the fast tests; needs neither PyTorch nor root
 	@$(IN_VENV) python -m tools.run_tests --check $(ARGS)
 
-test: setup ## run the default suite, or SUITE=name (SUITE=list shows the names); COVERAGE=1 measures line coverage
+test: ## run the default suite, or SUITE=name (SUITE=list shows the names); COVERAGE=1 measures line coverage
+	@python3 -m tools.run_tests --set-up $(if $(SUITE),--suite=$(SUITE))
+ifneq ($(SUITE),list)
 	@$(IN_VENV) python -m tools.run_tests $(if $(SUITE),--suite=$(SUITE)) $(if $(filter 1,$(COVERAGE)),--coverage) $(ARGS)
+endif
 
 bench: $(if $(NAME),setup,.venv) ## run the benchmark NAME=name and update its page in docs/; without NAME, list the benchmarks
 	@$(IN_VENV) python -m benchmarks $(NAME) $(ARGS)

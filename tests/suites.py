@@ -16,6 +16,8 @@ class Suite:
     needs: str
     paths: tuple[str, ...]
     """The suite's tests are below these paths. Other modules are not even imported."""
+    needs_root: bool = False
+    """Whether the suite refuses to start on a host that cannot run pods. Other suites skip single tests."""
     uses_cluster: bool = False
     """Whether the local cluster is started, and the images are built, before the tests."""
     is_parallel: bool = False
@@ -32,7 +34,7 @@ BUILD_TIMEOUT_SECONDS = 3600
 SUITES = {
     DEFAULT: Suite(
         description="Static checks, unit, simulation and component tests, and the main promises with real pods",
-        needs="root",
+        needs="Linux. It skips the tests that need root or g++ if it lacks them",
         paths=("tests/e2e", "tests/component", "tests/sim", "tests/unit", "tests/contract"),
         uses_cluster=True,
         is_parallel=True,
@@ -40,47 +42,52 @@ SUITES = {
     ),
     "components": Suite(
         description="More cases for the operator, the agent and the trainer, elastic jobs and upgrades",
-        needs="the local cluster's binaries",
+        needs="the same as the default suite",
         paths=("tests/component",),
         is_parallel=True,
     ),
     "frameworks": Suite(
         description="Real Lightning, TRL, Ray, verl and trackers, and Megatron and torchtitan on simulated GPUs",
-        needs="the local cluster's binaries, g++, the Hugging Face Hub and 12 GB of memory",
+        needs="g++, the Hugging Face Hub and 12 GB of memory",
         paths=("tests/component",),
     ),
     "stacks": Suite(
         description="The Trainer, Accelerate and Lightning with PyTorch 2.1 and 2.6 and the libraries of their time",
-        needs="the local cluster's binaries, x86-64 and conda-forge",
+        needs="x86-64 and conda-forge",
         paths=("tests/component",),
     ),
     "pods": Suite(
         description="Outages, lost nodes, GPU faults, tenants, the plugin, the dashboard and the guides, with real pods",
         needs="root on Debian, g++, the Hugging Face Hub and 12 GB of memory",
+        needs_root=True,
         paths=("tests/e2e", "tests/dashboard"),
         uses_cluster=True,
     ),
     "projects": Suite(
         description="Public training projects, each started with one `run` and resumed after a killed rank",
         needs="root on Debian and PyPI",
+        needs_root=True,
         paths=("tests/e2e",),
         uses_cluster=True,
     ),
     "integrations": Suite(
         description="The newest Kubernetes with real Kueue, Volcano, NetworkPolicies and Prometheus, and the agent on arm64",
         needs="root on Debian and builds from source",
+        needs_root=True,
         paths=("tests/component",),
         timeout_seconds=BUILD_TIMEOUT_SECONDS,
         environment={"DEEPSEEKJOB_KUBERNETES": "newest"},
     ),
     "storage": Suite(
         description="Checkpoints on NFS, on s3fs, on a mount without rename and links, and in Ceph RGW",
-        needs="root on x86-64 Debian, FUSE and the local cluster's binaries",
+        needs="root on x86-64 Debian and FUSE",
+        needs_root=True,
         paths=("tests/component", "tests/vm"),
     ),
     "host": Suite(
         description="Attacks, throttled links, a virtual machine, the GPU images and restarts of the local cluster",
         needs="root on an idle x86-64 Debian host, conda-forge and 25 GB of disk",
+        needs_root=True,
         paths=("tests/component", "tests/vm", "tests/e2e"),
         uses_cluster=True,
         timeout_seconds=BUILD_TIMEOUT_SECONDS,
@@ -88,6 +95,7 @@ SUITES = {
     "soak": Suite(
         description="20,000 simulated scenarios, long jobs and long outages; resumes if it is interrupted",
         needs="root, the Hugging Face Hub and several hours",
+        needs_root=True,
         paths=("tests/unit", "tests/sim", "tests/component", "tests/e2e"),
         uses_cluster=True,
         options=("-p", "tests.support.plugins.resumption"),

@@ -10,12 +10,17 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NoReturn
 
 from tests.suites import ALL, DEFAULT, SUITES, describe_suites
+from tools import host, python_environment
+from tools.host import Need
+from tools.localcluster import binaries, go_build, preflight
+from tools.localcluster.layout import Layout
+from tools.localcluster.output import Failure, report
 
 ROOT = Path(__file__).resolve().parent.parent
 REPORTS = Path("reports")
@@ -58,16 +63,67 @@ def start_cluster() -> bool:
     return subprocess.run(command).returncode == 0
 
 
-def prepare(checks: Sequence[Sequence[str]], *, uses_cluster: bool) -> None:
-    """Run static checks while the local cluster starts. Exit if any of them fails."""
+def install_servers() -> bool:
+    """Install what the component tests start, so that no test spends its timeout on that."""
+    layout = Layout.from_environment()
+    try:
+        binaries.install_api_server(layout)
+        binaries.install(layout, binaries.VERSITYGW)
+    except Failure as failure:
+        report(failure)
+        return False
+    go_build.remove_caches(layout)
+    return True
+
+
+def list_impossible_suites(names: Sequence[str]) -> list[str]:
+    return [name for name in names if SUITES[name].needs_root and not host.provides(Need.PODS)]
+
+
+def check_host(name: str) -> None:
+    """Say what a suite will skip on this host. Raise Failure if it cannot run, or may not skip that."""
+    if name not in (*SUITES, "all"):
+        raise Failure(f"There is no suite {name!r}. Set SUITE to one of these:\n{describe_suites()}")
+    if not host.provides(Need.LINUX):
+        raise Failure("`make test` needs Linux. Run `make check` on this system.")
+    names = ALL if name == "all" else (name,)
+    impossible = list_impossible_suites(names)
+    if name in impossible:
+        raise Failure(f"The suite {name} needs {SUITES[name].needs}. Run it with `sudo -E`, and without PODS=0.")
+    skipped = [need.value for need in Need if not host.provides(need)]
+    skipped += [f"the suite {other}, which needs root" for other in impossible]
+    if skipped and not host.may_skip():
+        raise Failure("\n  - ".join(["NO_SKIP=1 is set, but this host cannot run:", *skipped]))
+    if skipped:
+        print("This run will skip:", *skipped, sep="\n  - ", flush=True)
+    if host.provides(Need.PODS) and any(SUITES[other].uses_cluster for other in names):
+        try:
+            preflight.check_host(Layout.from_environment())
+        except Failure as failure:
+            raise Failure(f"{failure}\nTo skip the tests with real pods, add PODS=0.") from None
+
+
+def set_up(name: str) -> None:
+    """Check the host, and only then install PyTorch. This runs outside `.venv`, with only the standard library."""
+    try:
+        check_host(name)
+        python_environment.ensure_development_environment(needs_torch=True)
+    except Failure as failure:
+        report(failure)
+        print("0 passed, 1 failed")
+        sys.exit(1)
+
+
+def prepare(checks: Sequence[Sequence[str]], *steps: Callable[[], bool]) -> None:
+    """Run static checks during the steps, such as the start of the local cluster. Exit if any of them fails."""
     if checks:
         print(f"Checking with {', '.join(dict.fromkeys(command[0] for command in checks))}", flush=True)
     with ThreadPoolExecutor(CORES) as threads:
         futures = [threads.submit(run_quietly, command) for command in checks]
-        results = [start_cluster()] if uses_cluster else []
+        results = [step() for step in steps]
         results += [future.result() for future in futures]
     if not all(results):
-        print("No tests were run, because a static check or the local cluster failed. See the output above.")
+        print("No tests were run, because a static check or the setup failed. See the output above.")
         print(f"{results.count(True)} passed, {results.count(False)} failed")
         sys.exit(1)
 
@@ -84,7 +140,7 @@ def run_pytest(report_name: str, arguments: Sequence[str], *, coverage: bool) ->
 
 
 def run_check(options: Sequence[str], *, coverage: bool) -> NoReturn:
-    prepare(list_static_checks(), uses_cluster=False)
+    prepare(list_static_checks())
     os.environ.setdefault("SIM_SEEDS", str(CHECK_SIMULATION_SEEDS))
     run_pytest("check", ["-q", f"--numprocesses={min(CORES, WORKERS)}", *options, *CHECK_PATHS], coverage=coverage)
 
@@ -93,26 +149,25 @@ def run_all_suites(options: Sequence[str], *, coverage: bool) -> NoReturn:
     """Run each suite in its own process, also after one has failed, and then say which ones failed."""
     if coverage:
         options = ["--coverage", *options]
-    failed = []
+    failed, skipped = [], list_impossible_suites(ALL)
     for name in ALL:
+        if name in skipped:
+            continue
         print(f"Running the suite {name}", flush=True)
         result = subprocess.run([sys.executable, "-m", "tools.run_tests", f"--suite={name}", *options])
         if result.returncode not in (0, NO_TESTS_EXIT_CODE):
             failed.append(name)
+    if skipped:
+        print(f"Skipped on this host: the suites that need root ({', '.join(skipped)}).")
     for name in failed:
         print(f"FAILED make test SUITE={name}")
-    print(f"Suites: {len(ALL) - len(failed)} passed, {len(failed)} failed")
+    print(f"Suites: {len(ALL) - len(skipped) - len(failed)} passed, {len(failed)} failed")
     sys.exit(1 if failed else 0)
 
 
 def run_suite(name: str, options: Sequence[str], *, coverage: bool) -> NoReturn:
-    if name == "list":
-        print(describe_suites())
-        sys.exit(0)
     if name == "all":
         run_all_suites(options, coverage=coverage)
-    if name not in SUITES:
-        sys.exit(f"There is no suite {name!r}. Set SUITE to one of these:\n{describe_suites()}")
     suite = SUITES[name]
     os.environ |= {**suite.environment, **os.environ}  # Test support reads some of these before pytest is configured.
     os.environ.setdefault("GOGC", "400")  # The run is CPU-bound, so Go programs trade memory for CPU time.
@@ -121,7 +176,7 @@ def run_suite(name: str, options: Sequence[str], *, coverage: bool) -> NoReturn:
         checks = []
         if name == DEFAULT:
             checks = [*list_static_checks(), ["mkdocs", "build", "--strict", "--site-dir", site]]
-        prepare(checks, uses_cluster=suite.uses_cluster)
+        prepare(checks, start_cluster if suite.uses_cluster and host.provides(Need.PODS) else install_servers)
     mode = ["-q", f"--numprocesses={WORKERS}"] if suite.is_parallel else ["-v", "--capture=tee-sys"]
     arguments = [f"--suite={name}", f"--timeout={suite.timeout_seconds}", *mode, *suite.options, *options, *suite.paths]
     run_pytest(name, arguments, coverage=coverage)
@@ -137,12 +192,18 @@ def main() -> None:
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--check", action="store_true", help="run only what needs no cluster, binaries or root")
     choice.add_argument("--suite", default=DEFAULT, help="the suite to run")
+    parser.add_argument("--set-up", action="store_true", help="only check the host and install the packages")
     parser.add_argument("--coverage", action="store_true", help="measure line coverage, which slows the tests")
     arguments, options = parser.parse_known_args()
     os.chdir(ROOT)
     if arguments.check:
         run_check(options, coverage=arguments.coverage)
-    run_suite(arguments.suite, options, coverage=arguments.coverage)
+    elif arguments.suite == "list":
+        print(describe_suites())
+    elif arguments.set_up:
+        set_up(arguments.suite)
+    else:
+        run_suite(arguments.suite, options, coverage=arguments.coverage)
 
 
 if __name__ == "__main__":

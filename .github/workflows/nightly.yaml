@@ -35,7 +35,7 @@ jobs:
       - name: Run the suite as root, which the local cluster needs
         env:
           SUITE: ${{ matrix.suite }}
-        run: sudo env "PATH=$PATH" make test SUITE="$SUITE"
+        run: sudo env "PATH=$PATH" make test SUITE="$SUITE" NO_SKIP=1
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:

@@ -1,6 +1,7 @@
 """Checks source layout rules that the import contracts in pyproject.toml cannot express."""
 
 import ast
+import re
 import tomllib
 from pathlib import Path
 
@@ -24,6 +25,11 @@ def test_device_specific_packages_are_imported_lazily() -> None:
         top_level = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.Import | ast.ImportFrom)]
         names = {getattr(node, "module", None) or node.names[0].name for node in top_level}
         assert not {name.partition(".")[0] for name in names} & {"torchao", "torch_npu", "torch_mlu"}, path
+
+
+def test_process_harness_needs_neither_pytest_nor_the_tests() -> None:
+    for path in [ROOT / "tools/process_demo.py", *(ROOT / "tools/processes").glob("*.py")]:
+        assert not re.search(r"^\s*(from|import) (pytest|tests)\b", path.read_text(), re.MULTILINE), path
 
 
 def module_files(module: str) -> list[Path]:

@@ -19,8 +19,10 @@ from tests.support.cluster.commands import Command, bind_command
 from tests.support.cluster.governance import RESTRICTED, GovernedNamespace, governed_namespace
 from tests.support.cluster.jobs import TrainingJob
 from tests.support.cluster.pod_events import record_pod_transitions
+from tests.support.needs import require
 from tests.support.plugins.selection import list_suites
 from tests.support.recorded_traces import PodTransitions
+from tools.host import Need
 from tools.processes.api_client import reader
 from tools.processes.api_server import ESTABLISHED, binary
 
@@ -28,6 +30,11 @@ RELEASE = "deepseekjob"
 RELEASE_NAMESPACE = "deepseekjob-system"
 VALUES = "chaos.allowed=true,trainerImage=ciuic/deepseek-train:dev,resources.requests.cpu=100m"
 SELECTOR = f"app.kubernetes.io/instance={RELEASE}"
+
+
+@pytest.fixture(scope="session", autouse=True)
+def real_pods() -> None:
+    require(Need.PODS)
 
 
 @pytest.fixture(scope="session")

@@ -3,11 +3,14 @@
 import subprocess
 from pathlib import Path
 
+from tests.support.needs import require
+from tools.host import Need
 from tools.localcluster import packages
 from tools.localcluster.layout import Layout
 
 
 def build(source: Path, library: Path) -> None:
+    require(Need.COMPILER)
     packages.ensure(Layout.from_environment(), {"g++": "gcc"})  # The gcc package lacks the C headers.
     name = f"-Wl,-soname,{library.name}"  # Lets dlopen find the preloaded library by name.
     subprocess.run(["gcc", "-shared", "-fPIC", name, "-o", str(library), str(source)], check=True)

@@ -11,6 +11,8 @@ import pytest
 from tests.support.differential.corpus import PROGRAMS, Program
 from tests.support.differential.processes import run_deepseek_job, run_plain_job
 from tests.support.differential.runs import Comparison, compare
+from tests.support.needs import require
+from tools.host import Need, provides
 from tools.processes.api_server import ApiServer
 from tools.processes.operator_process import operator_process
 
@@ -26,6 +28,8 @@ def get_comparison(
     """Run each program once for all tests. The first test of a light program runs all selected light ones."""
     items = [item for item in request.session.items if item.path == request.path]
     selected = {item.callspec.id for item in items if hasattr(item, "callspec")}
+    if not provides(Need.MOUNTS):
+        selected -= {program.name for program in PROGRAMS if program.needs_mounts}
     directory = tmp_path_factory.mktemp("differential")
     comparisons: dict[str, Comparison | BaseException] = {}
 
@@ -39,6 +43,8 @@ def get_comparison(
         comparisons.update(zip([program.name for program in programs], results, strict=True))
 
     def get(program: Program) -> Comparison:
+        if program.needs_mounts:
+            require(Need.MOUNTS)
         if program.name not in comparisons:
             light = [other for other in PROGRAMS if other.name in selected and other.is_light]
             asyncio.run(run_all(light if program.is_light else [program]))

@@ -1,7 +1,6 @@
 """Runs a script that keeps crashing on a small checkpoint volume, with the real operator and a real agent."""
 
 import asyncio
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.live_job import LiveJob
+from tests.support.processes.volumes import small_volume
 from tools.processes.kubelet import Pods
 from tools.processes.operator_process import OperatorProcess
 from tools.processes.waiting import eventually
@@ -37,12 +37,8 @@ def volume(tmp_path: Path) -> Iterator[Path]:
 
     The job keeps two and uploads a third. Its resumes are not verified, so it also pins two.
     """
-    path = tmp_path / "volume"
-    path.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=5632k", "tmpfs", path], check=False).returncode:
-        pytest.skip("mounting a small file system needs root")
-    yield path
-    subprocess.run(["umount", "--lazy", path], check=True)
+    with small_volume(tmp_path / "volume", 5632 * 1024) as path:
+        yield path
 
 
 @pytest.mark.suite("components")

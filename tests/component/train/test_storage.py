@@ -27,7 +27,9 @@ from ciuic_trainer.data.dataset import DTYPE, FORMAT, Manifest, Shard, Split
 from ciuic_trainer.data.sources import RemoteFiles
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import ObjectRange, RemoteFolder
+from tests.support.needs import require
 from tests.support.processes.volumes import small_volume
+from tools.host import Need
 from tools.processes.s3_server import SECRET_KEY, S3Server
 from tools.processes.waiting import until
 
@@ -303,6 +305,7 @@ def read_as_other_user(directory: Path) -> None:
 
 
 def test_a_cache_of_another_user_is_read() -> None:
+    require(Need.OTHER_USER)
     with TemporaryDirectory() as name:
         directory = Path(name)
         directory.chmod(0o755)

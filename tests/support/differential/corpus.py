@@ -87,6 +87,10 @@ class Program:
     """A program adds about 5 s of CPU time to its suite, or 1 to 2 minutes with PyTorch."""
 
     @property
+    def needs_mounts(self) -> bool:
+        return self.storage is not Storage.VOLUME or self.volume_bytes is not None
+
+    @property
     def is_light(self) -> bool:
         """Whether the program mostly waits, so that several can run at the same time."""
         return self.ranks == 1 and self.suite not in ("frameworks", "stacks")

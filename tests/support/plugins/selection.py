@@ -16,6 +16,8 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 from tests.suites import DEFAULT, SUITES, describe_suites
+from tests.support.needs import require
+from tools.host import Need
 
 GROUPS = ("tests/e2e/", "tests/component/train/")
 """Each of these directories is one group. The first shares the cluster, and the second a fork server with PyTorch.
@@ -38,6 +40,8 @@ TRAINING_LIBRARIES = {
     "transformers",
     "trl",
 }
+LINUX_PATHS = ("tests/unit/agent/", "tests/unit/localcluster/")
+"""On other systems, `make check` does not even import these modules."""
 HAS_TORCH = importlib.util.find_spec("torch") is not None
 
 
@@ -47,6 +51,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "suite(*names): the suites in tests/suites.py that the test belongs to")
+    config.pluginmanager.register(SkipSummary())
     name = config.getoption("suite")
     if name not in SUITES:
         raise pytest.UsageError(f"There is no suite {name!r}. Choose one of these:\n{describe_suites()}")
@@ -83,6 +88,19 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         terminalreporter.line("PyTorch is not installed, so the tests that need training libraries were skipped.")
 
 
+class SkipSummary:
+    """Says what the host could not run, directly above the final counts."""
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> Generator[None, None, None]:
+        yield
+        reports = terminalreporter.stats.get("skipped", [])
+        reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in reports)
+        for need in Need:
+            if reasons[need.value]:
+                terminalreporter.line(f"Skipped on this host ({reasons[need.value]}): {need.value}.")
+
+
 class GroupScheduling(LoadScopeScheduling):  # type: ignore[misc]
     """Unlike `--dist=loadgroup`, this needs no marks and does not append the group to the test IDs."""
 
@@ -112,6 +130,8 @@ def skip_without_training_libraries() -> Iterator[None]:
 
 class Module(pytest.Module):
     def collect(self) -> Iterable[pytest.Item | pytest.Collector]:
+        if self.nodeid.startswith(LINUX_PATHS):
+            require(Need.LINUX)
         with skip_without_training_libraries():
             return super().collect()
 

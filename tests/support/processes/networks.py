@@ -18,6 +18,8 @@ from ciuic_api.status.job import JobStatus
 from ciuic_operator.planner import plan
 from tests.support import builders
 from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.needs import require
+from tools.host import Need
 from tools.processes.agent_process import AgentProcess
 from tools.processes.waiting import eventually
 
@@ -30,6 +32,7 @@ COMMAND = (sys.executable, "-c", "import os, time; print('uses', os.environ['NCC
 @contextmanager
 def enter_new_namespace() -> Iterator[None]:
     """Move this thread to a new network namespace. Sockets and processes that it creates there stay there."""
+    require(Need.MOUNTS)
     libc = ctypes.CDLL(None, use_errno=True)
     with CURRENT.open() as original:
         assert libc.unshare(CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())

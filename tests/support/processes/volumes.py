@@ -5,9 +5,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.support.needs import require
+from tools.host import Need
+
 
 @contextmanager
 def small_volume(path: Path, size_bytes: int) -> Iterator[Path]:
+    require(Need.MOUNTS)
     path.mkdir(exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "small", str(path)], check=True)
     try:

@@ -5,6 +5,8 @@ import subprocess
 import sysconfig
 from pathlib import Path
 
+from tests.support.needs import require
+from tools.host import Need
 from tools.localcluster import locking, packages
 from tools.localcluster.layout import Layout
 from tools.python_environment import cache_directory
@@ -22,6 +24,7 @@ def build_library() -> Path:
     library = cache_directory() / f"simgpu-{hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:12]}" / "libsimgpu.so"
     with locking.exclusive(layout, "simgpu.lock"):
         if not library.exists():
+            require(Need.COMPILER)
             packages.ensure(layout, {"g++": "g++"})
             library.parent.mkdir(exist_ok=True)
             for name in ("libcuda.so.1", "libnvidia-ml.so.1"):  # Programs open these by name.

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support import environments, simulated_gpus
+from tests.support.needs import require
+from tools.host import Need
 from tools.localcluster import locking, packages
 from tools.localcluster.layout import Layout
 from tools.python_environment import REQUIREMENTS, cache_directory, run_uv
@@ -58,6 +60,7 @@ def install_megatron() -> Path:
             ]
             source = ["--no-deps", "--require-hashes", f"--requirements={lock_file}"]
             run_uv("install Megatron", "pip", "install", f"--target={target}", *platform, *source)
+            require(Need.COMPILER)
             packages.ensure(layout, {"g++": "g++"})
             headers = [f"-I{target}/pybind11/include", f"-I{sysconfig.get_path('include')}"]
             files = [str(datasets / "helpers.cpp"), "-o", str(datasets / "helpers_cpp.so")]

@@ -66,6 +66,19 @@ def test_only_missing_training_libraries_cause_skips(tmp_path: Path) -> None:
     assert get_counts(output) == "1 failed, 2 skipped" and "PyTorch is not installed" in output
 
 
+def test_unmet_need_is_reported_last_or_fails(tmp_path: Path) -> None:
+    code = """
+        from tests.support.needs import require
+        from tools.host import Need
+        def test_pod(): require(Need.PODS)
+    """
+    write_module(tmp_path, "e2e/test_pods.py", code)
+    prelude = "import os; os.environ.update(PODS='0', NO_SKIP='{}')"
+    output = run_pytest(tmp_path, "-ra", "-n1", prelude=prelude.format(0))
+    assert output.splitlines()[-2].startswith("Skipped on this host (1): tests with real pods")
+    assert get_counts(run_pytest(tmp_path, prelude=prelude.format(1))) == "1 failed"
+
+
 def test_parallel_run_ends_with_timings_failures_and_counts(tmp_path: Path) -> None:
     code = """
         import subprocess, sys
