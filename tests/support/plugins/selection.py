@@ -40,8 +40,26 @@ TRAINING_LIBRARIES = {
     "transformers",
     "trl",
 }
-LINUX_PATHS = ("tests/unit/agent/", "tests/unit/localcluster/")
-"""On other systems, `make check` does not even import these modules."""
+LINUX_PATHS = (
+    "tests/contract/test_examples.py",
+    "tests/unit/agent/",
+    "tests/unit/cli/test_profile.py",
+    "tests/unit/localcluster/",
+    "tests/unit/operator/api/test_accelerators.py",
+    "tests/unit/operator/test_hang_attribution_gpu.py",
+    "tests/unit/test_named_metrics.py",
+    "tests/unit/test_runtime.py",
+    "tests/unit/test_script_progress.py",
+    "tests/unit/tools/test_benchmarks.py",
+    "tests/unit/tools/test_comparison.py",
+    "tests/unit/tools/test_fault_matrix.py",
+    "tests/unit/tools/test_host.py",
+    "tests/unit/tools/test_release.py",
+    "tests/unit/train/test_data.py",
+    "tests/unit/train/test_exit_codes.py",
+    "tests/unit/train/test_ptrace.py",
+)
+"""These modules use /proc, real-time signals or Linux programs. Elsewhere, `make check` does not import them."""
 HAS_TORCH = importlib.util.find_spec("torch") is not None
 
 
