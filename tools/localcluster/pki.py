@@ -63,6 +63,8 @@ def ensure(layout: Layout) -> None:
             "ca.crt",
             "-subj",
             "/CN=localcluster",
+            "-addext",
+            "keyUsage=critical,keyCertSign",  # Python 3.13 rejects a CA without it.
             "-days",
             VALIDITY_DAYS,
         )
