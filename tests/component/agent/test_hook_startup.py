@@ -120,7 +120,8 @@ def test_thread_may_outlive_a_main_thread_that_returned(attempt: HookedAttempt) 
 def test_children_of_a_training_worker_are_ignored(attempt: HookedAttempt) -> None:
     attempt.add_module("torchrun", PRELUDE + "step()")
     code = "step()\nif not os.fork(): step(); sys.exit()\nos.wait()\nsubprocess.run([sys.executable, 'lib/torchrun'])\n"
-    pid = int(attempt.run(PRELUDE + code + "print(os.getpid())", LOCAL_RANK="0"))
+    output = attempt.run(PRELUDE + code + "print(os.getpid())", LOCAL_RANK="0")
+    pid = int(output.splitlines()[-1])  # Since Python 3.12, the fork first warns that the process has threads.
     record = attempt.readers[0].read()
     assert record is not None and (record.pid, record.step) == (pid, 1)
     assert attempt.read_workers()[0].pid == pid and not Fact.LAUNCHER.read(attempt.directory)
