@@ -3,6 +3,7 @@
 import os
 import signal
 import tempfile
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,6 +25,8 @@ from tools.processes.waiting import eventually
 HOST_SHM = Path("/dev/shm")
 LIBRARY_SEGMENTS = ("psm_*", "torch_*", "nccl-*", "deepspeed_allreduce_buffer*")
 """Killed ranks leave these files on the host."""
+STARTED_AT = time.time()
+"""Older files belong to other programs of the user."""
 NO_HEARTBEAT_PROGRAM = (
     "import os\nfrom ciuic_agent import bootstrap, operator_client, runtime\n"
     "operator_client.REPORT_INTERVAL_SECONDS = operator_client.MAX_REPORT_INTERVAL_SECONDS = 3600.0\n"
@@ -132,7 +135,7 @@ class AgentProcess:
         self.process.kill()
         self.process.wait()
         self.process = None
-        remove_unused_files([path for pattern in LIBRARY_SEGMENTS for path in HOST_SHM.glob(pattern)])
+        remove_unused_files([path for pattern in LIBRARY_SEGMENTS for path in HOST_SHM.glob(pattern)], STARTED_AT)
         if self._scratch is not None:
             self._scratch.cleanup()
 
