@@ -1,4 +1,4 @@
-"""A private etcd and kube-apiserver on loopback ports.
+"""A private kube-apiserver on a loopback port, and its etcd.
 
 There are no controllers or kubelets, so only the caller changes pods. It can run alongside the local cluster.
 """
@@ -6,6 +6,7 @@ There are no controllers or kubelets, so only the caller changes pods. It can ru
 import ctypes
 import json
 import os
+import secrets
 import signal
 import socket
 import ssl
@@ -34,7 +35,8 @@ from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure, tail
 from tools.processes.waiting import GUARD_SECONDS, until
 
-TOKEN = "the-admin-of-this-test"
+TOKEN = secrets.token_hex()
+"""Whoever can create a pod can run commands as this user, so other users of the host must not know the token."""
 ESTABLISHED = ("get", "crd/deepseekjobs.ciuic.io", "-o", "jsonpath={.status.conditions[?(@.status=='True')].type}")
 """These kubectl arguments list the CRD's true conditions. `kubectl wait` fails if there are none yet."""
 _OPENER = urllib.request.build_opener(
@@ -129,8 +131,11 @@ def running(
     Services get loopback addresses, so the API server reaches a local webhook through its Service without kube-proxy.
     """
     binaries = {name: str(path) for name, path in install_api_server(Layout.from_environment(), version).items()}
-    ports = free_ports(3)
-    etcd_url, url = f"http://127.0.0.1:{ports[0]}", f"https://127.0.0.1:{ports[2]}"
+    (port,) = free_ports(1)
+    url = f"https://127.0.0.1:{port}"
+    # etcd has no authentication, so its sockets are files in this directory. Their names must look like addresses.
+    directory.chmod(0o700)
+    etcd_url, peer_url = "unix://localhost:1", "unix://localhost:2"
     (directory / "tokens.csv").write_text(f"{TOKEN},admin,admin,system:masters\n")
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     (directory / "sa.key").write_bytes(
@@ -139,21 +144,22 @@ def running(
     etcd = [
         binaries["etcd"], "--data-dir", str(directory / "etcd"), "--unsafe-no-fsync", "--log-level=error",
         "--listen-client-urls", etcd_url, "--advertise-client-urls", etcd_url,
-        "--listen-peer-urls", f"http://127.0.0.1:{ports[1]}",
+        "--listen-peer-urls", peer_url,
     ]  # fmt: skip
     server = [
-        binaries["kube-apiserver"], f"--etcd-servers={etcd_url}", f"--secure-port={ports[2]}", "--bind-address=127.0.0.1",
-        f"--cert-dir={directory / 'certs'}", f"--token-auth-file={directory / 'tokens.csv'}", "--authorization-mode=RBAC",
-        f"--service-account-key-file={directory / 'sa.key'}", f"--service-account-signing-key-file={directory / 'sa.key'}",
+        binaries["kube-apiserver"], f"--etcd-servers={etcd_url}", f"--secure-port={port}", "--bind-address=127.0.0.1",
+        f"--cert-dir={directory / 'certs'}", f"--token-auth-file={directory / 'tokens.csv'}",
+        "--authorization-mode=RBAC", f"--service-account-key-file={directory / 'sa.key'}",
+        f"--service-account-signing-key-file={directory / 'sa.key'}",
         "--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=127.97.0.0/24",
         "--endpoint-reconciler-type=none", *flags,
     ]  # fmt: skip
     environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     environment["GOGC"] = "400"  # Trades memory for CPU time, which is scarcer.
     with (directory / "etcd.log").open("wb") as etcd_log, (directory / "apiserver.log").open("wb") as server_log:
-        processes = [start(etcd, etcd_log, environment)]
+        processes = [start(etcd, etcd_log, environment, directory)]
         try:
-            processes.append(start(server, server_log, environment))
+            processes.append(start(server, server_log, environment, directory))
             wait_ready(url, processes, directory / "apiserver.log")
             kubeconfig = write_kubeconfig(directory, url)
             api = ApiServer(url, kubeconfig, binaries["kubectl"], binaries["helm"], processes[-1].pid, server[0])
@@ -181,9 +187,11 @@ def running(
                 process.wait()
 
 
-def start(command: list[str], log: BinaryIO, environment: dict[str, str]) -> subprocess.Popen[bytes]:
+def start(
+    command: list[str], log: BinaryIO, environment: dict[str, str], cwd: Path | None = None
+) -> subprocess.Popen[bytes]:
     """Start a process that is killed when this process exits."""
-    return subprocess.Popen(command, stdout=log, stderr=log, env=environment, preexec_fn=die_with_parent)
+    return subprocess.Popen(command, stdout=log, stderr=log, env=environment, cwd=cwd, preexec_fn=die_with_parent)
 
 
 def die_with_parent() -> None:

@@ -3,6 +3,7 @@
 import glob
 import os
 import re
+import secrets
 import socket
 import subprocess
 import time
@@ -15,7 +16,7 @@ from tools.localcluster import binaries
 from tools.localcluster.layout import Layout
 from tools.processes.api_server import free_ports
 
-ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
+ACCESS_KEY, SECRET_KEY = "component-key-id", secrets.token_hex(16)
 UPLOADS_DIRECTORY = ".sgwtmp"
 """The server keeps unfinished uploads in this directory of a bucket."""
 UID_SUFFIX = re.compile(r"\.[0-9a-f-]{36}")
