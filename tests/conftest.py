@@ -3,6 +3,10 @@
 import gc
 import os
 
+import pytest
+
+pytest.register_assert_rewrite("tests.component", "tests.e2e", "tests.unit")  # Their shared modules have assertions.
+
 pytest_plugins = [
     "tests.support.plugins.selection",
     "tests.support.plugins.summary",

@@ -52,3 +52,12 @@ def test_pure_modules_do_not_read_the_clock(module: str) -> None:
             # `world.now` is the argument; `datetime.now` is the clock.
             clock = isinstance(node.value, ast.Name) and node.value.id in ("datetime", "date")
             assert not clock, f"{file.relative_to(ROOT)}:{node.lineno} reads the clock"
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """Shared code belongs in a module of its own, so that a test can be changed or deleted alone."""
+    for directory in ("benchmarks", "tests", "tools"):
+        for path in (ROOT / directory).rglob("*.py"):
+            assert not re.findall(r"^ *(?:from|import) (?:tests\b|\.).*\btest_\w+", path.read_text(), re.MULTILINE), (
+                path
+            )

@@ -10,7 +10,7 @@ from ciuic_api.status.waits import WaitKind
 from ciuic_operator import planner
 from tests.support import ROOT
 from tests.support.internal_terms import find_internal_term
-from tests.unit.operator.planner.test_planner import CASES
+from tests.unit.operator.planner_cases.catalog import CASES
 
 MESSAGE_SOURCES = (
     "operator/ciuic_operator/outputs/alerts",

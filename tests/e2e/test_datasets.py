@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from deepseekjob import Client, Task
-from tests.e2e.test_project_loop import keyless_kubeconfig, project
-from tests.e2e.test_volume_checkpoints import volume
+from tests.e2e.projects import keyless_kubeconfig, project
+from tests.e2e.volumes import volume
 from tests.support import ROOT
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3

@@ -8,7 +8,7 @@ import pytest
 
 from deepseekjob.cluster.store_pod import LABEL_STORE_POD
 from tests.e2e.conftest import Apply
-from tests.e2e.test_volume_checkpoints import volume as volume
+from tests.e2e.volumes import volume as volume
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import S3_BUCKET, S3_ENDPOINT, SECRET, STEPS, Reference, script, wait_until

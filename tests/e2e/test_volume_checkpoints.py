@@ -1,12 +1,11 @@
 """Test checkpoints and diagnostics on a PersistentVolumeClaim."""
 
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.conftest import Apply
+from tests.e2e.volumes import volume as volume
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 
@@ -24,21 +23,6 @@ while not os.path.exists("/ciuic/checkpoints/crash"):
     time.sleep(0.2)
 raise RuntimeError("requested crash")
 """
-
-
-@pytest.fixture
-def volume(kubectl: Command, namespace: str) -> Iterator[Path]:
-    """Bind the claim `shared` to a directory that all nodes see and only root can write."""
-    with tempfile.TemporaryDirectory(dir=jobs.CACHE, ignore_cleanup_errors=True) as path:
-        common, size = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}, {"storage": "1Gi"}
-        for kind, name, spec in (
-            ("PersistentVolume", namespace, {"capacity": size, "hostPath": {"path": path, "type": "Directory"}}),
-            ("PersistentVolumeClaim", "shared", {"resources": {"requests": size}, "volumeName": namespace}),
-        ):
-            body = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": {**common, **spec}}
-            kubectl("apply", "-n", namespace, "-f", "-", stdin=body)
-        yield Path(path)
-        kubectl("delete", "pv", namespace, "--wait=false")
 
 
 def test_new_job_resumes_from_a_volume(apply: Apply, deepseek: Command, namespace: str, volume: Path) -> None:

@@ -13,15 +13,14 @@ from ciuic_operator.model.status import is_blocked
 from ciuic_operator.model.world import World
 from ciuic_operator.planner import stop
 from ciuic_operator.planner.lifecycle import capacity
+from tests.sim.actions import ELASTIC, NEVER, advance_clock, fail_node, wait_for_training, wait_until
 from tests.sim.clock import Clock
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.invariants import Violation
 from tests.sim.pod import SimulatedPod
-from tests.sim.test_scenarios import NEVER, advance_clock, wait_until
 
 TIMEOUT_SECONDS = 20
 RELEASE: dict[str, Any] = {"scheduling": {"releaseAfterSeconds": TIMEOUT_SECONDS}}
-ELASTIC: dict[str, Any] = {"elastic": {"minNodes": 2, "shrinkAfterSeconds": 5, "growAfterSeconds": 5}}
 
 
 def start_training(nodes: int = 3, peers: int = 1, **spec: Any) -> Cluster:
@@ -30,17 +29,6 @@ def start_training(nodes: int = 3, peers: int = 1, **spec: Any) -> Cluster:
     cluster.memory_every, cluster.persist_every = 4, NEVER
     wait_until(cluster, lambda: cluster.status.highest_step >= 10)
     return cluster
-
-
-def fail_node(cluster: Cluster, number: int) -> None:
-    cluster.record_fault()
-    cluster.fail_node(f"node{number}")
-
-
-def wait_for_training(cluster: Cluster, nodes: int) -> None:
-    attempt = cluster.status.attempt
-    wait_until(cluster, lambda: cluster.status.attempt > attempt and cluster.status.state is State.RUNNING)
-    assert cluster.size == nodes, cluster.format_log()
 
 
 def get_restored_step(cluster: Cluster) -> int:

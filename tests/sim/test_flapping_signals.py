@@ -2,10 +2,8 @@
 
 from ciuic_api.status.job import State
 from ciuic_operator.controller.move_permits import MOVE_SECONDS, MovePermits
+from tests.sim.actions import FLAG, advance_clock, kill_rank, start_training, taint, wait_until
 from tests.sim.cluster import Cluster
-from tests.sim.test_moves import start_training, taint
-from tests.sim.test_resource_quota import FLAG
-from tests.sim.test_scenarios import advance_clock, kill_rank, wait_until
 
 
 def start_limited_job() -> Cluster:

@@ -12,13 +12,23 @@ from ciuic_api.status.job import State
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.planner.lifecycle import admission
 from ciuic_operator.planner.placement import quota
+from tests.sim.actions import (
+    ELASTIC,
+    NEVER,
+    advance_clock,
+    delete_pod,
+    fail_node,
+    has_reached_step,
+    kill_rank,
+    slot,
+    wait_for_training,
+    wait_until,
+)
 from tests.sim.cluster import make_spec
 from tests.sim.faults import Fault
 from tests.sim.invariants import Violation
 from tests.sim.kueue import QueuedCluster, delete_workload, preempt_job
 from tests.sim.scenarios import Scenario, find_violation
-from tests.sim.test_capacity import ELASTIC, fail_node, wait_for_training
-from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, kill_rank, slot, wait_until
 
 
 def start_training(**spec: Any) -> QueuedCluster:

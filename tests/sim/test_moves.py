@@ -5,43 +5,21 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Tier
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.planner.placement import spares
-from tests.sim.cluster import Cluster, make_spec
-from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until
-
-UPLOAD_SECONDS = 90.0
-
-
-def start_training(spare_nodes: int, upload_seconds: float = UPLOAD_SECONDS, nodes: int = 2, **spec: Any) -> Cluster:
-    """Start a job that takes no regular checkpoints, so that only the final one of a drain can preserve its steps."""
-    cluster = Cluster(seed=1, spec=make_spec(nodes=nodes, steps=NEVER, **spec), honors_grace_period=True)
-    cluster.spare_nodes, cluster.upload_seconds = spare_nodes, (upload_seconds, upload_seconds)
-    cluster.memory_every = cluster.persist_every = NEVER
-    wait_until(cluster, lambda: has_reached_step(cluster, 10))
-    return cluster
-
-
-def assert_resumes_without_loss(cluster: Cluster) -> float:
-    """Wait for the next attempt to train, and return the simulated seconds for which training was stopped."""
-    old = slot(cluster, 0).ranks
-    wait_until(cluster, lambda: (cluster.status.attempt, cluster.status.state) == (2, State.RUNNING))
-    assert old is not None and cluster.status.restored is not None, cluster.format_log()
-    assert (cluster.status.restored.step, cluster.status.lost_steps) == (old.step, 0)
-    assert cluster.status.restarts.disruption == 1
-    return cluster.clock.now - old.moved_at
-
-
-def avoid(cluster: Cluster, *nodes: str) -> None:
-    cluster.avoid_nodes = nodes
-    cluster.record_fault()
-
-
-def taint(cluster: Cluster, *nodes: str) -> None:
-    cluster.terminating_nodes.update(nodes)
-    cluster.record_fault()
+from tests.sim.actions import (
+    UPLOAD_SECONDS,
+    advance_clock,
+    assert_resumes_without_loss,
+    avoid,
+    delete_pod,
+    has_reached_step,
+    slot,
+    start_training,
+    taint,
+    wait_until,
+)
 
 
 @pytest.fixture

@@ -13,8 +13,7 @@ from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, Report, StoreState
 from ciuic_operator import planner
-from ciuic_operator.diagnosis import faults, heartbeats
-from ciuic_operator.diagnosis.faults import Fault
+from ciuic_operator.diagnosis import heartbeats
 from ciuic_operator.diagnosis.heartbeats import PodOutage
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Pod, World
@@ -24,12 +23,12 @@ from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, St
 from ciuic_operator.planner.lifecycle import startup, suspension
 from ciuic_operator.planner.lifecycle.directives import build_directives
 from ciuic_operator.planner.recovery import fault_rules, hang, load_fallback
+from tests.sim.mutations import Patch, treat_disconnect_as_failure
 from tests.sim.scenarios import find_violation, generate_scenario
 
 SEEDS = 60
 """At most this many seeds are tried for each mutation."""
 
-Patch = pytest.MonkeyPatch
 Choose = Callable[[JobStatus, dict[int, Report], int, bool], CheckpointSelection]
 
 
@@ -139,15 +138,6 @@ def accept_stale_scan(patch: Patch) -> None:
 
     rules = tuple(broken if rule is startup.start_ranks else rule for rule in planner.RULES[JobPhase.PREPARING])
     patch.setitem(planner.RULES, JobPhase.PREPARING, rules)
-
-
-def treat_disconnect_as_failure(patch: Patch) -> None:
-    def broken(world: World) -> list[Fault]:
-        silent = [slot for slot, agent in world.slot_agents.items() if not agent.connected]
-        lost = [Fault(reason=Reason.NODE_LOST, slot=slot, cause=f"pod {slot} is silent") for slot in silent]
-        return faults.find_faults(world) + lost
-
-    patch.setattr(fault_rules, "find_faults", broken)
 
 
 def ignore_peer_reports(patch: Patch) -> None:

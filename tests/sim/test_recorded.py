@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.sim.actions import delete_pod, hang, has_reached_step, kill_rank, slot, start_cluster, wait_until
 from tests.sim.cluster import END_SECONDS, START_SECONDS, Cluster
 from tests.sim.scenarios import TIMEOUTS, run_to_completion
-from tests.sim.test_scenarios import delete_pod, hang, has_reached_step, kill_rank, slot, start_cluster, wait_until
 from tests.support.recorded_traces import DIRECTORY, assert_matches_trace, load_trace
 
 

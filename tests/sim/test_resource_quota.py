@@ -4,13 +4,21 @@ import pytest
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
-from ciuic_operator.model.node_signals import Response, Signal, Source
+from tests.sim.actions import (
+    FLAG,
+    NEVER,
+    advance_clock,
+    assert_resumes_without_loss,
+    avoid,
+    delete_pod,
+    fail_node,
+    has_reached_step,
+    slot,
+    start_training,
+    taint,
+    wait_until,
+)
 from tests.sim.cluster import Cluster, make_spec
-from tests.sim.test_capacity import fail_node
-from tests.sim.test_moves import assert_resumes_without_loss, avoid, start_training, taint
-from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, slot, wait_until
-
-FLAG = (Signal(source=Source.CONDITION, name="GpuMemWatch", action=Response.MOVE),)
 
 
 def measure_node_loss(pod_quota: int | None, spares: int = 0) -> float:

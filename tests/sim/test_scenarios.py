@@ -1,65 +1,34 @@
 """Handwritten recovery scenarios. The invariants are checked throughout, so tests assert only the outcome."""
 
-from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import pytest
 
-from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.diagnosis.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_store import retention
+from tests.sim.actions import (
+    NEVER,
+    advance_clock,
+    delete_pod,
+    hang,
+    has_reached_step,
+    kill_rank,
+    slot,
+    start_cluster,
+    wait_until,
+)
 from tests.sim.cluster import Cluster, make_spec
 from tests.sim.invariants import Violation, identity
-from tests.sim.pod import COLLECTIVE, STEP_SECONDS, Ranks, SimulatedPod
+from tests.sim.pod import COLLECTIVE, STEP_SECONDS
 from tests.sim.scenarios import LIMIT_SECONDS, STEPS, TIMEOUTS, run_to_completion
-
-NEVER = 10_000
-"""This interval is longer than any scenario."""
-
-
-def start_cluster(nodes: int = 2, memory_every: int = 1, persist_every: int = 6, **spec: Any) -> Cluster:
-    cluster = Cluster(seed=1, spec=make_spec(nodes=nodes, steps=STEPS, **spec))
-    cluster.memory_every, cluster.persist_every = memory_every, persist_every
-    return cluster
-
-
-def slot(cluster: Cluster, number: int) -> SimulatedPod:
-    """Return the newest pod of a slot."""
-    return max((a for a in cluster.actors.values() if a.slot == number), key=lambda a: a.incarnation)
-
-
-def has_reached_step(cluster: Cluster, step: int, attempt: int = 1) -> bool:
-    """Return whether every slot has completed the step in the given attempt."""
-    ranks = [actor.ranks for actor in cluster.actors.values() if actor.slot != SPARE]
-    return len(ranks) == cluster.spec.nodes and all(
-        item is not None and item.alive and item.attempt == attempt and item.step >= step for item in ranks
-    )
-
-
-def kill_rank(cluster: Cluster, number: int) -> None:
-    assert slot(cluster, number).kill_rank()
-    cluster.record_fault()
-    cluster.log(f"the rank of slot {number} is killed")
-
-
-def delete_pod(cluster: Cluster, number: int, grace_seconds: float | None = None) -> None:
-    cluster.record_fault()
-    cluster.delete_pod(slot(cluster, number).uid, grace_seconds)
-    cluster.log(f"the pod of slot {number} is deleted")
 
 
 def starts(cluster: Cluster) -> list[tuple[int, CheckpointId | None]]:
     return cluster.invariants.starts
-
-
-def wait_until(cluster: Cluster, condition: Callable[[], bool]) -> None:
-    cluster.clock.run(LIMIT_SECONDS, condition)
-    assert condition(), cluster.format_log()
 
 
 def test_crashes_during_snapshots_do_not_mix_attempts() -> None:
@@ -340,17 +309,6 @@ def test_fault_before_first_step_adds_an_attempt() -> None:
     assert first == second == identity(cluster.status.restored), "nothing newer was made in between"
 
 
-def hang(cluster: Cluster, at: str) -> Ranks:
-    """Hang the rank of slot 1, which blocks its peers in a collective."""
-    wait_until(cluster, lambda: has_reached_step(cluster, 10))
-    ranks = slot(cluster, 1).ranks
-    assert ranks is not None
-    ranks.hangs_at = at
-    cluster.record_fault()
-    cluster.log(f"slot 1 hangs at {at}")
-    return ranks
-
-
 @pytest.mark.parametrize(
     ("at", "limits", "rank"),
     [
@@ -381,12 +339,6 @@ def disconnect(cluster: Cluster, *slots: int, from_pods: bool = True) -> list[st
         )
     cluster.log(f"{isolated} are cut off")
     return isolated
-
-
-def advance_clock(cluster: Cluster, seconds: float) -> None:
-    until = cluster.clock.now + seconds
-    cluster.clock.after(seconds, lambda: None)
-    cluster.clock.run(until, lambda: False)
 
 
 def test_isolated_pod_causes_one_restart_within_20_seconds() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.sim.cluster import Workload
 from tests.sim.faults import disconnect_all_agents, kill_rank, store_outage, suspend
+from tests.sim.mutations import treat_disconnect_as_failure
 from tests.sim.scenarios import (
     FEATURES,
     Feature,
@@ -23,7 +24,6 @@ from tests.sim.scenarios import (
     generate_scenario,
     shrink,
 )
-from tests.sim.test_mutations import treat_disconnect_as_failure
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "30"))
 

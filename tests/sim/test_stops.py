@@ -8,10 +8,10 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.waits import StopCause
+from tests.sim.actions import NEVER, delete_pod, has_reached_step, slot, wait_until
 from tests.sim.cluster import Cluster, Workload, make_spec
 from tests.sim.faults import request_restart
 from tests.sim.kueue import QueuedCluster, preempt_job
-from tests.sim.test_scenarios import NEVER, delete_pod, has_reached_step, slot, wait_until
 
 
 def suspend(cluster: Cluster) -> None:

@@ -2,8 +2,8 @@
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
+from tests.sim.actions import NEVER, advance_clock, has_reached_step, wait_until
 from tests.sim.cluster import Cluster, make_spec
-from tests.sim.test_scenarios import NEVER, advance_clock, has_reached_step, wait_until
 
 
 def create_job() -> Cluster:

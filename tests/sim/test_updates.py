@@ -5,9 +5,8 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_operator.model.status import find_warning
+from tests.sim.actions import advance_clock, delete_pod, kill_rank, slot, start_training, wait_until
 from tests.sim.cluster import Cluster
-from tests.sim.test_moves import start_training
-from tests.sim.test_scenarios import advance_clock, delete_pod, kill_rank, slot, wait_until
 
 
 def list_images(cluster: Cluster) -> set[str | None]:

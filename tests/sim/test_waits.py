@@ -9,10 +9,10 @@ from ciuic_api.status.job import State
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.planner import waits
+from tests.sim.actions import NEVER, advance_clock, delete_pod, has_reached_step, kill_rank, slot, wait_until
 from tests.sim.cluster import Cluster, Workload, make_spec
 from tests.sim.invariants import Violation
 from tests.sim.kueue import EVICTION_SECONDS, QueuedCluster, delete_workload
-from tests.sim.test_scenarios import NEVER, advance_clock, delete_pod, has_reached_step, kill_rank, slot, wait_until
 
 
 def start_training(workload: Workload = Workload.TRAINER, cluster_type: type[Cluster] = Cluster) -> Cluster:

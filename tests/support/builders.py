@@ -26,6 +26,7 @@ from ciuic_api.wire.messages import (
 from ciuic_operator.model.node_signals import Response, Signal, Source
 from ciuic_operator.model.status import parse_time, timestamp
 from ciuic_operator.model.world import Agent, Job, Pod, World
+from ciuic_operator.pods.agent import Platform
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 UID = "11111111-0000-0000-0000-000000000001"
@@ -219,3 +220,5 @@ __all__ = [
     "StoreState",
     "replace",
 ]
+
+PLATFORM = Platform(server_url="wss://agent-server.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")

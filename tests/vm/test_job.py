@@ -19,7 +19,7 @@ from tests.support.cluster.commands import bind_command
 from tests.support.processes import schedulers
 from tests.vm import machine
 from tests.vm.guest import worker
-from tests.vm.test_node import VERSION, prepare_cache
+from tests.vm.node_cache import VERSION, prepare_cache
 from tools.localcluster import archives, builds, images, packages
 from tools.localcluster.layout import Layout
 from tools.processes import api_server, operator_process

@@ -4,24 +4,10 @@ from pathlib import Path
 
 from tests.vm import machine
 from tests.vm.guest import node
-from tools.localcluster import binaries, packages, pki
+from tests.vm.node_cache import VERSION, prepare_cache
 from tools.localcluster.layout import Layout
 
 pytestmark = machine.MARKS
-VERSION = "1.34"
-
-
-def prepare_cache(prepared: Layout) -> None:
-    """Install the binaries and create the certificates on the host, because the guest is slow and has no network."""
-    host = Layout.from_environment()
-    packages.ensure(host, packages.CLUSTER_PACKAGES)
-    prepared.bin.mkdir(parents=True)
-    for source in (*binaries.KUBERNETES[VERSION], binaries.select_containerd(VERSION), binaries.PAUSE):
-        directory = binaries.install(host, source)
-        for name in source.executables:
-            (prepared.bin / name).symlink_to(directory / name)
-    prepared.run.mkdir()
-    pki.ensure(prepared)
 
 
 def test_pod_runs_within_its_limits_and_is_cleaned_up(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from ciuic_api.wire.messages import Preparation
 from ciuic_store.backends.s3 import S3Store
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce
 from tests.support.checkpoint_files import write_file
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import JOB_UID, start_directive

@@ -13,7 +13,7 @@ import pytest
 
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import request_start
+from tests.component.agent.directives import request_start
 from tests.support import ROOT
 from tests.support.fakes.agent_server import FakeAgentServer
 from tools.localcluster import images, packages

@@ -11,7 +11,7 @@ import yaml
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Report
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce
 from tests.support import ROOT, WORKLOADS
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import attempt_link, start_directive

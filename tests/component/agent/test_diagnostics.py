@@ -20,12 +20,12 @@ from ciuic_agent.diagnostics import collect
 from ciuic_agent.diagnostics.collect import MAX_CHILDREN, _read_cpu_seconds, inspect_ranks
 from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
 from ciuic_agent.ranks.reporting import RankInfo
-from ciuic_api.wire.messages import MAX_OUTPUT_LINES, Diagnostics, Report, Stack
+from ciuic_api.wire.messages import MAX_OUTPUT_LINES
 from ciuic_operator.planner.recovery.hang import DIAGNOSTICS_TIMEOUT_SECONDS
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import has_exited, start_ranks
+from tests.component.agent.directives import get_innermost_function, has_exited, request_diagnostics, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import rank_command, start_directive
+from tests.support.processes.agents import rank_command
 from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
 
@@ -33,21 +33,6 @@ from tools.processes.waiting import eventually
 @pytest.fixture
 def prefork() -> bool:
     return True
-
-
-async def request_diagnostics(agent_server: FakeAgentServer, running: Report, number: int = 1) -> Diagnostics:
-    await agent_server.send_directive(
-        0, start_directive(running.attempt, running.rendezvous, diagnostics_request_id=number)
-    )
-    report = await agent_server.wait_for_report(
-        0, "the diagnostics", lambda r: r.diagnostics is not None and r.diagnostics.request_id == number
-    )
-    assert report.diagnostics is not None
-    return report.diagnostics
-
-
-def get_innermost_function(stack: Stack) -> str:
-    return stack.frames[0].rpartition(" ")[2] if stack.frames else ""
 
 
 @pytest.mark.parametrize(

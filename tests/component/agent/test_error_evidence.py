@@ -7,7 +7,7 @@ import pytest
 
 from ciuic_api.wire.messages import AgentFailure, Report
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce
 from tests.support.error_texts import ABORT, FULL_GPU
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.fakes.gpu_driver import install_driver, set_driver_state

@@ -13,9 +13,14 @@ from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Report
 from ciuic_operator.diagnosis import hang_attribution
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_diagnostics import get_innermost_function, request_diagnostics
-from tests.component.agent.test_hangs import SCRIPT
-from tests.component.agent.test_ranks import has_exited, quiesce, start_ranks
+from tests.component.agent.directives import (
+    get_innermost_function,
+    has_exited,
+    quiesce,
+    request_diagnostics,
+    start_ranks,
+)
+from tests.component.agent.programs import SCRIPT
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import rank_command, start_directive
 from tools.processes.agent_process import AgentProcess

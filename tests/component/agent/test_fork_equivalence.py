@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce
 from tests.support import simulated_gpus
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive

@@ -11,7 +11,7 @@ from pathlib import Path
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_directories import FRAMEWORK, Job
+from tests.component.agent.directory_job import FRAMEWORK, Job
 from tests.support.checkpoint_files import read_tree
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.golden_checkpoint import WRITES_GOLDEN

@@ -8,7 +8,7 @@ import pytest
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import GpuFault, Report, Throttle
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce, start_ranks
+from tests.component.agent.directives import quiesce, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.fakes.gpu_driver import install_driver, set_driver_state
 from tests.support.processes.agents import rank_command

@@ -9,7 +9,7 @@ from ciuic_agent.preflight import gpus
 from ciuic_api.wire.messages import Report
 from ciuic_api.wire.preflight import GpuFact, PreflightMode, Severity
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce, request_start
+from tests.component.agent.directives import quiesce, request_start
 from tests.support import simulated_gpus
 from tests.support.builders import agent_config
 from tests.support.fakes.agent_server import FakeAgentServer

@@ -18,16 +18,15 @@ from ciuic_api.wire.messages import Report
 from ciuic_operator.diagnosis import hang_attribution
 from ciuic_operator.model.phase_timeouts import update_phase_durations
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_diagnostics import request_diagnostics
-from tests.component.agent.test_ranks import quiesce
-from tests.support import FAKES, WORKLOADS, c_library
+from tests.component.agent.directives import quiesce, request_diagnostics
+from tests.component.agent.programs import SCRIPT
+from tests.support import FAKES, c_library
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tests.support.recorded_hangs import DIRECTORY, Hang
 
 HEALTHY_STEPS, SUSPECT_RANK = 25, 1
 """These values match the workload script, which is not imported because it would load torch."""
-SCRIPT = WORKLOADS / "collective_rank.py"
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, AgentState, Launch, Report
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import has_exited, quiesce
+from tests.component.agent.directives import has_exited, quiesce
 from tests.support import WORKLOADS
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive

@@ -11,7 +11,7 @@ from ciuic_agent.log_upload import LogUploader
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import has_exited, request_start, start_ranks
+from tests.component.agent.directives import has_exited, request_start, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import rank_command
 from tools.processes.s3_server import S3Server

@@ -11,38 +11,14 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.repository import CheckpointRepository
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_checkpoints import Job
-from tests.component.agent.test_ranks import has_exited
+from tests.component.agent.snapshot_job import Job
+from tests.component.agent.trainer_runs import prefork as prefork
+from tests.component.agent.trainer_runs import train_to_the_end
 from tests.support import corpus
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import attempt_link, start_directive
 from tools.processes.s3_server import S3Server
 
 pytestmark = pytest.mark.suite("components")
-
-
-@pytest.fixture
-def prefork() -> bool:
-    return True
-
-
-async def train_to_the_end(
-    job: Job, run: CheckpointRepository, last: CheckpointId, restore: CheckpointId | None
-) -> Any:
-    """Run the attempt that ends with the checkpoint `last`, and return the digests of each rank's state in the store."""
-    (agent,), attempt = job.agents, last.attempt
-    await job.quiesce(attempt)
-    ready = await job.wait_for_report(0, "a rendezvous", lambda report: report.rendezvous)
-    job.lineage += (attempt_link(attempt, attempt - 1 or None, restore),)
-    directive = start_directive(attempt, ready.rendezvous, 0, restore, "store", job.lineage)
-    await job.agent_server.send_directive(agent.incarnation, directive)
-    report = await job.wait_for_report(
-        0, "the ranks exit", lambda r: r.attempt == attempt and (r.failure or has_exited(r))
-    )
-    assert {(rank.exit_code, rank.step) for rank in report.ranks} == {(0, last.step)}, agent.log
-    await job.wait_for_report(0, "the commit", lambda report: report.upload.committed == last)
-    reader = run.open_reader(run.get_manifest(last))
-    return [reader.read_header(rank.rank).state["digests"] for rank in report.ranks]
 
 
 async def test_job_checkpoints_to_the_store_and_resumes_exactly(

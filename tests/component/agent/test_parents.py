@@ -15,7 +15,7 @@ from ciuic.system import procfs
 from ciuic_api.names import SPARE
 from ciuic_api.wire.messages import AgentState, ForkPoint, Report
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import has_exited, quiesce
+from tests.component.agent.directives import has_exited, quiesce
 from tests.support import WORKLOADS
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive

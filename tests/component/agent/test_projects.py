@@ -11,8 +11,8 @@ from ciuic_api.wire.agent_config import Dataset
 from ciuic_api.wire.messages import AgentState, Directive, Preparation
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
+from tests.component.agent.directives import quiesce
 from tests.component.agent.projects import PASSWORD, Image, Job, image, job
-from tests.component.agent.test_ranks import quiesce
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import read_tree, write_file
 from tests.support.processes.agents import quiesce_directive, start_directive

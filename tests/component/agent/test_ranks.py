@@ -6,16 +6,15 @@ import signal
 import socket
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, LogPattern, Report
+from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, LogPattern
 from tests.component.agent.conftest import NewAgent
+from tests.component.agent.directives import has_exited, quiesce, request_start, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import RANK_SCRIPT, quiesce_directive, rank_command, start_directive
-from tools.processes.agent_process import AgentProcess
 from tools.processes.api_server import free_ports
 from tools.processes.waiting import eventually
 
@@ -32,31 +31,6 @@ time.sleep(3600)
 def prefork(request: pytest.FixtureRequest) -> bool:
     """Run every test with both ways of starting ranks. Most other modules already use exec in the default suite."""
     return bool(request.param)
-
-
-async def quiesce(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int, **fields: Any) -> Report:
-    await agent_server.send_directive(agent.incarnation, quiesce_directive(attempt, **fields))
-    return await agent_server.wait_for_report(
-        agent.incarnation,
-        f"attempt {attempt} is quiesced and has a preflight result",
-        lambda r: r.attempt == attempt and r.state is AgentState.QUIESCED and r.preflight is not None,
-    )
-
-
-async def request_start(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int = 1) -> Report:
-    """Direct the agent to start its ranks without waiting, because short-lived ranks may never be reported as running."""
-    ready = await quiesce(agent_server, agent, attempt)
-    await agent_server.send_directive(agent.incarnation, start_directive(attempt, ready.rendezvous))
-    return ready
-
-
-async def start_ranks(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int = 1) -> Report:
-    await request_start(agent_server, agent, attempt)
-    return await agent_server.wait_for_report(agent.incarnation, "ranks run", lambda r: r.state is AgentState.RUNNING)
-
-
-def has_exited(report: Report) -> bool:
-    return report.state is AgentState.EXITED
 
 
 async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_next_attempt(

@@ -10,6 +10,7 @@ import pytest
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import ray_cluster, save_requests
 from ciuic.ipc.attempt_directory import write_instruction
+from tests.component.agent.programs import IMITATED_OPENRLHF
 from tests.support import WORKLOADS, environments
 from tests.support.processes.hooked import HookedAttempt
 
@@ -38,15 +39,6 @@ heartbeats.complete_batch(41)
 with checkpoints.saving("out/iter_41", records.Scope.JOB, step=41):
     observe()
 observe()
-"""
-IMITATED_OPENRLHF = """
-class BasePPOTrainer:
-    def __init__(self, args): self.args = args
-    def train_step(self, samples, global_step): return {"policy_loss": 0.5}, global_step + 1
-    def save_logs_and_checkpoints(self, global_step, logs_dict=None, client_states=None):
-        print(
-            f"logs: {global_step % self.args.logging_steps == 0}, saves: {global_step % self.args.ckpt.save_steps == 0}"
-        )
 """
 
 

@@ -9,7 +9,7 @@ import pytest
 from ciuic_agent.ranks.ray_cluster import find_failed_actor
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Actor, AgentState
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tools.processes.agent_process import AgentProcess

@@ -8,7 +8,7 @@ from ciuic_agent.ranks.log_watch import QUOTED_CHARACTERS
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, StoreConfig
 from ciuic_api.wire.messages import LogPattern
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tools.processes.waiting import eventually

@@ -23,7 +23,7 @@ from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import HEADER_BYTES
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_checkpoints import SLOTS, Job
+from tests.component.agent.snapshot_job import SLOTS, Job
 from tests.support.builders import agent_config
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import quiesce_directive

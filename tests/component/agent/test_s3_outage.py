@@ -9,7 +9,7 @@ import pytest
 
 from ciuic_operator.planner.checkpoints.selection import StartDecision
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_checkpoints import Job
+from tests.component.agent.snapshot_job import Job
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.fakes.overloaded_s3 import overloaded
 from tools.processes.s3_server import S3Server

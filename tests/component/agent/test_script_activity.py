@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ciuic_api.wire.messages import RankState
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 

@@ -22,8 +22,7 @@ from ciuic_operator.diagnosis.hang_attribution import Suspect, find_suspect
 from ciuic_operator.diagnosis.stragglers import SUSTAINED_SECONDS, detect_straggler
 from deepseekjob.cluster.kube import Cluster
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_diagnostics import request_diagnostics
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce, request_diagnostics
 from tests.support import WORKLOADS
 from tests.support.builders import NOW
 from tests.support.fakes.agent_server import FakeAgentServer

@@ -14,7 +14,7 @@ from aiohttp import web
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import AgentState
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce
+from tests.component.agent.directives import quiesce
 from tests.support import environments
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive

@@ -23,7 +23,7 @@ from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
-from tests.component.agent.test_uploader import (
+from tests.component.agent.uploaders import (
     CHECKPOINT,
     DATA,
     make_filled_tier,

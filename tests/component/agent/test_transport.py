@@ -6,7 +6,7 @@ import pytest
 
 from ciuic_api.wire.messages import Transport
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import quiesce, request_start
+from tests.component.agent.directives import quiesce, request_start
 from tests.support.fakes.agent_server import FakeAgentServer
 
 LOGGING_RANK = """

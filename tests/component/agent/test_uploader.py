@@ -14,7 +14,7 @@ import pytest
 
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
-from ciuic_agent.checkpoints.source import CheckpointSource, UploadContext
+from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.threads import Worker
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
@@ -33,56 +33,19 @@ from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.volume_watch import DEADLINE_SECONDS
+from tests.component.agent.uploaders import (
+    CHECKPOINT,
+    DATA,
+    WORLD,
+    make_filled_tier,
+    start_source_uploader,
+    start_uploader,
+    upload_other_shard,
+)
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import file, save
 from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
-
-WORLD = 2
-CHECKPOINT = CheckpointId(20, 1)
-DATA = b"a shard" * 1000
-
-
-def start_uploader(
-    run: CheckpointRepository, tier: BufferTier, clock: Callable[[], float] = time.monotonic
-) -> Uploader:
-    return start_source_uploader(run, SnapshotSource(lambda: {0: tier}), clock)
-
-
-def start_source_uploader(
-    run: CheckpointRepository,
-    source: CheckpointSource,
-    clock: Callable[[], float] = time.monotonic,
-    slot: int = 0,
-    *,
-    is_owner: bool = True,
-) -> Uploader:
-    worker = Uploader(
-        source=source,
-        repository=run,
-        claim=lambda: True,
-        owns=lambda attempt: is_owner,
-        on_commit=lambda: None,
-        deletion_seconds=3600.0,
-        clock=clock,
-    )
-    worker.start()
-    worker.set_context(UploadContext(attempt=1, slot=slot, lineage=(attempt_link(1),), shard_count=WORLD))
-    return worker
-
-
-def make_filled_tier(directory: Path, data: bytes = DATA) -> BufferTier:
-    tier = BufferTier(directory / "rank-0", 0, WORLD)
-    tier.prepare(len(data), 1)
-    assert tier.write(CHECKPOINT, persist=True, chunks=[memoryview(data)], size_bytes=len(data))
-    return tier
-
-
-def upload_other_shard(run: CheckpointRepository, checkpoint: CheckpointId = CHECKPOINT) -> None:
-    """Upload the shard of slot 1."""
-    payload = memoryview(DATA)
-    record = ShardRecord(rank=1, world_size=WORLD, checkpoint=checkpoint, size_bytes=len(DATA), crc32s=())
-    run.put_shard(record, MemoryReader(payload))
 
 
 def uploaded(tier: BufferTier) -> Callable[[], bool]:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from ciuic_agent.interpreter import build_python_path
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.test_ranks import start_ranks
+from tests.component.agent.directives import start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.python_versions import OLDEST, install_python
 from tools.processes.agent_process import get_process_name

@@ -7,7 +7,7 @@ import pytest
 
 from ciuic_api.training.spec import Training
 from tests.component.agent.conftest import NewAgent, agent_server, new_agent
-from tests.component.agent.test_ranks import has_exited, quiesce
+from tests.component.agent.directives import has_exited, quiesce
 from tests.support import WORKLOADS, corpus, simulated_gpus
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.plugins.selection import HAS_TORCH

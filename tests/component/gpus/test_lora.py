@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
-from tests.component.gpus.test_training import STEPS, train
-from tests.component.train.test_lora import describe_training, write_model
+from tests.component.gpus.training_runs import STEPS, train
+from tests.component.train.lora_settings import describe_training, write_model
 from tests.support import corpus
 
 pytestmark = pytest.mark.suite("frameworks")

@@ -10,8 +10,8 @@ from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.repository import CheckpointRepository
 from tests.component.agent.conftest import NewAgent, agent_server, credentials, new_agent, run, s3
-from tests.component.agent.test_checkpoints import Job
-from tests.component.agent.test_no_snapshots import prefork, train_to_the_end
+from tests.component.agent.snapshot_job import Job
+from tests.component.agent.trainer_runs import prefork, train_to_the_end
 from tests.component.train.published_configs import SUPPORTED, write_model
 from tests.support import simulated_gpus
 from tests.support.fakes.agent_server import FakeAgentServer

@@ -11,8 +11,8 @@ import pytest
 
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from tests.component.operator.test_handoff import get_committed_step
-from tests.component.operator.test_training_rules import applied
+from tests.component.operator.checkpoint_steps import get_committed_step
+from tests.component.operator.job_bodies import applied
 from tests.support.processes.live_job import LiveJob
 from tools.processes.api_server import ApiServer
 from tools.processes.kubelet import Pods

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_store.snapshots.memory_tier import HEADER_BYTES, MemoryTier
+from tests.component.operator.checkpoint_steps import get_committed_step
 from tests.support.processes.agents import build_fake_trainer_environ
 from tests.support.processes.live_job import LiveJob
 from tools.processes.kubelet import Pods
@@ -20,10 +21,6 @@ from tools.processes.waiting import eventually
 
 FINAL = {"step": 13, "attempt": 1}
 """The ranks idle after this step, which is not one of a regular checkpoint."""
-
-
-def get_committed_step(job: LiveJob) -> int:
-    return int(job.status().get("checkpoints", {}).get("lastCommitted", {}).get("step", 0))
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from ciuic_trainer.commands.tokenize import Options, tokenize
-from tests.support import WORKLOADS
+from tests.component.operator.checkpoint_steps import RANK, newest
 from tests.support.fakes.overloaded_s3 import overloaded
 from tests.support.processes.live_job import LiveJob
 from tools.processes.api_server import ApiServer
@@ -23,7 +23,6 @@ from tools.processes.operator_process import OperatorProcess
 from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
 
-RANK = WORKLOADS / "poisoned_rank.py"
 STEPS = 2000
 SEEDS = (1, 2, 3, 4, 5)
 POISONED_SAMPLE = 77
@@ -179,11 +178,6 @@ async def test_faults_do_not_change_the_training_result(operator: OperatorProces
     losses = [eval_loss for eval_loss, _ in clean.values()]
     assert min(losses) <= loss <= max(losses)
     supervisor.cancel()
-
-
-def newest(s3: S3Server) -> tuple[int, Path]:
-    """Return the step and manifest path of the newest checkpoint in S3."""
-    return max((int(path.name.partition(".")[0]), path) for path in s3.find_files("manifests/*.json"))
 
 
 def damage_newest(s3: S3Server) -> int:

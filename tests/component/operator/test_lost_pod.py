@@ -13,7 +13,7 @@ import pytest
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.metrics.log import JSON_LOG_DIR
-from tests.component.operator.test_long_training import RANK, newest
+from tests.component.operator.checkpoint_steps import RANK, newest
 from tests.support.processes.live_job import LiveJob
 from tools.processes.kubelet import Pods
 from tools.processes.operator_process import OperatorProcess

@@ -1,6 +1,5 @@
 """Tests for parsing a DeepSeekJob object, including defaults and validation errors."""
 
-import copy
 from typing import Any
 
 import pytest
@@ -9,34 +8,11 @@ from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.diagnosis.log_rules import get_active_rules
+from tests.component.operator.job_bodies import body
 
-BODY: dict[str, Any] = {
-    "apiVersion": "ciuic.io/v1alpha1",
-    "kind": "DeepSeekJob",
-    "metadata": {
-        "name": "tiny",
-        "namespace": "team",
-        "uid": "u-1",
-        "resourceVersion": "12",
-        "generation": 3,
-        "creationTimestamp": "2026-11-30T12:00:00Z",
-    },
-    "spec": {"nodes": 2, "accelerator": "cpu", "image": "trainer:1", "training": {"steps": 10}},
-}
 ANNOTATION = "ciuic.io/checkpoint-path"
 AVOID = "ciuic.io/avoid-nodes"
 LABEL = "ciuic.io/watchdog"
-
-
-def body(meta: dict[str, Any] | None = None, status: dict[str, Any] | None = None, **spec: Any) -> dict[str, Any]:
-    result = copy.deepcopy(BODY)
-    result["metadata"] |= meta or {}
-    result["spec"] |= spec
-    if spec.get("command"):
-        del result["spec"]["training"]
-    if status is not None:
-        result["status"] = status
-    return result
 
 
 @pytest.mark.parametrize(

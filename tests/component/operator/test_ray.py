@@ -13,7 +13,7 @@ import pytest
 
 from ciuic.ipc.processes import read_records
 from ciuic.system import procfs
-from tests.component.agent.test_ray_hook import IMITATED_OPENRLHF
+from tests.component.agent.programs import IMITATED_OPENRLHF
 from tests.support import WORKLOADS, environments
 from tests.support.checkpoint_files import write_file
 from tests.support.processes.live_job import LiveJob

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.component.operator.test_launching import Launch, launch
+from tests.component.operator.launches import Launch, launch
 from tools.processes.waiting import eventually
 
 __all__ = ["launch"]

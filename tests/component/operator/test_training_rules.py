@@ -1,14 +1,12 @@
 """Tests for the API server's validation and defaulting of `spec.training`."""
 
-from typing import Any
-
 import pytest
 
 from ciuic_api.training.spec import Training
+from tests.component.operator.job_bodies import Json, applied
 from tests.support.deepspeed_configs import AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK
-from tools.processes.api_server import ApiServer, Response
+from tools.processes.api_server import ApiServer
 
-Json = dict[str, Any]
 LLAMA = {
     "model_type": "llama",
     "vocab_size": 9,
@@ -16,18 +14,6 @@ LLAMA = {
     "num_hidden_layers": 1,
     "rope_parameters": {"rope_theta": 1e4},
 }
-
-
-def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
-    spec = {
-        "nodes": 1,
-        "accelerator": "cpu",
-        "training": {"steps": 100, "sequenceLength": 64, **training} if training is not None else None,
-        "checkpoint": {"path": "s3://ckpt/x"},
-        **fields,
-    }
-    job = {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "rules"}, "spec": spec}
-    return api.dry_run_job(job)
 
 
 @pytest.mark.parametrize(

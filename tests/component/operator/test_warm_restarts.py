@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.names import LABEL_SLOT
-from tests.component.operator.test_launching import Launch, launch
+from tests.component.operator.launches import Launch, launch
 from tools.processes.waiting import eventually
 
 __all__ = ["launch"]

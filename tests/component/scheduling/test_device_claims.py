@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.component.scheduling.test_native_pod_group import list_nodes
+from tests.component.scheduling.placement import list_nodes
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.schedulers import add_node, create_objects, run_kube_scheduler, run_process
 from tools.processes import api_server

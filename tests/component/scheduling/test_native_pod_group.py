@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.component.scheduling.placement import TEMPLATE, list_nodes
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.schedulers import RACK, add_node, run_kube_scheduler
 from tools.processes import api_server
@@ -14,7 +15,6 @@ from tools.processes.waiting import eventually
 pytestmark = pytest.mark.suite("integrations")
 
 GATES = "--feature-gates=GenericWorkload=true,TopologyAwareWorkloadScheduling=true"
-TEMPLATE = {"spec": {"containers": [{"name": "trainer", "resources": {"limits": {"example.com/gpu": 1}}}]}}
 
 
 @pytest.fixture(scope="module")
@@ -23,10 +23,6 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     flags = (GATES, "--runtime-config=scheduling.k8s.io/v1beta1=true")
     with api_server.running(directory, "newest", flags=flags) as api, run_kube_scheduler(api, directory, GATES):
         yield api
-
-
-def list_nodes(job: LiveJob) -> set[str]:
-    return {pod["spec"]["nodeName"] for pod in job.pods().values() if "nodeName" in pod["spec"]}
 
 
 async def test_all_pods_are_scheduled_together_in_one_rack(api: ApiServer, operator: OperatorProcess) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.component.scheduling.test_native_pod_group import TEMPLATE, list_nodes
+from tests.component.scheduling.placement import TEMPLATE, list_nodes
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.schedulers import add_node, create_objects, run_volcano
 from tools.processes import api_server

@@ -9,7 +9,7 @@ import pytest
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data.dataset import Split
 from tests.component.train.jobs import SHORT_RUN, shard_bytes, training
-from tests.component.train.test_world_size import Run
+from tests.component.train.resized_run import Run
 from tests.support.processes.ranks import call, job
 from tools.processes.s3_server import S3Server
 

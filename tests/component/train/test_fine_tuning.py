@@ -15,23 +15,18 @@ from tokenizers import Tokenizer
 
 from ciuic import progress
 from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
-from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import CACHE_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands.export import main as export_checkpoint
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.component.train.jobs import commit_snapshot
+from tests.component.train.plain_loop import LINES, train_with_plain_loop
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
 from tests.support.fakes.hub import serve_mirror
 from tests.support.processes.ranks import Attempt, Job, call, job, single_rank_env
 from tools.processes.s3_server import S3Server
 
-# Answers of very different lengths reveal a loss that is normalized per micro-batch or per rank.
-CONVERSATIONS = [
-    make_messages(f"q{n}", "a" * (n % 3) + "xyz" * (n % 7) or "b", *["and?", str(n)] * (n % 2)) for n in range(40)
-]
-LINES = "".join(json.dumps({"messages": messages}) + "\n" for messages in CONVERSATIONS)
 TEMPLATE = get_template("llama3")
 STOP_TOKEN = 3
 
@@ -46,56 +41,6 @@ def write_model(directory: Path) -> None:
     config = LlamaConfig(vocab_size=VOCABULARY_SIZE, initializer_range=0.2, bos_token_id=0, eos_token_id=1, **sizes)
     LlamaForCausalLM(config).save_pretrained(directory)
     write_tokenizer(directory, None)
-
-
-def train_with_plain_loop(
-    training: Training, template: str, dataset: Path, steps: int, total_steps: int
-) -> list[float]:
-    """Return the losses of a loop that runs each conversation separately, with the labels that transformers computes.
-
-    The dataset only determines which conversations belong to a step.
-    """
-    import torch
-    from transformers import AutoModelForCausalLM, AutoTokenizer
-
-    from ciuic_trainer.data.dataset import TOKEN_MASK, Split, TokenSplit, read_batch
-    from ciuic_trainer.data.mixture import Mixture
-    from ciuic_trainer.data.sampler import build_sample_order
-    from ciuic_trainer.data.sources import LocalFiles
-
-    model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
-    model.get_input_embeddings().padding_idx = None  # The trainer also updates the row of the padding token.
-    tokenizer = AutoTokenizer.from_pretrained(training.model.pretrained, chat_template=template)
-    encodings = [
-        tokenizer.apply_chat_template(
-            messages, return_dict=True, return_assistant_tokens_mask=True, return_tensors="pt"
-        )
-        for messages in CONVERSATIONS
-    ]
-    split = TokenSplit([LocalFiles(dataset)], Split.TRAIN, training.get_sequence_length())
-    order = build_sample_order(split.sizes, training.seed, Mixture())
-    batch_size = 2 * training.get_micro_batch_size() * training.get_micro_steps()
-    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0)
-    losses = []
-    for step in range(steps):
-        epoch, number = divmod(step, -(-len(split) // batch_size))
-        count = min(batch_size, len(split) - number * batch_size)
-        rows = read_batch(split, order, epoch * len(split) + number * batch_size, count) & TOKEN_MASK
-        batch = [item for row in rows for item in encodings if item["input_ids"].numpy().tobytes() in row.tobytes()]
-        label_count = sum(int(item["assistant_masks"].sum()) for item in batch)
-        losses.append(0.0)
-        for item in batch:
-            labels = item["input_ids"].masked_fill(item["assistant_masks"] == 0, -100)
-            logits = model(input_ids=item["input_ids"]).logits[0, :-1].double()  # In fp32, the loss is 2e-5 too low.
-            loss = torch.nn.functional.cross_entropy(logits, labels[0, 1:], reduction="sum") / label_count
-            loss.backward()  # type: ignore[no-untyped-call]
-            losses[-1] += loss.item()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), training.gradient_clipping)
-        rates = training.learning_rate
-        optimizer.param_groups[0]["lr"] = compute_learning_rate(rates, step + 1, total_steps, rates.warmup_steps)
-        optimizer.step()
-        optimizer.zero_grad()
-    return losses
 
 
 def start(running: Job, number: int, store: StoreConfig, **options: Any) -> Attempt:

@@ -19,39 +19,11 @@ from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.repository import CheckpointRepository
 from ciuic_trainer.commands.export import main as export_checkpoint
 from tests.component.train.jobs import commit_snapshot
+from tests.component.train.lora_settings import LORA, STEPS, describe_training, write_model
 from tests.component.train.patches import with_logits_limit
 from tests.support.processes.ranks import Attempt, Job, call, job
 
-STEPS = 4
 MIDDLE = CheckpointId(2, 1)
-LORA = {"rank": 4, "alpha": 12}
-
-
-def write_model(directory: Path, seed: int = 0) -> None:
-    """Save the Tiny preset, which is a DeepSeek-V3, as a pretrained model."""
-    import torch
-    from transformers import AutoModelForCausalLM
-
-    from ciuic_api.training.model import Model
-    from ciuic_trainer.model.build import build_transformers_config
-
-    torch.manual_seed(seed)
-    AutoModelForCausalLM.from_config(build_transformers_config(Model(), 64)).save_pretrained(directory)
-
-
-def describe_training(model: Path, data: Path, **changes: Any) -> dict[str, Any]:
-    return {
-        "steps": STEPS,
-        "model": {"pretrained": str(model)},
-        "lora": LORA,
-        "data": {"path": str(data)},
-        "sequenceLength": 16,
-        "microBatchSize": 2,
-        "documentMasking": False,
-        "auxLossCoefficient": 0,
-        "learningRate": {"peak": 0.01, "warmupSteps": 1},
-        "eval": {"everySteps": 0},
-    } | changes
 
 
 def run(running: Job, number: int = 1, restore: CheckpointId | None = None) -> Attempt:

@@ -8,7 +8,7 @@ from ciuic.system import procfs
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.messages import ForkPoint
 from tests.component.agent.conftest import NewAgent, agent_server, new_agent
-from tests.component.agent.test_ranks import quiesce, request_start
+from tests.component.agent.directives import quiesce, request_start
 from tests.component.train.jobs import training
 from tests.support.fakes.agent_server import FakeAgentServer
 

@@ -18,7 +18,7 @@ from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK
 from ciuic_trainer.preparation.encoder import Encoder
 from ciuic_trainer.preparation.examples import parse_example
-from tests.component.train.test_fine_tuning import LINES, train_with_plain_loop
+from tests.component.train.plain_loop import LINES, train_with_plain_loop
 from tests.support.chat_models import make_messages
 from tests.support.processes.ranks import call, job
 

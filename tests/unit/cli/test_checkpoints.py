@@ -22,7 +22,7 @@ from deepseekjob.cluster.store_pod_spec import build_pod
 from tests.support import ROOT
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, apply_retention, owner, save
-from tests.unit.cli.test_commands import JOBS, PODS, TINY, FakeApi, run
+from tests.unit.cli.fake_api import JOBS, PODS, TINY, FakeApi, run
 
 TRAINER = {
     "name": "trainer",

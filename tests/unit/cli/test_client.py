@@ -9,9 +9,9 @@ import pytest
 from ciuic_api.records import RECORD_PLURAL, History, Part, Sample, build_record
 from deepseekjob import ApiUnreachableError, Client, ClientError, JobFailedError, Task, WaitTimeoutError
 from deepseekjob.cluster.kube import Cluster
+from tests.unit.cli.fake_api import JOBS, TINY, FakeApi, responses, run
+from tests.unit.cli.projects import Project
 from tests.unit.cli.recordings import load_recording
-from tests.unit.cli.test_commands import JOBS, TINY, FakeApi, responses, run
-from tests.unit.cli.test_run import Project
 
 COLLECTION = f"{JOBS}/namespaces/x/deepseekjobs"
 

@@ -11,8 +11,8 @@ from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from tests.support.projects import write_files
-from tests.unit.cli.test_commands import TINY
-from tests.unit.cli.test_run import STORE, Project, project
+from tests.unit.cli.fake_api import TINY
+from tests.unit.cli.projects import STORE, Project, project
 
 __all__ = ["project"]
 

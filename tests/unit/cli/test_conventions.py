@@ -17,7 +17,7 @@ from ciuic_cli.__main__ import app
 from ciuic_cli.completion import complete
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.errors import ClientError
-from tests.unit.cli.test_commands import JOBS, TINY, FakeApi, responses, run
+from tests.unit.cli.fake_api import JOBS, TINY, FakeApi, responses, run
 
 GIB = 2**30
 DEPLOYMENTS = "GET /apis/apps/v1/deployments"

@@ -20,7 +20,7 @@ from ciuic_store.backends.directory import DirectoryStore
 from deepseekjob.project import datasets
 from tests.support.builders import agent_config
 from tests.support.projects import write_files
-from tests.unit.cli.test_run import Project
+from tests.unit.cli.projects import Project
 
 CHUNK_BYTES = 1000
 PREFIX = "runs/x/_datasets"

@@ -17,7 +17,7 @@ from ciuic_store.backends.directory import DirectoryStore
 from deepseekjob.cluster.diagnostics import parse_diagnostics
 from deepseekjob.cluster.store import open_run_store
 from deepseekjob.errors import ClientError
-from tests.unit.cli.test_commands import JOBS, TINY, FakeApi, responses, run
+from tests.unit.cli.fake_api import JOBS, TINY, FakeApi, responses, run
 
 FAILURE = {"reason": "Hang", "cause": "Rank 5 has not joined the collective."}
 WAITING_THREADS = (

@@ -25,7 +25,7 @@ from deepseekjob.cluster.location import RunLocation
 from tests.support import ROOT
 from tests.support.checkpoint_files import read_tree
 from tests.support.projects import write_files as write_project
-from tests.unit.cli.test_commands import FakeApi, run
+from tests.unit.cli.fake_api import FakeApi, run
 
 GOLDEN = ROOT / "tests/golden"
 Download = Callable[..., Any]

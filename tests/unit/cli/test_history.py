@@ -10,7 +10,7 @@ from ciuic_cli.common.console import create_console
 from ciuic_cli.views.history import format_ettr, format_totals, render_history
 from deepseekjob.cluster.job_summary import summarize_job
 from tests.unit.cli.recordings import NAMES, load_recording, load_summary, update_status
-from tests.unit.cli.test_status import render
+from tests.unit.cli.rendering import render
 
 STAGES = {"detect": 500, "decide": 0, "kill": 1040, "pods": 0, "restore": 250, "start": 4000, "firstStep": 2000}
 RECOVERED = {

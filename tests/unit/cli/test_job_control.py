@@ -12,8 +12,8 @@ from ciuic_api.status.problems import NO_OUTPUTS
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.errors import ClientError
+from tests.unit.cli.fake_api import TINY, FakeApi, responses, run
 from tests.unit.cli.recordings import update_status
-from tests.unit.cli.test_commands import TINY, FakeApi, responses, run
 
 
 def test_exec_passes_the_command_to_the_pod_of_the_rank(monkeypatch: pytest.MonkeyPatch) -> None:

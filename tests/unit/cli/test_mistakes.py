@@ -16,8 +16,8 @@ from deepseekjob import Client, Task
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.errors import ClientError
 from tests.support.projects import write_files
-from tests.unit.cli.test_commands import TINY, run
-from tests.unit.cli.test_run import Project, project
+from tests.unit.cli.fake_api import TINY, run
+from tests.unit.cli.projects import Project, project
 
 __all__ = ["project"]
 

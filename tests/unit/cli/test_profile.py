@@ -14,7 +14,7 @@ from ciuic_agent.diagnostics.collect import Frame
 from ciuic_agent.diagnostics.sampling import Tally, locate_sample, sample_rank
 from ciuic_api.wire.stack_samples import Activity, Place, RankSamples
 from ciuic_cli.commands.profile import list_findings, render_samples
-from tests.unit.cli.test_commands import FakeApi, run
+from tests.unit.cli.fake_api import FakeApi, run
 from tools.processes.waiting import GUARD_SECONDS
 
 TORCH = "/usr/lib/python3.11/site-packages/torch/"

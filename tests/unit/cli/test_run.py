@@ -1,8 +1,6 @@
 """Tests of `run` against a fake API server and a directory as the store."""
 
 import re
-import shlex
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -11,58 +9,16 @@ import pytest
 import yaml
 
 from ciuic_api.names import MAX_JOB_NAME
-from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.status.job import Failure
-from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.views.progress import ProgressReporter
-from ciuic_store.backends.directory import DirectoryStore
 from deepseekjob.cluster.job_summary import summarize_job
 from deepseekjob.errors import ClientError
 from deepseekjob.project.manifest import generate_name
 from tests.support.kube_objects import job_class
 from tests.support.projects import write_files
+from tests.unit.cli.projects import CREATE, LIST_CLASSES, STORE, Project
+from tests.unit.cli.projects import project as project
 from tests.unit.cli.recordings import load_recording
-from tests.unit.cli.test_commands import JOBS, TINY, FakeApi, responses, run
-
-CREATE = f"POST {JOBS}/namespaces/x/deepseekjobs"
-LIST_CLASSES = f"GET {CLASSES.path()}"
-STORE = {"path": "s3://bucket/runs", "secretName": "keys"}
-
-
-class Project:
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
-        self.monkeypatch, self.root, self.bucket = monkeypatch, directory / "My Project", directory / "bucket"
-        write_files(self.root, {"train.py": "", "requirements.txt": "tqdm", ".env": "TOKEN=1"})
-        self.bucket.mkdir()
-        self.store = DirectoryStore(StoreConfig(bucket="", prefix="", directory=str(self.bucket)))
-        self.api = FakeApi(responses("running"))
-        self.api.responses |= {
-            CREATE: (201, {}),
-            f"DELETE {TINY}": (200, {}),
-            LIST_CLASSES: (200, {"items": [job_class("x", checkpoint=STORE)]}),
-            "GET /api/v1/nodes": (403, {}),
-        }
-        monkeypatch.chdir(self.root)
-        monkeypatch.setattr("deepseekjob.project.launch.open_run_store", lambda *_: nullcontext(self.store))
-
-    def run(self, arguments: str) -> Any:
-        return run(self.monkeypatch, self.api, "run", *shlex.split(arguments))
-
-    def plan(self, arguments: str) -> Any:
-        result = self.run(f"--dry-run -o yaml {arguments}")
-        assert result.exit_code == 0, result.exception
-        assert not self.list_writes() and not self.store.list("")
-        return yaml.safe_load(result.stdout)
-
-    def list_writes(self) -> list[tuple[str, Any]]:
-        return [
-            (method, parts["body"]) for method, path, parts in self.api.requests if method != "GET" and JOBS in path
-        ]
-
-
-@pytest.fixture
-def project(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Project:
-    return Project(monkeypatch, tmp_path)
 
 
 def test_job_is_created_with_its_snapshot(project: Project) -> None:

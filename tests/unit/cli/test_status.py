@@ -8,16 +8,10 @@ from ciuic.protocol.units import format_duration
 from ciuic_api.records import PodRow, RankRow, RankTable
 from ciuic_cli.common.console import create_console
 from ciuic_cli.views.status import MAX_PODS, format_job_line, render_job, render_job_list
-from deepseekjob.cluster.job_summary import JobSummary, summarize_job
+from deepseekjob.cluster.job_summary import summarize_job
 from deepseekjob.cluster.usage import find_unusual_idle_seconds
 from tests.unit.cli.recordings import NAMES, NOW, load_recording, load_summary
-
-
-def render(job: JobSummary, width: int = 100) -> str:
-    screen = create_console(width=width, color_system=None, force_terminal=False)
-    with screen.capture() as capture:
-        screen.print(render_job(job, NOW), crop=False)
-    return "\n".join(line.rstrip() for line in capture.get().splitlines())
+from tests.unit.cli.rendering import render
 
 
 def test_running_job_shows_progress() -> None:

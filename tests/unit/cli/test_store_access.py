@@ -24,7 +24,7 @@ from deepseekjob.cluster.store import locate_run, open_run_store
 from deepseekjob.cluster.store_pod import LABEL_STORE_POD
 from deepseekjob.errors import ClientError
 from tests.support.kube_objects import job_body, job_class, pod_body
-from tests.unit.cli.test_commands import JOBS, PODS, FakeApi
+from tests.unit.cli.fake_api import JOBS, PODS, FakeApi
 
 VOLUME = RunLocation(namespace="x", path="pvc://shared/runs", run="x/tiny")
 BUCKET = {"path": "s3://bucket/runs", "secretName": "keys", "s3": {"endpoint": "http://store"}}

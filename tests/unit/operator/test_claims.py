@@ -12,7 +12,7 @@ from ciuic_operator.model.world import NO_CLAIMS, Claims, Job
 from ciuic_operator.planner.placement.quota import covers_new_pods
 from ciuic_operator.pods.builder import build_common_pod
 from ciuic_operator.runtime.errors import NotFound, Unavailable
-from tests.unit.operator.test_schedulers import admit, make_job
+from tests.unit.operator.scheduled_jobs import admit, make_job
 
 CLAIMED = Claims(has_accelerators=True)
 CLASSES = {

@@ -11,9 +11,8 @@ from ciuic_api.wire.messages import Diagnostics, GpuUsage, RankState, Stack, Thr
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, training_report, world
-from tests.unit.operator.planner.test_custom_scripts_watchdog import FAST_STEPS
-from tests.unit.operator.planner.test_hang import diagnostics_requested
-from tests.unit.operator.test_stragglers import Scenario, make_report
+from tests.unit.operator.planner.worlds import FAST_STEPS, diagnostics_requested
+from tests.unit.operator.straggler_scenario import Scenario, make_report
 
 IDLE, BUSY = GpuUsage(busy_percent=0, idle_seconds=9000), GpuUsage(busy_percent=100, busy_seconds=9000)
 TIMEOUT_SECONDS = 600

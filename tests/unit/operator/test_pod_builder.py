@@ -20,10 +20,9 @@ from ciuic_operator.model.world import Job
 from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
 from ciuic_operator.pods.sizing import memory_tier_bytes
-from tests.support.builders import UID, job, status
+from tests.support.builders import PLATFORM, UID, job, status
 
 GOLDEN = Path(__file__).parent / "golden"
-PLATFORM = Platform(server_url="wss://agent-server.system.svc:8443/v1/agent", server_ca_pem="CA", cluster="cluster-1")
 
 CASES: dict[str, dict[str, Any]] = {
     "tiny": {"checkpoint": {"path": "s3://ckpt/runs", "secretName": "s3", "s3": {"endpoint": "http://s3:7070"}}},

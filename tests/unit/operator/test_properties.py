@@ -29,14 +29,12 @@ from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.pods.builder import build_rank_pod
 from deepseekjob.errors import ClientError
 from deepseekjob.manifests import validation as job_files
-from tests.component.operator.test_parse_job import body
-from tests.support.builders import PATH, world
+from tests.component.operator.job_bodies import body
+from tests.support.builders import PATH, PLATFORM, world
 from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields
-from tests.unit.operator.alerts.samples import make_message
-from tests.unit.operator.alerts.test_formats import build_request
-from tests.unit.operator.planner.test_planner import CASES
+from tests.unit.operator.alerts.samples import build_request, make_message
+from tests.unit.operator.planner_cases.catalog import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
-from tests.unit.operator.test_pod_builder import PLATFORM
 from tools.crd import model_schema
 
 SETTINGS = settings(

@@ -13,10 +13,9 @@ from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.pods.builder import build_rank_pod
-from tests.component.operator.test_parse_job import body
-from tests.support.builders import NOW, PATH, PODS, job, status, training_report, world
-from tests.unit.operator.planner.test_preflight import build_world
-from tests.unit.operator.test_pod_builder import PLATFORM
+from tests.component.operator.job_bodies import body
+from tests.support.builders import NOW, PATH, PLATFORM, PODS, job, status, training_report, world
+from tests.unit.operator.planner.worlds import build_world
 
 Json = dict[str, Any]
 SHARED: Json = {"mode": "SharedDevice", "resourceName": "rdma/hca"}

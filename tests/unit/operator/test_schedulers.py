@@ -6,64 +6,26 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.names import SPARE, Resource
-from ciuic_api.schedulers import SCHEDULERS, find_scheduling_errors, find_topology
-from ciuic_api.schedulers.adapter import AnyScheduler, Context, GroupOperation, Json, SchedulerError
-from ciuic_api.schedulers.kai import KAI, TOPOLOGIES
+from ciuic_api.names import SPARE
+from ciuic_api.schedulers import SCHEDULERS, find_scheduling_errors
+from ciuic_api.schedulers.adapter import AnyScheduler, GroupOperation, SchedulerError
+from ciuic_api.schedulers.kai import KAI
 from ciuic_api.schedulers.kueue import (
     KUEUE,
     LABEL_MAX_SECONDS,
     LABEL_QUEUE,
-    RESOURCE_FLAVORS,
-    SLICE_ANNOTATIONS,
     Workload,
 )
-from ciuic_api.schedulers.volcano import HYPER_NODES, VOLCANO
+from ciuic_api.schedulers.volcano import VOLCANO
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.placement.quota import covers_new_pods
-from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
-from tests.support import builders
+from tests.unit.operator.scheduled_jobs import PLATFORM, RACK, TOLERATION, admit, make_context, make_job, make_slices
 
-PLATFORM = Platform(server_url="wss://operator", server_ca_pem="", cluster="here")
-RACK = {"key": "example.com/rack"}
 ANNOTATED = {"metadata": {"annotations": {"kueue.x-k8s.io/podset-preferred-topology": "example.com/rack"}}}
 
 ONE_CPU = {"spec": {"containers": [{"name": "trainer", "resources": {"limits": {"cpu": 1}}}]}}
-TOLERATION = {"key": "spot", "operator": "Exists"}
-CLUSTER_OBJECTS: dict[Resource, list[Json]] = {
-    RESOURCE_FLAVORS: [
-        {"metadata": {"name": "spot"}, "spec": {"nodeLabels": {"pool": "spot"}, "tolerations": [TOLERATION]}}
-    ],
-    HYPER_NODES: [{"spec": {"tierName": "spine"}}],
-    TOPOLOGIES: [{"metadata": {"name": "hall"}, "spec": {"levels": [{"nodeLabel": "example.com/rack"}]}}],
-}
-
-
-def make_slices(size: str) -> dict[str, Any]:
-    return {"metadata": {"annotations": dict(zip(SLICE_ANNOTATIONS, (RACK["key"], size), strict=True))}}
-
-
-def make_job(queue: str = "", **spec: Any) -> Job:
-    return replace(builders.job(), spec=builders.spec(**spec), labels={LABEL_QUEUE: queue})
-
-
-def make_context(job: Job, scheduler: AnyScheduler) -> Context:
-    async def list_objects(resource: Resource) -> list[Json]:
-        return CLUSTER_OBJECTS.get(resource, [])
-
-    return Context(
-        request=job.scheduler_request,
-        job_uid=job.uid,
-        group_name="tiny-1",
-        topology=find_topology(job.scheduler_request, scheduler),
-        pod=build_rank_pod(job, 0, 0, PLATFORM),
-        has_succeeded=False,
-        job_message="",
-        now=builders.NOW,
-        list_objects=list_objects,
-    )
 
 
 def make_template(**container: Any) -> dict[str, Any]:
@@ -156,11 +118,6 @@ async def test_each_slice_of_a_workload_has_its_share_of_the_spares() -> None:
     (pod_set,) = (await KUEUE.build_group(make_context(job, KUEUE)))["spec"]["podSets"]
     expected = {"podSetSliceRequiredTopology": RACK["key"], "podSetSliceSize": 18, "preferred": RACK["key"]}
     assert pod_set["count"] == 36 and pod_set["topologyRequest"].items() >= expected.items()
-
-
-async def admit(job: Job) -> Workload:
-    body = await KUEUE.build_group(make_context(job, KUEUE))
-    return KUEUE.read_group(body, name="w", settings="")
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from tests.support.builders import (
     training_report,
     world,
 )
-from tests.unit.operator.planner.test_planner import CASES
+from tests.unit.operator.planner_cases.catalog import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
 from tools.crd import model_schema
 

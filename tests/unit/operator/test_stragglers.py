@@ -1,8 +1,6 @@
 """Tests that sustained stragglers are reported, and replaced only on request."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from datetime import timedelta
 
 import pytest
 
@@ -10,44 +8,14 @@ from ciuic.hook.step_timing import MIN_SAMPLES, WINDOW_SAMPLES, Measurement, Tim
 from ciuic.protocol.phases import Phase
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.watchdog import ReplaceStragglers, Watchdog
+from ciuic_api.spec.watchdog import ReplaceStragglers
 from ciuic_api.status.job import ExclusionReason
-from ciuic_api.wire.messages import RankState, Report, StepTiming
-from ciuic_operator import planner
+from ciuic_api.wire.messages import RankState, StepTiming
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
-from ciuic_operator.model.plan import CreatePod, EmitEvent, Plan
+from ciuic_operator.model.plan import CreatePod, EmitEvent
 from ciuic_operator.planner.placement.node_exclusion import exclude_node
-from tests.support.builders import NOW, PODS, JobStatus, get_warning_text, job, status, training_report, world
-
-
-def make_report(slot: int, *seconds: float, load: float = 0.5) -> Report:
-    """Build a report with one rank for each given compute time."""
-    first = slot * len(seconds)
-    ranks = tuple(
-        RankState(rank=first + index, phase=Phase.STEP, step=17, compute_seconds=duration)
-        for index, duration in enumerate(seconds)
-    )
-    return training_report(slot, ranks=ranks, load=load)
-
-
-@dataclass
-class Scenario:
-    status: JobStatus = field(default_factory=status)
-    policy: ReplaceStragglers | None = None
-
-    def at(self, seconds: float, *reports: Report) -> Plan:
-        spec = job().spec.model_copy(
-            update={"ranks_per_node": len(reports[0].ranks), "watchdog": Watchdog(replace_stragglers=self.policy)}
-        )
-        observed = world(replace(job(self.status), spec=spec), PODS, dict(enumerate(reports)))
-        plan = planner.plan(replace(observed, now=NOW + timedelta(seconds=seconds)))
-        self.status = JobStatus.model_validate(plan.status.to_json())
-        assert plan.reason is Reason.TRAINING
-        return plan
-
-    @property
-    def warning(self) -> str:
-        return get_warning_text(self.status, "SlowRank")
+from tests.support.builders import PODS, job, status, training_report, world
+from tests.unit.operator.straggler_scenario import Scenario, make_report
 
 
 def test_sustained_straggler_is_reported_once() -> None:

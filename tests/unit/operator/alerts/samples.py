@@ -5,7 +5,11 @@ from datetime import UTC, datetime
 
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
+from ciuic_operator.model.receivers import ReceiverType
+from ciuic_operator.outputs.alerts.formats import FORMATS
+from ciuic_operator.outputs.alerts.formats.http import Request
 from ciuic_operator.outputs.alerts.model import Alert, Message
+from ciuic_operator.outputs.alerts.redaction import Secrets
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 HOSTILE_TEXT = (
@@ -53,3 +57,10 @@ UPLOADS_RECOVERED = replace(
 
 def make_message(*alerts: Alert, language: str = "en", dropped: int = 0) -> Message:
     return Message(receiver="oncall", language=language, alerts=alerts, dropped=dropped)
+
+
+SECRETS = Secrets("https://chat.example/robot/send?access_token=0123456789abcdef", "SECsecret")
+
+
+def build_request(kind: ReceiverType, batch: Message, secrets: Secrets = SECRETS) -> Request:
+    return FORMATS[kind].build_request(batch, secrets, NOW)

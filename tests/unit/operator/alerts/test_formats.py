@@ -23,7 +23,7 @@ from ciuic_api.signatures import GPU_ACCESS_LOST
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_operator.model.receivers import ReceiverType
 from ciuic_operator.outputs.alerts.formats import FORMATS
-from ciuic_operator.outputs.alerts.formats.http import DeliveryStatus, Request, Response
+from ciuic_operator.outputs.alerts.formats.http import DeliveryStatus, Response
 from ciuic_operator.outputs.alerts.formats.truncation import escape_markdown, truncate_utf8
 from ciuic_operator.outputs.alerts.model import Message
 from ciuic_operator.outputs.alerts.redaction import Secrets, redact, validate_secrets
@@ -35,18 +35,15 @@ from tests.unit.operator.alerts.samples import (
     NOW,
     RECOVERED,
     RESTARTING,
+    SECRETS,
     UPLOADS_RECOVERED,
     WAITING,
+    build_request,
     make_message,
 )
 
 GOLDEN = Path(__file__).parent / "golden"
-SECRETS = Secrets("https://chat.example/robot/send?access_token=0123456789abcdef", "SECsecret")
 CHATS = (ReceiverType.WECOM, ReceiverType.DINGTALK, ReceiverType.FEISHU, ReceiverType.SLACK)
-
-
-def build_request(kind: ReceiverType, batch: Message, secrets: Secrets = SECRETS) -> Request:
-    return FORMATS[kind].build_request(batch, secrets, NOW)
 
 
 def build_body(kind: ReceiverType, batch: Message) -> Any:

@@ -13,9 +13,8 @@ from ciuic_operator.model.plan import CreatePod
 from ciuic_operator.pods.builder import build_rank_pod
 from deepseekjob.errors import ClientError
 from deepseekjob.manifests import validation as job_files
-from tests.component.operator.test_parse_job import body
-from tests.support.builders import PATH, restarting, world
-from tests.unit.operator.test_pod_builder import PLATFORM
+from tests.component.operator.job_bodies import body
+from tests.support.builders import PATH, PLATFORM, restarting, world
 
 Json = dict[str, Any]
 LLAMA = {"model_type": "llama", "vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1}

@@ -26,7 +26,7 @@ from tests.support.builders import (
     training_report,
     world,
 )
-from tests.unit.operator.planner.test_script_drain import script_world
+from tests.unit.operator.planner.worlds import script_world
 
 SCRIPT: dict[str, Any] = {"checkpoint": {"path": "s3://ckpt/a"}}
 OWN, AUTOMATIC = checkpoint(10), checkpoint(15)

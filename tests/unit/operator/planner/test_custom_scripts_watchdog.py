@@ -18,6 +18,7 @@ from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner import plan
 from tests.support.builders import NOW, PODS, get_warning_text, job, status, training_report, world
+from tests.unit.operator.planner.worlds import FAST_STEPS
 
 Fields = dict[str, Any]
 SILENT: Fields = {"phase": Phase.SCRIPT}
@@ -35,9 +36,6 @@ WAITING: Fields = {
 ASLEEP: Fields = {"frames": ("train.py:7 read",), "process_state": "S"}
 BUSY: Fields = ASLEEP | {"cpu_share": 1.0}
 STOPPED: Fields = ASLEEP | {"process_state": "T"}
-
-
-FAST_STEPS = PhaseTime(phase=Phase.STEP, count=20, p99_seconds=1)
 
 
 def reconcile(

@@ -24,7 +24,7 @@ from tests.support.builders import (
     world,
 )
 from tests.support.error_texts import ABORT, FULL_GPU, OWN_GPU, make_completion, make_nccl_traceback
-from tests.unit.operator.planner.test_node_exclusion import Job, node
+from tests.unit.operator.planner.failing_nodes import Job, node
 
 
 def fail(

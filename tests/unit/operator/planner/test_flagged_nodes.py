@@ -41,10 +41,10 @@ from tests.support.node_signals import (
     build_ascend_fault,
     load_presets,
 )
+from tests.unit.operator.planner.worlds import SPARE_POD
 
 each_preset = pytest.mark.parametrize("flag", FLAGS, ids=lambda flag: flag.preset)
 NVSENTINEL, DEADLOCK = FLAGS[:2]
-SPARE_POD = pod(SPARE, 2, node="node2")
 UNSCHEDULABLE_SPARE = pod(SPARE, 2, node=None, phase="Pending", unschedulable="0/2 nodes are available")
 
 

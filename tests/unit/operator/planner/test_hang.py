@@ -1,7 +1,6 @@
 """Tests stall detection, hang confirmation and the cases that must not cause a restart."""
 
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -10,7 +9,7 @@ from msgspec.structs import replace as changed
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
-from ciuic_api.status.job import Failure, JobStatus, PhaseDuration, State
+from ciuic_api.status.job import Failure, JobStatus, State
 from ciuic_api.wire.messages import Diagnostics, GpuFault, PeerHealth, PhaseTime, RankState, Report, Stack
 from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.model.phase_timeouts import hash_timing_fields
@@ -19,20 +18,12 @@ from ciuic_operator.model.status import find_warning
 from ciuic_operator.model.world import Node, World
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
-from tests.support.builders import NOW, PODS, job, pod, status, training_report, world
+from tests.support.builders import PODS, job, pod, status, training_report, world
+from tests.unit.operator.planner.worlds import DURATIONS, diagnostics_requested, learned
 from tests.unit.operator.planner_cases.fixtures import disconnect_agent
 
 IN_COLLECTIVE = ("torch/distributed/distributed_c10d.py:3000 all_reduce", "train/loop.py:200 step")
 IN_A_LOOP = ("team/train.py:7 busy_loop", "team/train.py:90 main")
-DURATIONS = (
-    PhaseDuration(phase=Phase.STEP, p99_milliseconds=2_000),
-    PhaseDuration(phase=Phase.EVAL, p99_milliseconds=20_000),
-    PhaseDuration(phase=Phase.DATA, p99_milliseconds=1),
-)
-
-
-def learned(**fields: Any) -> JobStatus:
-    return status(phase_durations=DURATIONS, phase_durations_hash=hash_timing_fields(job().spec), **fields)
 
 
 def stalled_report(slot: int, seconds: float, phase: str = "step", **fields: Any) -> Report:
@@ -44,11 +35,6 @@ def make_diagnostics(slot: int, frames: tuple[str, ...], number: int = 1, **fiel
     return Diagnostics(
         attempt=1, request_id=number, stacks=(Stack(rank=slot, frames=frames, process_state="S", **fields),)
     )
-
-
-def diagnostics_requested(seconds_ago: float = 2.0, **fields: Any) -> JobStatus:
-    since = (NOW - timedelta(seconds=seconds_ago)).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return learned(diagnostics_request_id=1, diagnostics_request_time=since, **fields)
 
 
 def make_hang_world(base: JobStatus, *reports: Report, watchdog: bool = True, **block: Any) -> World:

@@ -33,34 +33,8 @@ from tests.support.builders import (
     training_report,
     world,
 )
-from tests.unit.operator.planner_cases import (
-    admission,
-    capacity,
-    completion,
-    divergence,
-    launchers,
-    projects,
-    recovery,
-    running,
-    spares,
-    startup,
-    user_requests,
-)
+from tests.unit.operator.planner_cases.catalog import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY, NEW_STATUS, Case
-
-CASES = (
-    *startup.CASES,
-    *admission.CASES,
-    *launchers.CASES,
-    *projects.CASES,
-    *running.CASES,
-    *recovery.CASES,
-    *spares.CASES,
-    *capacity.CASES,
-    *completion.CASES,
-    *user_requests.CASES,
-    *divergence.CASES,
-)
 
 
 def find_mismatch(case: Case) -> str | None:

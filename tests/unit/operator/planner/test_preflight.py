@@ -1,6 +1,6 @@
 """Tests of the comparison of pods, the interface selection and the replacement of slow nodes."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
@@ -9,31 +9,19 @@ from msgspec.structs import replace as change
 
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import FABRIC_MANAGER_DOWN
-from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.job import JobStatus
 from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.wire.messages import GpuFault
 from ciuic_api.wire.preflight import BenchmarkResult, Interface, Preflight, PreflightProblem, Probe
 from ciuic_operator.diagnosis.faults import find_gpu_faults
 from ciuic_operator.model.plan import DeletePod
 from ciuic_operator.model.status import update_status
-from ciuic_operator.model.world import Node, World
+from ciuic_operator.model.world import World
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.planner.preflight.interfaces import select_interface
-from tests.support.builders import get_warning_text, job, pod, quiesced_report, status, world
-
-
-def build_world(results: Sequence[Preflight], previous: PreflightStatus | None = None, **spec: Any) -> World:
-    count = len(results)
-    pending = status(State.PENDING, ranks_started=False, next_incarnation=count, preflight=previous)
-    nodes = [Node(name=f"node{slot}", ready=True, unreachable=False) for slot in range(count + 1)]
-    return world(
-        job(pending, nodes=count, **spec),
-        tuple(pod(slot) for slot in range(count)),
-        {slot: quiesced_report(slot, 1, preflight=result) for slot, result in enumerate(results)},
-        nodes={node.name: node for node in nodes},
-        free_nodes={nodes[-1].name: nodes[-1]},
-    )
+from tests.support.builders import get_warning_text, pod, quiesced_report, world
+from tests.unit.operator.planner.worlds import build_world
 
 
 def list_codes(result: JobStatus) -> list[str]:

@@ -1,20 +1,15 @@
 """Tests that all ranks of a custom script get the grace period, and that attempts do not overlap."""
 
-from datetime import timedelta
-from typing import Any
-
 import pytest
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.messages import Report
 from ciuic_operator import planner
-from ciuic_operator.model.world import Agent, Node, Pod, World
+from ciuic_operator.model.world import Node, Pod
 from tests.support.builders import (
-    NOW,
     PATH,
     exited_report,
-    job,
     pod,
     quiesced_report,
     replace,
@@ -22,19 +17,10 @@ from tests.support.builders import (
     status,
     training_report,
 )
+from tests.unit.operator.planner.worlds import script_world
 
 EVICTED = pod(1, deleting=True, status_reason="EvictionByEvictionAPI")
 RUNNING_PEER = {pod(0): training_report(0)}
-
-
-def script_world(persisted: JobStatus, reports: dict[Pod, Report], seconds: float = 0.0, **fields: Any) -> World:
-    agents = {
-        item.uid: Agent(pod_uid=item.uid, report=report, connected=True, heartbeat_age_seconds=0.1)
-        for item, report in reports.items()
-    }
-    script = job(JobStatus.model_validate(persisted.to_json()), command=["python", "train.py"], **fields)
-    nodes = {"node1": Node(name="node1", ready=True, unreachable=False)}
-    return World(now=NOW + timedelta(seconds=seconds), job=script, pods=tuple(reports), agents=agents, nodes=nodes)
 
 
 @pytest.fixture

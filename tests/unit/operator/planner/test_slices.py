@@ -14,7 +14,7 @@ from ciuic_operator.planner.placement import spares
 from tests.support.builders import job, pod, quiesced_report, restarting, status, training_report, world
 from tests.unit.operator.planner_cases.admission import queued, with_group
 from tests.unit.operator.planner_cases.fixtures import NEW_STATUS
-from tests.unit.operator.test_schedulers import make_slices
+from tests.unit.operator.scheduled_jobs import make_slices
 
 RANKS = tuple(pod(slot, quota_index=index) for slot, index in enumerate((0, 1, 3, 4)))
 FIRST_SPARE, SECOND_SPARE = (pod(SPARE, 10 + index, node=f"spare{index}", quota_index=index) for index in (2, 5))

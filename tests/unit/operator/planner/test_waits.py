@@ -30,7 +30,7 @@ from tests.support.builders import (
     training_report,
     world,
 )
-from tests.unit.operator.planner.test_planner import CASES
+from tests.unit.operator.planner_cases.catalog import CASES
 from tests.unit.operator.planner_cases.fixtures import Case
 
 SCRIPT = job(restarting(), command=["python", "train.py"], checkpoint={"path": PATH, "run": "team/x"})

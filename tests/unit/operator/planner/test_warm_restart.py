@@ -10,8 +10,8 @@ from ciuic_api.wire.messages import ForkPoint
 from ciuic_operator import planner
 from ciuic_operator.model.status import update_last_failure
 from tests.support.builders import PODS, job, quiesced_report, status, training_report, world
-from tests.unit.operator.planner.test_flagged_nodes import SPARE_POD
-from tests.unit.operator.planner.test_resume import READ, SAVED, Script, at_step
+from tests.unit.operator.planner.resuming_script import READ, SAVED, Script, at_step
+from tests.unit.operator.planner.worlds import SPARE_POD
 
 READY = ForkPoint()
 

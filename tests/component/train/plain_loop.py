@@ -1,0 +1,64 @@
+"""A plain PyTorch loop and its data, as the reference for fine-tuning."""
+
+import json
+from pathlib import Path
+
+from ciuic_api.training.learning_rate import compute_learning_rate
+from ciuic_api.training.spec import Training
+from tests.support.chat_models import make_messages
+
+# Answers of very different lengths reveal a loss that is normalized per micro-batch or per rank.
+CONVERSATIONS = [
+    make_messages(f"q{n}", "a" * (n % 3) + "xyz" * (n % 7) or "b", *["and?", str(n)] * (n % 2)) for n in range(40)
+]
+LINES = "".join(json.dumps({"messages": messages}) + "\n" for messages in CONVERSATIONS)
+
+
+def train_with_plain_loop(
+    training: Training, template: str, dataset: Path, steps: int, total_steps: int
+) -> list[float]:
+    """Return the losses of a loop that runs each conversation separately, with the labels that transformers computes.
+
+    The dataset only determines which conversations belong to a step.
+    """
+    import torch
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    from ciuic_trainer.data.dataset import TOKEN_MASK, Split, TokenSplit, read_batch
+    from ciuic_trainer.data.mixture import Mixture
+    from ciuic_trainer.data.sampler import build_sample_order
+    from ciuic_trainer.data.sources import LocalFiles
+
+    model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
+    model.get_input_embeddings().padding_idx = None  # The trainer also updates the row of the padding token.
+    tokenizer = AutoTokenizer.from_pretrained(training.model.pretrained, chat_template=template)
+    encodings = [
+        tokenizer.apply_chat_template(
+            messages, return_dict=True, return_assistant_tokens_mask=True, return_tensors="pt"
+        )
+        for messages in CONVERSATIONS
+    ]
+    split = TokenSplit([LocalFiles(dataset)], Split.TRAIN, training.get_sequence_length())
+    order = build_sample_order(split.sizes, training.seed, Mixture())
+    batch_size = 2 * training.get_micro_batch_size() * training.get_micro_steps()
+    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0)
+    losses = []
+    for step in range(steps):
+        epoch, number = divmod(step, -(-len(split) // batch_size))
+        count = min(batch_size, len(split) - number * batch_size)
+        rows = read_batch(split, order, epoch * len(split) + number * batch_size, count) & TOKEN_MASK
+        batch = [item for row in rows for item in encodings if item["input_ids"].numpy().tobytes() in row.tobytes()]
+        label_count = sum(int(item["assistant_masks"].sum()) for item in batch)
+        losses.append(0.0)
+        for item in batch:
+            labels = item["input_ids"].masked_fill(item["assistant_masks"] == 0, -100)
+            logits = model(input_ids=item["input_ids"]).logits[0, :-1].double()  # In fp32, the loss is 2e-5 too low.
+            loss = torch.nn.functional.cross_entropy(logits, labels[0, 1:], reduction="sum") / label_count
+            loss.backward()  # type: ignore[no-untyped-call]
+            losses[-1] += loss.item()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), training.gradient_clipping)
+        rates = training.learning_rate
+        optimizer.param_groups[0]["lr"] = compute_learning_rate(rates, step + 1, total_steps, rates.warmup_steps)
+        optimizer.step()
+        optimizer.zero_grad()
+    return losses
