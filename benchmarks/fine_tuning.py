@@ -147,7 +147,8 @@ def main() -> None:
         "",
         f"`make bench NAME=fine-tuning` on {datetime.now(UTC):%Y-%m-%d}, commit {benchmark_report.get_commit()},",
         f"{benchmark_report.describe_machine()}. Both train all weights of {MODEL_ID} once, in fp32 on one CPU thread,",
-        f"for {EPOCHS} epochs of {TRAIN_RECORDS} short conversations. A step has {MICRO_STEPS} x {MICRO_BATCH} records,",
+        f"for {EPOCHS} epochs of {TRAIN_RECORDS} short conversations."
+        f" A step has {MICRO_STEPS} x {MICRO_BATCH} records,",
         f"and the cosine schedule peaks at {RATE:g}. Each trainer has its own shuffle and its own defaults for AdamW.",
         f"TRL {version('trl')} runs without DeepSpeed and without packing. Neither saves checkpoints.",
         "",

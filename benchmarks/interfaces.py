@@ -1,4 +1,7 @@
-"""Measure all-reduce over a right and a wrong interface, and update docs/measurements/article-tricks.md. This requires root."""
+"""Measure all-reduce over a right and a wrong interface, and update docs/measurements/article-tricks.md.
+
+This requires root.
+"""
 
 import asyncio
 import os

@@ -1,6 +1,7 @@
 """Measure the CPU time of a sharded automatic save that does not depend on its bytes, with and without the common plan.
 
-This process is rank 0, with the real `torch.distributed.checkpoint` and the hook's adapter. The other ranks are pickled messages.
+This process is rank 0, with the real `torch.distributed.checkpoint` and the hook's adapter. The other ranks are pickled
+messages.
 """
 
 import pickle

@@ -69,7 +69,8 @@ BINARY_FRAME = 0x82
 PING, PING_SECONDS = b"\x89\x80\0\0\0\0", 10.0
 """Like a real agent, a simulated one sends this empty WebSocket frame while it sends nothing else."""
 TARGET_CORES, TARGET_P99_SECONDS = 0.2, 0.3
-"""The targets for 10,000 agents: the operator's CPU usage, and the time from a failure report to the restart directive."""
+"""The targets for 10,000 agents: the operator's CPU usage, and the time from a failure report to the restart
+directive."""
 
 
 def name_of(number: int) -> tuple[str, str]:

@@ -15,7 +15,8 @@ pytest_plugins = [
 
 YOUNG_GENERATION_OBJECTS = 20_000
 
-# pytest imports readline, which exports a width that the workers inherit. The plugin would wrap its output at that width.
+# pytest imports readline, which exports a width that the workers inherit. The plugin would wrap its output at that
+# width.
 os.environ.pop("COLUMNS", None)
 
 

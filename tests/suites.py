@@ -57,7 +57,9 @@ SUITES = {
         paths=("tests/component",),
     ),
     "pods": Suite(
-        description="Outages, lost nodes, GPU faults, tenants, the plugin, the dashboard and the guides, with real pods",
+        description=(
+            "Outages, lost nodes, GPU faults, tenants, the plugin, the dashboard and the guides, with real pods"
+        ),
         needs="root on Debian, g++, the Hugging Face Hub and 12 GB of memory",
         needs_root=True,
         paths=("tests/e2e", "tests/dashboard"),
@@ -71,7 +73,9 @@ SUITES = {
         uses_cluster=True,
     ),
     "integrations": Suite(
-        description="The newest Kubernetes with real Kueue, Volcano, NetworkPolicies and Prometheus, and the agent on arm64",
+        description=(
+            "The newest Kubernetes with real Kueue, Volcano, NetworkPolicies and Prometheus, and the agent on arm64"
+        ),
         needs="root on Debian and builds from source",
         needs_root=True,
         paths=("tests/component",),

@@ -68,12 +68,13 @@ def api_markdown() -> str:
         f"# {KIND} ({API_VERSION})\n",
         "Each object in the spec has its own section. `Mutable` shows when you can edit a field of an existing job:\n\n"
         "- `any time`: you can edit the field while the job runs.\n"
-        "- `replaces pods`: the job saves a checkpoint and resumes in new pods. See [Updating jobs](../jobs/updating-jobs.md).\n"
-        "- `until a checkpoint`: the job [starts over](../jobs/updating-jobs.md#correct-a-job-that-has-no-checkpoint) in new pods."
-        " Once it has a checkpoint, the field is treated like `never`.",
+        "- `replaces pods`: the job saves a checkpoint and resumes in new pods."
+        " See [Updating jobs](../jobs/updating-jobs.md).\n"
+        "- `until a checkpoint`: the job [starts over](../jobs/updating-jobs.md#correct-a-job-that-has-no-checkpoint)"
+        " in new pods. Once it has a checkpoint, the field is treated like `never`.",
         "- `never`: delete the job and apply it again. It resumes from its checkpoints, even with different `nodes` or"
-        " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`. A job with a"
-        " `command` resumes only if it [names its run](../jobs/updating-jobs.md#submit-a-job-again).\n",
+        " `ranksPerNode`. A different model, dataset, sequence length or seed requires a new `checkpoint.run`."
+        " A job with a `command` resumes only if it [names its run](../jobs/updating-jobs.md#submit-a-job-again).\n",
         "## metadata\n",
         _render_metadata(),
     ]
@@ -91,8 +92,8 @@ def api_markdown() -> str:
     parts.append("".join(f"- {_add_period(rule['message'])}\n" for rule in template["x-kubernetes-validations"]))
     parts.append("## status\n")
     parts.append(
-        "Only the operator writes the status. Do not edit it. `status.internal` is not listed, because it can change in any"
-        " release.\n"
+        "Only the operator writes the status. Do not edit it."
+        " `status.internal` is not listed, because it can change in any release.\n"
     )
     del status["properties"]["internal"]
     rows = [
@@ -121,12 +122,13 @@ def reasons_markdown() -> str:
         (
             GENERATED,
             "# Reasons\n",
-            "Every decision of the operator has one of these reasons. It appears in the status, events, alerts, metrics and"
-            " logs. A problem in the status also has its own `cause`, location and `remedy`.\n",
+            "Every decision of the operator has one of these reasons. It appears in the status, events, alerts, metrics"
+            " and logs. A problem in the status also has its own `cause`, location and `remedy`.\n",
             _render_table(head, [_build_reason_row(reason) for reason in Reason if reason not in WARNINGS]),
             "## Warnings\n",
             "`status.warnings` lists the current problems that do not change the job's state. Each has an"
-            " [alert](../cluster/alerts.md) of the same name. Some also appear in `status.reason` when they stop the job.\n",
+            " [alert](../cluster/alerts.md) of the same name."
+            " Some also appear in `status.reason` when they stop the job.\n",
             _render_table(head, [_build_reason_row(reason) for reason in WARNINGS]),
             "## Conditions\n",
             "`status.conditions` shows the state to `kubectl wait` and to"

@@ -1,9 +1,10 @@
 """Describes the interfaces that must stay compatible between releases, and compares them with the recorded baseline.
 
-They are the stored checkpoints, and what the pods of a running job exchange with the operator. The CRDs are alpha and may change.
+They are the stored checkpoints, and what the pods of a running job exchange with the operator. The CRDs are alpha and
+may change.
 
-`python -m tools.baseline` records the current commit as the baseline. `tests/contract/test_baseline.py` then allows only
-additions, and the upgrade test starts from that commit. See docs/design/tenants-and-upgrades.md.
+`python -m tools.baseline` records the current commit as the baseline. `tests/contract/test_baseline.py` then allows
+only additions, and the upgrade test starts from that commit. See docs/design/tenants-and-upgrades.md.
 
 A description maps the path of each field, such as `wire.config.nodes`, to its facts: the JSON Schema keywords that
 constrain it. Class names do not appear, so they can change freely.

@@ -1,6 +1,7 @@
 """Generates the CustomResourceDefinition from the pydantic models.
 
-Kubernetes requires a structural schema, so references are inlined, and titles and nullable `anyOf` wrappers are removed.
+Kubernetes requires a structural schema, so references are inlined, and titles and nullable `anyOf` wrappers are
+removed.
 """
 
 import re
@@ -27,7 +28,8 @@ TIMESTAMP_NAME = re.compile(r"at|since|time|until|deadline|\w+(At|Since|Time)")
 """A string field with such a name is a timestamp."""
 
 UNOBSERVED_STATUS = {"observedGeneration": 0}
-"""The status of a job that the operator has not seen yet. Helm and Flux take an object without a status to be healthy."""
+"""The status of a job that the operator has not seen yet. Helm and Flux take an object without a status to be
+healthy."""
 
 COLUMNS = (
     ("State", "string", ".status.state", 0),
@@ -164,7 +166,9 @@ def record_resource_definition() -> dict[str, Any]:
     }
     schema = {
         "type": "object",
-        "description": "The curves, rank states, failures or accepted spec of a DeepSeekJob. See `kubectl deepseek dashboard`.",
+        "description": (
+            "The curves, rank states, failures or accepted spec of a DeepSeekJob. See `kubectl deepseek dashboard`."
+        ),
         "properties": {"data": data},
     }
     return _define_resource(RECORD_KIND, RECORD_PLURAL, "Namespaced", schema)

@@ -1,8 +1,9 @@
 """The clusters that the demo runs on: the local cluster, or a kubectl context that the user has named.
 
-For a context, a container engine builds the images. What differs between kinds of clusters is how an image reaches the nodes,
-so each kind has a loader. The kind is recognized from the Node objects, because a context can have any name. Every command
-names the context, so the current one is never used. This module needs neither Linux nor root, except for the local cluster.
+For a context, a container engine builds the images. What differs between kinds of clusters is how an image reaches the
+nodes, so each kind has a loader. The kind is recognized from the Node objects, because a context can have any name.
+Every command names the context, so the current one is never used. This module needs neither Linux nor root, except for
+the local cluster.
 """
 
 import json
@@ -147,7 +148,8 @@ class NamedCluster(Cluster):
         require_programs("kubectl", "helm")
         if self.context not in (contexts := list_contexts()):
             raise Failure(
-                f"CONTEXT is {self.context!r}, but kubectl has no such context. Its contexts: {', '.join(contexts) or 'none'}."
+                f"CONTEXT is {self.context!r}, but kubectl has no such context. Its contexts:"
+                f" {', '.join(contexts) or 'none'}."
             )
         self._nodes = json.loads(self.kubectl("get", "nodes", "-o", "json", "--request-timeout=20s", quiet=True))[
             "items"
@@ -212,16 +214,17 @@ class NamedCluster(Cluster):
             host = run(_require_engine("docker"), "info", "--format={{.Name}}", quiet=True).strip()
             if host.lower() != names[0]:
                 raise Failure(
-                    f"`docker` talks to the engine on {host}, but the context {self.context} uses the one on {names[0]}."
-                    " Select that engine with `docker context use`, or add REGISTRY=registry.example.com/ml."
+                    f"`docker` talks to the engine on {host}, but the context {self.context} uses the one on"
+                    f" {names[0]}. Select that engine with `docker context use`, or add"
+                    " REGISTRY=registry.example.com/ml."
                 )
             return Loader("docker", lambda _: None)
         if "+k3s" in system["kubeletVersion"] and system["containerRuntimeVersion"].startswith("containerd://"):
             engine = _require_engine()
             return Loader(engine, partial(self._load_through_pods, engine, names))
         raise Failure(
-            f"The context {self.context} is not a kind, minikube, k3s or Docker Desktop cluster, so its nodes need a registry."
-            " Add one that you can push to, such as REGISTRY=registry.example.com/ml."
+            f"The context {self.context} is not a kind, minikube, k3s or Docker Desktop cluster, so its nodes need a"
+            " registry. Add one that you can push to, such as REGISTRY=registry.example.com/ml."
         )
 
     def _load_through_pods(self, engine: str, nodes: Sequence[str], image: str) -> None:

@@ -1,7 +1,7 @@
 """MkDocs hooks that add linked repository files to the documentation site.
 
-The pages link to examples and other files outside docs/, and those links must also work in a checkout. The hooks publish
-each such file as a page, so the site is complete without access to the repository.
+The pages link to examples and other files outside docs/, and those links must also work in a checkout. The hooks
+publish each such file as a page, so the site is complete without access to the repository.
 """
 
 import json
@@ -86,8 +86,8 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
 def on_post_build(config: MkDocsConfig) -> None:
     """Append a zero-width space to each Chinese character in the search index.
 
-    The theme cuts a Chinese query into terms of the index and loses the last character when it does so. If no term matches
-    exactly, it uses the separator in mkdocs.yml instead, and finds every character as a prefix.
+    The theme cuts a Chinese query into terms of the index and loses the last character when it does so. If no term
+    matches exactly, it uses the separator in mkdocs.yml instead, and finds every character as a prefix.
     """
     path = Path(config.site_dir, "search/search_index.json")
     index = json.loads(path.read_text())

@@ -1,8 +1,8 @@
 """Create Python environments from the lock files in requirements/. `make setup` runs this module.
 
 The development environment is `.venv` in the checkout, with the project installed in editable mode. `make check` starts
-it without PyTorch, and `make setup` or `make test` adds the training libraries. Other environments are kept in the cache
-directory. uv links the files of all environments to one copy, so a second checkout needs almost no disk space.
+it without PyTorch, and `make setup` or `make test` adds the training libraries. Other environments are kept in the
+cache directory. uv links the files of all environments to one copy, so a second checkout needs almost no disk space.
 
 A marker file with the hash of the inputs is written last. An interrupted installation therefore runs again, and a
 complete one costs nothing. Concurrent callers wait for the first.

@@ -1,7 +1,9 @@
-"""Generates docs/reference/python-api.md from the docstrings of the Python client, the API for scripts and the adapter protocol.
+"""Generates docs/reference/python-api.md from the docstrings of the Python client, the API for scripts and the adapter
+protocol.
 
-Griffe reads the source without importing it, and parses the docstrings in Google style. This module only writes the result as
-plain Markdown, so the page reads the same on GitHub and on the site. A module's `__all__` says which names are public.
+Griffe reads the source without importing it, and parses the docstrings in Google style. This module only writes the
+result as plain Markdown, so the page reads the same on GitHub and on the site. A module's `__all__` says which names
+are public.
 """
 
 import re
@@ -83,7 +85,10 @@ def _list_members(definition: Any) -> list[Any]:
 
 
 def list_attributes(entry: Entry) -> list[Any]:
-    """Return the fields, properties and enum members of a class. One that `__init__` sets is public only with a docstring."""
+    """Return the fields, properties and enum members of a class.
+
+    One that `__init__` sets is public only with a docstring.
+    """
     if not entry.definition.is_class or entry.name in PUBLIC_METHODS:
         return []
     attributes, constructor = [], entry.definition.members.get("__init__")
@@ -162,8 +167,8 @@ def _render_docstring(definition: Any) -> Iterator[str]:
             yield f"```python\n{code}\n```"
         else:
             raise SystemExit(
-                f"The docstring of {definition.path} has a section that the reference cannot show ({section.title or kind})."
-                " Use Args, Attributes, Returns, Yields, Raises or Example."
+                f"The docstring of {definition.path} has a section that the reference cannot show"
+                f" ({section.title or kind}). Use Args, Attributes, Returns, Yields, Raises or Example."
             )
 
 

@@ -1,8 +1,9 @@
 """Build the images, the Helm chart and the wheel under one version, and push them to an OCI registry.
 
-The command also builds the krew plugin, and with SIGN, it adds SBOMs and signatures. Its steps can run on separate machines:
-`images` builds for each architecture, `publish` joins these images and pushes everything else, and `sign` builds nothing.
-docs/design/releasing.md lists the variables. The version comes from pyproject.toml. This module needs no third-party packages.
+The command also builds the krew plugin, and with SIGN, it adds SBOMs and signatures. Its steps can run on separate
+machines: `images` builds for each architecture, `publish` joins these images and pushes everything else, and `sign`
+builds nothing. docs/design/releasing.md lists the variables. The version comes from pyproject.toml. This module needs
+no third-party packages.
 """
 
 import argparse
@@ -148,7 +149,8 @@ def check_tag(tag: str, version: str) -> None:
     """Raise Failure unless the Git tag is empty or names the version."""
     if tag and tag != f"v{version}":
         raise Failure(
-            f"The tag is {tag}, but pyproject.toml has version {version}. Use the tag v{version}, or change the version."
+            f"The tag is {tag}, but pyproject.toml has version {version}."
+            f" Use the tag v{version}, or change the version."
         )
 
 
@@ -172,7 +174,8 @@ def select_signing_options(sign: str, registry: Registry) -> list[str]:
         return ["--yes"]
     if not Path(sign).is_file():
         raise Failure(
-            f"SIGN is {sign!r}, which is not a file. Set it to `keyless` or to a key file from `cosign generate-key-pair`."
+            f"SIGN is {sign!r}, which is not a file."
+            " Set it to `keyless` or to a key file from `cosign generate-key-pair`."
         )
     without_log = ["--use-signing-config=false", "--tlog-upload=false"] if registry.is_loopback else []
     return ["--yes", f"--key={Path(sign).resolve()}", *without_log]
@@ -227,7 +230,10 @@ def push_images(registry: Registry, tag: str, architecture: str = "") -> None:
 
 
 def push_index(oras: Path, registry: Registry, repository: str, version: str, architectures: Sequence[str]) -> None:
-    """Join the images with the tags VERSION-ARCHITECTURE under the tag VERSION. ORAS checks the architecture of each."""
+    """Join the images with the tags VERSION-ARCHITECTURE under the tag VERSION.
+
+    ORAS checks the architecture of each.
+    """
     manifests = []
     for architecture in architectures:
         options = ["--descriptor", f"--platform=linux/{architecture}", *registry.http_options]

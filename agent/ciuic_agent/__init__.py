@@ -1,1 +1,4 @@
-"""The agent runs as PID 1 of each training pod. It supervises the ranks, stores checkpoints and reports to the operator."""
+"""The agent runs as PID 1 of each training pod.
+
+It supervises the ranks, stores checkpoints and reports to the operator.
+"""

@@ -1,11 +1,12 @@
 """Writes this pod's part of the run's archive in a background thread. `ciuic_store.run_archive` describes the objects.
 
-Every pod stores its log. The pod that reports metrics also stores the curves, and slot 0 stores the job's summary and keeps
-the log within its limit. The operator has no access to the store, so all of this is derived from directives and reports.
+Every pod stores its log. The pod that reports metrics also stores the curves, and slot 0 stores the job's summary and
+keeps the log within its limit. The operator has no access to the store, so all of this is derived from directives and
+reports.
 
-The archive never delays training. While the store is unavailable, lines wait in a bounded backlog and samples are merged.
-Data is written every few seconds, immediately when the pod's state changes, and once more before the agent exits. A pod
-that is lost with its node therefore loses only its last seconds.
+The archive never delays training. While the store is unavailable, lines wait in a bounded backlog and samples are
+merged. Data is written every few seconds, immediately when the pod's state changes, and once more before the agent
+exits. A pod that is lost with its node therefore loses only its last seconds.
 """
 
 import logging
@@ -43,7 +44,10 @@ MAX_PENDING_SAMPLES = 600
 
 
 class Archiver:
-    """`observe` is called on the event loop and does not block. Everything else that touches the store runs in the worker."""
+    """`observe` is called on the event loop and does not block.
+
+    Everything else that touches the store runs in the worker.
+    """
 
     def __init__(self, config: AgentConfig, backlog: Backlog) -> None:
         self._config = config
@@ -78,7 +82,8 @@ class Archiver:
 
     @property
     def must_record_completion(self) -> bool:
-        """Whether this pod may be the one that writes the summary, and the store does not have the state Complete yet."""
+        """Whether this pod may be the one that writes the summary, and the store does not have the state Complete
+        yet."""
         return self._slot in (0, SPARE) and self._stored_state != "Complete"
 
     def flush(self, timeout_seconds: float) -> None:

@@ -101,7 +101,8 @@ class AttemptRunner:
             self._log_uploader.start()
 
     def observe(self) -> Facts:
-        """Bring the parents and the checkpoint workers up to date, and return the facts for the supervisor's next step."""
+        """Bring the parents and the checkpoint workers up to date, and return the facts for the supervisor's next
+        step."""
         pod, checkpoints, processes = self._pod, self._checkpoints, self.ranks.processes
         is_released = self._select_survivors()
         self._begin_warm_up()
@@ -228,7 +229,8 @@ class AttemptRunner:
     def find_failure(self, now: float) -> AgentFailure | None:
         """Return why the current attempt has failed in this pod, or None. `now` is in monotonic seconds.
 
-        Every report carries the result. The agent restarts nothing by itself: it waits for the operator's next directive.
+        Every report carries the result. The agent restarts nothing by itself: it waits for the operator's next
+        directive.
         """
         pod = self._pod
         if pod.interrupted_attempt and pod.interrupted_attempt == pod.local.attempt:
@@ -275,7 +277,8 @@ class AttemptRunner:
     # --- Adopting the new attempt ---
 
     def _begin_attempt(self) -> None:
-        """Execute `Adopt`, once all old ranks have exited: reset the pod, and start the adoption and the preflight checks."""
+        """Execute `Adopt`, once all old ranks have exited: reset the pod, and start the adoption and the preflight
+        checks."""
         pod, attempt, directive = self._pod, self._pod.local.attempt, self._pod.directive
         assert directive is not None
         failure = self.find_failure(time.monotonic())
@@ -335,7 +338,10 @@ class AttemptRunner:
         return self._checkpoints.verify_local(directive)
 
     def _begin_warm_up(self) -> None:
-        """Start the command in advance if it is due. That needs the job's code and packages, which the adoption prepares."""
+        """Start the command in advance if it is due.
+
+        That needs the job's code and packages, which the adoption prepares.
+        """
         parents, directive = self.ranks.parents, self._pod.directive
         if parents is None or directive is None or self.verified_checkpoints is None or self._pod.is_terminating:
             return

@@ -1,4 +1,7 @@
-"""Early startup of the agent. It starts the trainer's parent first, so that its slow imports overlap with the agent's own."""
+"""Early startup of the agent.
+
+It starts the trainer's parent first, so that its slow imports overlap with the agent's own.
+"""
 
 import os
 import resource
@@ -33,7 +36,10 @@ class AgentSetup:
 
 
 def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
-    """Read the agent's configuration, set up the process and start the trainer's parent. Exits if there is no configuration."""
+    """Read the agent's configuration, set up the process and start the trainer's parent.
+
+    Exits if there is no configuration.
+    """
     text = environ.get(agent_config.ENV)
     if text is None:
         sys.exit(f"{agent_config.ENV} is not set. The agent only runs in pods created by the DeepSeekJob operator.")
@@ -73,7 +79,8 @@ def _configure_process(config: agent_config.AgentConfig) -> None:
         os.chdir(config.working_directory)
 
 
-# --- Keeps the startup hook active when a shell script overwrites PYTHONPATH, through a `.pth` file in each installation ---
+# --- Keeps the startup hook active when a shell script overwrites PYTHONPATH, through a `.pth` file in each
+# installation ---
 
 PTH_FILE = "deepseekjob-hook.pth"
 _PATTERNS = ("lib/python3*/*-packages", "envs/*/lib/python3*/site-packages")

@@ -1,7 +1,7 @@
 """Applies the operator's directives to the checkpoint source and to the workers around it.
 
-The workers upload, restore, replicate to a peer and scan the run in the store. `checkpoints/source.py` describes the order in
-which an attempt uses them.
+The workers upload, restore, replicate to a peer and scan the run in the store. `checkpoints/source.py` describes the
+order in which an attempt uses them.
 """
 
 import asyncio
@@ -51,7 +51,10 @@ class CheckpointCoordinator:
     """Keeps this pod's checkpoint workers on the lineage of the current attempt."""
 
     def __init__(self, pod: PodState, on_change: Callable[[], None]) -> None:
-        """Create the workers and start the uploader. `on_change` is called on the event loop after a scan or restore."""
+        """Create the workers and start the uploader.
+
+        `on_change` is called on the event loop after a scan or restore.
+        """
         self._pod = pod
         # A blocked volume can hold a thread forever, so scans and restores each have their own.
         self._scan_thread = ThreadPoolExecutor(1, "scan")
@@ -150,7 +153,10 @@ class CheckpointCoordinator:
         uploader.request_upload(directive.save)
 
     def _needs_replica(self) -> bool:
-        """Return False while the job stops and this pod stays. The next attempt would cancel the copy, and then repeat it."""
+        """Return False while the job stops and this pod stays.
+
+        The next attempt would cancel the copy, and then repeat it.
+        """
         is_stopping = self._pod.directive is not None and self._pod.directive.stop
         return not is_stopping or self._pod.is_terminating
 
@@ -187,7 +193,8 @@ class CheckpointCoordinator:
     def start_restore(self, directive: Directive) -> None:
         """Execute `Restore`: load the directive's checkpoint into the memory tier or the checkpoint directory.
 
-        The work runs in the restorer's thread, and repeated calls are harmless. The supervisor sees the result in its facts.
+        The work runs in the restorer's thread, and repeated calls are harmless. The supervisor sees the result in its
+        facts.
         """
 
         def is_needed() -> bool:
@@ -206,7 +213,10 @@ class CheckpointCoordinator:
         return attempt is not None and attempt.watcher.attempt == self._pod.local.attempt
 
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
-        """Return the automatic saves of which this pod holds any part. A script with a directory hands off nothing else."""
+        """Return the automatic saves of which this pod holds any part.
+
+        A script with a directory hands off nothing else.
+        """
         saves = self.source.list_automatic_saves()
         if self._script is not None:
             saves += self.handoff.received
@@ -250,7 +260,8 @@ class CheckpointCoordinator:
                 self.outputs.handle_ranks_exited(ending)
 
     def poll_last_uploads(self, *, is_pod_ending: bool) -> bool:
-        """Start the upload of the outputs if it is due, and return whether the agent may exit without losing anything."""
+        """Start the upload of the outputs if it is due, and return whether the agent may exit without losing
+        anything."""
         if self.outputs is None or self._uploader is None:
             return self.source.is_settled()
         has_saved_checkpoints = self._uploader.is_done()
@@ -316,7 +327,10 @@ class CheckpointCoordinator:
         return self._uploader is not None and bool(self._pod.interrupted_attempt) and not self._uploader.attempt
 
     async def scan_forever(self) -> None:
-        """On slot 0, scan the run in the store whenever an attempt is waiting to start. This runs until it is canceled."""
+        """On slot 0, scan the run in the store whenever an attempt is waiting to start.
+
+        This runs until it is canceled.
+        """
         while True:
             if self._should_scan():
                 await run_in_thread(self._scan_thread, functools.partial(self.scanner.scan, self._pod.local.attempt))
@@ -331,7 +345,8 @@ class CheckpointCoordinator:
         return self._pod.local.state in (AgentState.QUIESCED, AgentState.RESTORING)
 
     def _invalidate_scan(self) -> None:
-        """Repeat the scan, so that a waiting attempt can restore a checkpoint that was committed after the last scan."""
+        """Repeat the scan, so that a waiting attempt can restore a checkpoint that was committed after the last
+        scan."""
         self.scanner.invalidate()
         self._scan_requested.set_threadsafe()
 

@@ -1,4 +1,7 @@
-"""Locates the Python that runs the ranks. It belongs to the job's image and differs from the agent's own interpreter."""
+"""Locates the Python that runs the ranks.
+
+It belongs to the job's image and differs from the agent's own interpreter.
+"""
 
 import os
 import re
@@ -21,7 +24,10 @@ def find_trainer_python(environ: Mapping[str, str]) -> str:
 
 
 def is_python(program: str, path: str) -> bool:
-    """Return whether a program is a Python binary. A wrapper script is not, because it may act differently for each rank."""
+    """Return whether a program is a Python binary.
+
+    A wrapper script is not, because it may act differently for each rank.
+    """
     executable = shutil.which(program, path=path)
     if executable is None or not re.fullmatch(r"python(3(\.\d+)?)?", Path(executable).name):
         return False

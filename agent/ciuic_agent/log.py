@@ -1,8 +1,8 @@
 """A thread-safe writer for the pod's log, which carries the agent's messages and the ranks' output.
 
-Standard output can block, for example while containerd restarts. A dedicated thread does all writing, so that this stalls
-neither the ranks nor the agent's event loop. `ciuic_api.pod_log` describes the format. Every line is redacted and numbered
-here, and also kept for the run's archive, even if standard output drops it.
+Standard output can block, for example while containerd restarts. A dedicated thread does all writing, so that this
+stalls neither the ranks nor the agent's event loop. `ciuic_api.pod_log` describes the format. Every line is redacted
+and numbered here, and also kept for the run's archive, even if standard output drops it.
 """
 
 import logging

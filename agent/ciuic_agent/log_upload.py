@@ -1,6 +1,7 @@
 """Upload of experiment tracker files, such as TensorBoard events, to the run's `logs/` prefix in the store.
 
-Uploads are best effort, so a store outage blocks nothing. When the ranks exit, all changed files are uploaded immediately.
+Uploads are best effort, so a store outage blocks nothing. When the ranks exit, all changed files are uploaded
+immediately.
 """
 
 import logging
@@ -46,7 +47,8 @@ class LogUploader:
         self._worker.start()
 
     def poll_flush(self, *, writing: bool) -> bool:
-        """Request a final log upload once the ranks are no longer `writing`, and return whether it has finished or failed."""
+        """Request a final log upload once the ranks are no longer `writing`, and return whether it has finished or
+        failed."""
         if self._writing and not writing:
             self._requested_flushes += 1
             self._worker.wake()

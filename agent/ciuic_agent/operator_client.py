@@ -51,14 +51,16 @@ PING_AFTER_SECONDS, PONG_SECONDS = 10.0, 5.0
 TCP_OPTIONS = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 5}
 """The kernel notices within 15 s that the operator's node is lost, also while the agent is quiet."""
 REPORT_DELAY_FACTOR = 20
-"""The report interval grows by this multiple of the operator's last response time, to relieve an overloaded operator."""
+"""The report interval grows by this multiple of the operator's last response time, to relieve an overloaded
+operator."""
 MIN_STABLE_CONNECTION_SECONDS = 5.0
 """A connection that closes sooner than this counts as a failure and increases the reconnect backoff."""
 MAX_REJECTION_CHARACTERS = 500
 
 
 def compute_report_interval(report: Report, routine_interval_seconds: float, response_seconds: float) -> float:
-    """Return the seconds until the next periodic report, given the operator's requested interval and last response time."""
+    """Return the seconds until the next periodic report, given the operator's requested interval and last response
+    time."""
     seconds = REPORT_INTERVAL_SECONDS + REPORT_DELAY_FACTOR * response_seconds
     if report.is_routine and not report.quiet_seconds:  # A quiet agent looks for changes at the full rate.
         seconds = max(seconds, routine_interval_seconds)
@@ -119,9 +121,10 @@ class OperatorClient:
                 await self._report_sent.wait_for(lambda: self._sent_count >= target_count)
 
     async def announce_exit(self, timeout_seconds: float) -> bool:
-        """Tell the operator that this agent exits for good. Return whether it will remove the pod while sidecars still run.
+        """Tell the operator that this agent exits for good.
 
-        This is a request of its own, because the operator refuses the reports of a replaced pod and of a deleted job.
+        Return whether it will remove the pod while sidecars still run. This is a request of its own, because the
+        operator refuses the reports of a replaced pod and of a deleted job.
         """
         url = self._config.server_url.replace("ws", "http", 1)
         with suppress(aiohttp.ClientError, OSError, TimeoutError):

@@ -42,7 +42,8 @@ class PodState:
 
     @property
     def is_stopping(self) -> bool:
-        """True while the ranks are being ended on purpose: for a new attempt, a planned stop or the end of the pod or job."""
+        """True while the ranks are being ended on purpose: for a new attempt, a planned stop or the end of the pod or
+        job."""
         if self.is_terminating or self.is_replaced:
             return True
         directive = self.directive

@@ -1,7 +1,7 @@
 """Assembly of the reports that the agent sends to the operator.
 
-A report describes the whole pod and no event, so any report may be lost. The operator client builds one periodically, and at
-once when the main loop has found an urgent change, such as the exit of a rank.
+A report describes the whole pod and no event, so any report may be lost. The operator client builds one periodically,
+and at once when the main loop has found an urgent change, such as the exit of a rank.
 """
 
 import logging

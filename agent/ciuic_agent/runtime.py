@@ -1,13 +1,14 @@
 """The agent's main loop. The agent is the first process of a training pod, and outlives the ranks of every attempt.
 
-Lifecycle. `__main__` and `bootstrap` set up the process, and `main` then runs two tasks until the supervisor decides to exit.
-The operator client sends a complete report at each change or keepalive, and passes on each directive. The main loop reaps
-exited ranks, gathers `Facts`, lets the pure `supervisor` compare them with the latest directive, and has the
+Lifecycle. `__main__` and `bootstrap` set up the process, and `main` then runs two tasks until the supervisor decides to
+exit. The operator client sends a complete report at each change or keepalive, and passes on each directive. The main
+loop reaps exited ranks, gathers `Facts`, lets the pure `supervisor` compare them with the latest directive, and has the
 `AttemptRunner` execute the resulting effects. For each attempt, the pod goes through these steps:
 
-1. Kill the old ranks and everything that they have started, except for the parents of a warm restart; see `ranks/parents.py`.
-2. Adopt the attempt: clean up, verify the local checkpoints, prepare the code (see `project/preparation.py`) and run the
-   preflight checks. Report being quiesced.
+1. Kill the old ranks and everything that they have started, except for the parents of a warm restart; see
+   `ranks/parents.py`.
+2. Adopt the attempt: clean up, verify the local checkpoints, prepare the code (see `project/preparation.py`) and run
+   the preflight checks. Report being quiesced.
 3. Restore the checkpoint that the operator has selected from the reports of all pods.
 4. Start the ranks, and report their progress until they exit or the next directive stops them.
 
@@ -16,13 +17,14 @@ Invariants:
 - Nothing reacts to an event directly. Directives, signals and threads only update state and wake the loop, so a lost or
   repeated message, or an operator restart, changes nothing. Without an operator, the pod keeps training and uploading.
 - Only the event loop changes `PodState`. Threads receive immutable inputs, and publish results by replacing attributes.
-- The event loop never blocks, because it sends the heartbeats, and a silent pod is declared lost. It may use the memory tier,
-  the pod's scratch directory and /proc/PID/stat. Volumes, the store, the memory of other processes, starting programs and
-  freeing large files belong in threads. Component tests fail if the loop is blocked.
+- The event loop never blocks, because it sends the heartbeats, and a silent pod is declared lost. It may use the memory
+  tier, the pod's scratch directory and /proc/PID/stat. Volumes, the store, the memory of other processes, starting
+  programs and freeing large files belong in threads. Component tests fail if the loop is blocked.
 - A thread that accesses a volume does so inside `watch_volume`, so that the report names a volume that blocks it.
 - No background work ends unnoticed; see `threads.py`. Whatever is kept per attempt has a limit; see `ranks/cleanup.py`.
 
-The memory tier survives a container restart, and holds all that a new agent needs: the snapshots and the last started attempt.
+The memory tier survives a container restart, and holds all that a new agent needs: the snapshots and the last started
+attempt.
 """
 
 import asyncio
@@ -156,7 +158,8 @@ class Runtime:
         """Return the next report for the operator. The run's archive takes its curves from the same reports."""
         report = self._reporter.build_report()
         if report.failure is not None:
-            # An abort becomes a failure after a delay, so the operator could end the attempt before the main loop sees it.
+            # An abort becomes a failure after a delay, so the operator could end the attempt before the main loop sees
+            # it.
             self.runner.collect_diagnostics()
         if self._archiver is None:
             return report
@@ -167,8 +170,9 @@ class Runtime:
     def handle_directive(self, directive: Directive) -> None:
         """Record a directive from the operator, unless it is older than the current one, and wake the main loop.
 
-        The operator answers every report with a directive, so most are repetitions. After a failure, the directive has a higher
-        attempt number. Nothing is killed or started here: the supervisor decides that in the next pass of the loop.
+        The operator answers every report with a directive, so most are repetitions. After a failure, the directive has
+        a higher attempt number. Nothing is killed or started here: the supervisor decides that in the next pass of the
+        loop.
         """
         previous = self.pod.directive
         if previous is not None and _is_stale(directive, previous):
@@ -256,7 +260,10 @@ def _free_snapshots(memory_dir: Path) -> None:
 
 
 def main(setup: AgentSetup, early_signals: Sequence[int] = ()) -> None:
-    """Run the agent and exit the process. `early_signals` collects any SIGTERM that arrives before the main loop starts."""
+    """Run the agent and exit the process.
+
+    `early_signals` collects any SIGTERM that arrives before the main loop starts.
+    """
     token_path = Path(os.environ.get("CIUIC_TOKEN_PATH") or agent_config.TOKEN_PATH)
     code = 1
     archiver = None

@@ -1,7 +1,7 @@
 """The agent's pure state machine, which compares the operator's directive with the pod's state and returns effects.
 
-It is level-triggered: the same inputs produce the same effects, and every effect is idempotent. A pod starts the ranks of
-an attempt at most once, even across agent restarts, because `SupervisorState.started_attempt` is persisted.
+It is level-triggered: the same inputs produce the same effects, and every effect is idempotent. A pod starts the ranks
+of an attempt at most once, even across agent restarts, because `SupervisorState.started_attempt` is persisted.
 
 A restart after a failure goes through these states and effects:
 
@@ -19,7 +19,8 @@ from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive,
 KILL_TIMEOUT_SECONDS = 60.0
 """The pod is reported as unusable if rank processes survive SIGKILL for this long.
 
-The timeout is generous, because freeing hundreds of GiB takes tens of seconds and replacing the pod loses its snapshots.
+The timeout is generous, because freeing hundreds of GiB takes tens of seconds and replacing the pod loses its
+snapshots.
 """
 UPLOAD_REQUEST_WAIT_SECONDS = 2.0
 """A terminating agent waits this long for the operator to request the upload of a memory-only snapshot."""
@@ -39,7 +40,8 @@ class Facts:
     leftovers: int = 0
     """The number of live processes that ranks have started, including orphans."""
     adopting: bool = False
-    """Whether the pod is still cleaning up after the previous attempt, verifying its checkpoints or preparing its code."""
+    """Whether the pod is still cleaning up after the previous attempt, verifying its checkpoints or preparing its
+    code."""
     restored: CheckpointId | None = None
     """The requested checkpoint, once it has been loaded into this pod's memory tier."""
     prepared: bool = True
@@ -101,7 +103,8 @@ class Terminate:
 
 @dataclass(frozen=True)
 class Adopt:
-    """Prepare the pod for a new attempt: choose a rendezvous port, scan the run, prepare the code and run the checks."""
+    """Prepare the pod for a new attempt: choose a rendezvous port, scan the run, prepare the code and run the
+    checks."""
 
     attempt: int
 
@@ -179,7 +182,10 @@ def _detect_exit(local: SupervisorState, facts: Facts, now: float) -> Supervisor
 
 
 def _change_attempt(local: SupervisorState, directive: Directive, facts: Facts, now: float) -> Transition:
-    """Kill the old ranks and adopt the new attempt once they are gone. Under ZeRO-3 they cannot do useful work alone."""
+    """Kill the old ranks and adopt the new attempt once they are gone.
+
+    Under ZeRO-3 they cannot do useful work alone.
+    """
     if facts.ranks_alive or facts.leftovers:
         local = _enter_state(local, AgentState.KILLING, now)
         return replace(local, ranks_remain=now - local.since > KILL_TIMEOUT_SECONDS), (Kill(),)
@@ -190,7 +196,8 @@ def _change_attempt(local: SupervisorState, directive: Directive, facts: Facts, 
 
 
 def _finish_job(local: SupervisorState, directive: Directive, facts: Facts, now: float) -> Transition:
-    """Shut down after the job has finished, waiting up to the grace period for the last checkpoint to reach the store."""
+    """Shut down after the job has finished, waiting up to the grace period for the last checkpoint to reach the
+    store."""
     if facts.ranks_alive or facts.leftovers:
         return _enter_state(local, AgentState.KILLING, now), (Kill(),)
     finishing_since = now if local.finishing_since is None else local.finishing_since
@@ -262,7 +269,8 @@ def _run_attempt(local: SupervisorState, directive: Directive, facts: Facts, now
 
 
 def _drain_pod(local: SupervisorState, directive: Directive | None, facts: Facts, now: float) -> Transition:
-    """Drain a terminating pod: let the ranks write a final checkpoint, then upload it until the kubelet sends SIGKILL."""
+    """Drain a terminating pod: let the ranks write a final checkpoint, then upload it until the kubelet sends
+    SIGKILL."""
     if facts.ranks_alive:
         return _end_ranks(local, directive, facts, now)
     if facts.leftovers:

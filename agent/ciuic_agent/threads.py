@@ -1,8 +1,9 @@
 """The ways to run background work in the agent, each of which makes a failure visible.
 
-A bug must not silently end a loop, because the pod would look healthy without doing that work. Nor should it end the agent,
-which would kill healthy ranks. Endless loops are therefore logged and restarted: use `Worker` in a thread, and
-`keep_running` on the event loop. Other tasks use `ciuic_api.runtime.tasks.spawn`, and the agent exits if a critical one fails.
+A bug must not silently end a loop, because the pod would look healthy without doing that work. Nor should it end the
+agent, which would kill healthy ranks. Endless loops are therefore logged and restarted: use `Worker` in a thread, and
+`keep_running` on the event loop. Other tasks use `ciuic_api.runtime.tasks.spawn`, and the agent exits if a critical one
+fails.
 """
 
 import asyncio

@@ -16,8 +16,8 @@ from typing import Any
 @dataclass(frozen=True, kw_only=True)
 class Capabilities:
     has_managed_loop: bool
-    """The training loop is ours: it announces every step and phase, starts from the selected checkpoint, and stops all ranks
-    together after a final save. No limit depends on this. See `planner/checkpoints/saved_progress.py`."""
+    """The training loop is ours: it announces every step and phase, starts from the selected checkpoint, and stops all
+    ranks together after a final save. No limit depends on this. See `planner/checkpoints/saved_progress.py`."""
     has_store: bool
     """Checkpoints are uploaded to a store that outlives the pods."""
     has_checkpoint_directory: bool

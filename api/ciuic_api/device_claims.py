@@ -11,6 +11,7 @@ CLAIMS, CLAIM_TEMPLATES, DEVICE_CLASSES, RESOURCE_SLICES = (
 
 
 def get_driver_name(resource: str) -> str:
-    """Return the conventional name of the DRA driver for an extended resource, such as gpu.nvidia.com for nvidia.com/gpu."""
+    """Return the conventional name of the DRA driver for an extended resource, such as gpu.nvidia.com for
+    nvidia.com/gpu."""
     domain, _, device = resource.partition("/")
     return f"{device.lower()}.{domain}"

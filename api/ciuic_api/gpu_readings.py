@@ -1,4 +1,5 @@
-"""Describes each numeric reading of a GPU once, for the history, the metrics, `status --usage` and the explanation of a straggler.
+"""Describes each numeric reading of a GPU once, for the history, the metrics, `status --usage` and the explanation of a
+straggler.
 
 Every layer between the driver and these uses passes `GpuUsage` on as a whole.
 "Add a GPU reading" in CONTRIBUTING.md lists the steps.
@@ -39,11 +40,13 @@ class Reading:
     """The field of `GpuUsage`."""
     noun: str
     statistics: tuple[Statistic, ...] = ()
-    """The summaries that the history keeps and the operator exports. A reading with a minimum is ranked from the lowest."""
+    """The summaries that the history keeps and the operator exports. A reading with a minimum is ranked from the
+    lowest."""
     metric: str = ""
     """The name in Prometheus, which has base units. A ratio is the reading divided by 100."""
     resolution: int = 0
-    """The table of ranks rounds the reading down to a multiple of this, since noise does not compress. 0 leaves it out."""
+    """The table of ranks rounds the reading down to a multiple of this, since noise does not compress. 0 leaves it
+    out."""
     column: str = ""
     """The heading in `status --usage`, if it shows the reading. That needs a `resolution`."""
     template: str = ""

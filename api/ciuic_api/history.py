@@ -1,8 +1,8 @@
 """Samples a job's metrics and keeps its history within a fixed size.
 
 A `Sampler` turns reports into samples, and `extend_history` appends them to the stored ones. When there are too many,
-`downsample` merges old neighbors into one sample that has their mean and their peaks. The curves therefore always cover the
-whole run, and the newest part has every sample. The operator's records and the run's archive both use this module.
+`downsample` merges old neighbors into one sample that has their mean and their peaks. The curves therefore always cover
+the whole run, and the newest part has every sample. The operator's records and the run's archive both use this module.
 """
 
 import itertools
@@ -46,7 +46,10 @@ def shift_step(metrics: Metrics, report: Report, origin: int) -> Metrics:
 
 
 def build_sample(time: float, attempt: int, metrics: Metrics, previous: Metrics | None) -> Sample:
-    """Convert reported metrics to a sample. Agents repeat the evaluation loss and named values, so only new ones count."""
+    """Convert reported metrics to a sample.
+
+    Agents repeat the evaluation loss and named values, so only new ones count.
+    """
     previous = previous or Metrics(step=0)
     is_new_evaluation = metrics.eval_loss != previous.eval_loss
     repeated = set(previous.values)
@@ -150,7 +153,10 @@ def _group_samples(samples: Sequence[S], limit: int) -> list[list[S]]:
 
 
 def _merge_samples(group: Sequence[Any]) -> Any:
-    """Return one Sample or GpuSample that summarizes a group. It has the time, the attempt and the step of the last one."""
+    """Return one Sample or GpuSample that summarizes a group.
+
+    It has the time, the attempt and the step of the last one.
+    """
     last, counts = group[-1], [sample.count for sample in group]
     if len(group) == 1:
         return last

@@ -61,7 +61,8 @@ def is_rank_command(command: Sequence[str]) -> bool:
 
 
 def runs_script_directly(command: Sequence[str]) -> bool:
-    """Return whether a command is only a Python program or a launcher, so that no shell can choose the script's arguments."""
+    """Return whether a command is only a Python program or a launcher, so that no shell can choose the script's
+    arguments."""
     command = list(dropwhile(lambda word: word in ("exec", "env") or _ASSIGNMENT.match(word), command))
     if command and _get_basename(command[0]) in SHELLS:
         is_plain = len(command) == 3 and command[1] == "-c" and _PLAIN_WORDS.fullmatch(command[2].strip())

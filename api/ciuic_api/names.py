@@ -7,9 +7,11 @@ LABEL_WATCHDOG = "ciuic.io/watchdog"
 ANNOTATION_CHECKPOINT_PATH = "ciuic.io/checkpoint-path"
 ANNOTATION_TAKE_OVER = "ciuic.io/take-over-run"
 ANNOTATION_OWNER = "ciuic.io/owner"
-"""A job annotation with the user who created the job. Anyone who can edit the job can change it, so it proves nothing."""
+"""A job annotation with the user who created the job. Anyone who can edit the job can change it, so it proves
+nothing."""
 ANNOTATION_RESTART = "ciuic.io/restarted-at"
-"""A job annotation that restarts the ranks, or retries a failed job, each time its value, usually a timestamp, changes."""
+"""A job annotation that restarts the ranks, or retries a failed job, each time its value, usually a timestamp,
+changes."""
 ANNOTATION_RESTART_OPTIONS = "ciuic.io/restart-options"
 ANNOTATION_SAVE = "ciuic.io/save-requested-at"
 """A job annotation that requests a checkpoint each time its value changes."""
@@ -25,7 +27,8 @@ ANNOTATION_AGENT_SERVER_CA = "ciuic.io/agent-server-ca"
 """A pod annotation with the CA certificates that the agent trusts. The operator updates it during a rotation."""
 
 OBJECT_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
-"""Matches the name of a Kubernetes object, such as a node or a job. Check a name with it before it becomes part of a URL."""
+"""Matches the name of a Kubernetes object, such as a node or a job. Check a name with it before it becomes part of a
+URL."""
 
 QUOTA_EXCEEDED_TEXT = "exceeded quota"
 POD_SECURITY_TEXT = "violates PodSecurity"
@@ -43,7 +46,8 @@ LABEL_LEADER = "ciuic.io/leader"
 """The operator's Service selects the one replica that has this label."""
 LEASE_NAMESPACE = "kube-system"
 LEASE_NAME = "deepseekjob-operator"
-"""All installations share one leader election Lease, because two cluster-wide operators would conflict over every job."""
+"""All installations share one leader election Lease, because two cluster-wide operators would conflict over every
+job."""
 ANNOTATION_AGENT_IMAGE = "ciuic.io/agent-image"
 ANNOTATION_TRAINER_IMAGE = "ciuic.io/trainer-image"
 """The leader publishes its default images in these annotations of the Lease, which every user can read."""
@@ -70,8 +74,8 @@ NO_SLOT = -2
 """The slot (pod index) value of a pod whose slot label is missing or invalid. Such a pod never runs ranks."""
 
 MAX_JOB_NAME = 50
-"""The maximum length of a job name. The pod name `<job>-spare-<incarnation>` must fit in a 63-character DNS label with a
-6-digit incarnation."""
+"""The maximum length of a job name. The pod name `<job>-spare-<incarnation>` must fit in a 63-character DNS label with
+a 6-digit incarnation."""
 
 RESERVED_ENV = (
     "RANK",
@@ -110,7 +114,10 @@ def pod_name(job: str, slot: int, incarnation: int) -> str:
 
 
 def token_audience(namespace: str, name: str, uid: str) -> str:
-    """Return the audience of a pod's service account token. It identifies one job, so pods cannot impersonate other jobs."""
+    """Return the audience of a pod's service account token.
+
+    It identifies one job, so pods cannot impersonate other jobs.
+    """
     return f"deepseekjob/{namespace}/{name}/{uid}"
 
 
@@ -138,5 +145,8 @@ class Resource:
 
 
 def format_group_name(job_name: str, job_uid: str) -> str:
-    """Return the name of a job's groups. It contains part of the UID, so a recreated job cannot inherit an admission."""
+    """Return the name of a job's groups.
+
+    It contains part of the UID, so a recreated job cannot inherit an admission.
+    """
     return f"{job_name}-{job_uid[:8]}"

@@ -5,9 +5,9 @@
 [rank 3] loss 0.25                                  a line of a rank
 [rank 3]  45%|####     | 45/100 (updating)          the current state of a line that the rank has not ended
 
-The store has the same lines at the same positions, so a reader can join both without comparing texts or clocks. The position
-is repeated regularly, because the kubelet discards the beginning of a long log. Lines without a prefix have bypassed the
-agent's writer, as a crash of the interpreter does. They have no position and are not in the store.
+The store has the same lines at the same positions, so a reader can join both without comparing texts or clocks. The
+position is repeated regularly, because the kubelet discards the beginning of a long log. Lines without a prefix have
+bypassed the agent's writer, as a crash of the interpreter does. They have no position and are not in the store.
 """
 
 import re

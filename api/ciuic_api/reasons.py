@@ -10,8 +10,8 @@ A reason can appear in three places, and needs only one entry for all of them:
 - The failure history lists what ended earlier attempts.
 - `status.warnings` lists problems that do not change the state. These entries have an `alert`.
 
-Nothing else lists reasons. The values of `spec.alerts[].when`, the size of `status.warnings`, the texts of alerts, of the
-CLI and of the dashboard, and the tables in docs/reference/reasons.md are all derived from this module.
+Nothing else lists reasons. The values of `spec.alerts[].when`, the size of `status.warnings`, the texts of alerts, of
+the CLI and of the dashboard, and the tables in docs/reference/reasons.md are all derived from this module.
 """
 
 import enum
@@ -53,7 +53,8 @@ class Alerting(enum.Enum):
     ONCE = enum.auto()
     """The alert is never resolved, because the problem may remain after the warning has cleared."""
     ON_REQUEST = enum.auto()
-    """Like UNTIL_RESOLVED, but only for receivers that list it in `when`, because healthy jobs have this warning too."""
+    """Like UNTIL_RESOLVED, but only for receivers that list it in `when`, because healthy jobs have this warning
+    too."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +73,8 @@ class Entry:
     alert: Alerting | None = None
     """How the reason alerts while it is in `status.warnings`, or None if it is never a warning."""
     blocks: bool = False
-    """Whether a job that waits for this reason usually stays blocked without user action, which sends a Waiting alert."""
+    """Whether a job that waits for this reason usually stays blocked without user action, which sends a Waiting
+    alert."""
 
 
 _DESCRIBE = f"kubectl {{n}} describe pods -l {LABEL_JOB}={{job}}"
@@ -373,7 +375,8 @@ class Reason(enum.StrEnum):
         Severity.CRITICAL,
         Text("The checkpoint store is not responding.", "检查点存储无响应。"),
         remedy=Text(
-            "Check that the pods can reach the store. For S3, check the scheme, host and port of checkpoint.s3.endpoint.",
+            "Check that the pods can reach the store."
+            " For S3, check the scheme, host and port of checkpoint.s3.endpoint.",
             "请检查 Pod 能否访问存储。使用 S3 时，请检查 checkpoint.s3.endpoint 的协议、主机和端口。",
         ),
         command=_ALL_LOGS,
@@ -484,7 +487,8 @@ class Reason(enum.StrEnum):
         remedy=Text(
             "Check that the script can load what it saves. After a correction, `kubectl deepseek restart --from-step`"
             " returns to the checkpoint.",
-            "请检查脚本是否保存了需要加载的全部内容。修正后，可用 `kubectl deepseek restart --from-step` 回到该检查点。",
+            "请检查脚本是否保存了需要加载的全部内容。修正后，可用 `kubectl deepseek restart --from-step`"
+            " 回到该检查点。",
         ),
     )
     ROLLED_BACK = Entry(
@@ -492,8 +496,8 @@ class Reason(enum.StrEnum):
         Severity.WARNING,
         Text("Training diverged.", "训练发散。"),
         effect=Text(
-            "The job restores an older checkpoint. The built-in trainer also skips the samples since then and halves the"
-            " learning rate.",
+            "The job restores an older checkpoint."
+            " The built-in trainer also skips the samples since then and halves the learning rate.",
             "任务回滚到较早的检查点。内置训练器还会跳过相关样本并将学习率减半。",
         ),
         remedy=Text("If this recurs, lower the learning rate.", "如果反复出现，请调低学习率。"),
@@ -699,7 +703,8 @@ class Reason(enum.StrEnum):
             "任务已达到时间上限（--time 或 runPolicy.activeDeadlineSeconds）。",
         ),
         remedy=Text(
-            "Restart the job to continue from its newest checkpoint for the same time again. You can raise the limit first.",
+            "Restart the job to continue from its newest checkpoint for the same time again."
+            " You can raise the limit first.",
             "重启任务即可从最新的检查点继续，并重新计时；也可以先调大上限。",
         ),
         command="kubectl deepseek restart {job} {n}",
@@ -737,7 +742,8 @@ class Reason(enum.StrEnum):
         Text("A straggler rank is slowing down training.", "检测到慢节点（straggler）。"),
         effect=Text("Training continues at the speed of the slowest rank.", "任务以最慢 rank 的速度继续训练。"),
         remedy=Text(
-            "See where the rank spends its time. If its node is slow, exclude the node or set watchdog.replaceStragglers.",
+            "See where the rank spends its time."
+            " If its node is slow, exclude the node or set watchdog.replaceStragglers.",
             "请查看该 rank 的时间花在何处。如果是节点慢，请排除该节点或设置 watchdog.replaceStragglers。",
         ),
         command="kubectl deepseek profile {job} {n}",
@@ -748,7 +754,8 @@ class Reason(enum.StrEnum):
         Severity.WARNING,
         Text("The agent of a running pod has sent no heartbeat for a minute.", "Pod 的 agent 心跳中断超过一分钟。"),
         effect=Text(
-            "Running ranks are not restarted, but hangs cannot be detected. A pod that blocks a restart may be replaced.",
+            "Running ranks are not restarted, but hangs cannot be detected."
+            " A pod that blocks a restart may be replaced.",
             "运行中的 rank 不会重启，但无法检测训练卡死；若阻塞重启，该 Pod 可能被替换。",
         ),
         remedy=_CHECK_FIREWALL,
@@ -985,9 +992,10 @@ class Reason(enum.StrEnum):
         Text("The training script has changed since an earlier attempt.", "训练脚本与之前的尝试相比已被修改。"),
         effect=Text("The results may come from two versions of the code.", "训练结果可能来自两个不同版本的代码。"),
         remedy=Text(
-            "If you did not intend this, restore the script and restart the job. To pin the code, build it into the image or"
-            " start the job with `kubectl deepseek run`.",
-            "如果这不是有意的，请恢复脚本并重启任务。如需固定代码，请将其构建到镜像中，或使用 `kubectl deepseek run` 启动任务。",
+            "If you did not intend this, restore the script and restart the job."
+            " To pin the code, build it into the image or start the job with `kubectl deepseek run`.",
+            "如果这不是有意的，请恢复脚本并重启任务。如需固定代码，请将其构建到镜像中，或使用 `kubectl deepseek run`"
+            " 启动任务。",
         ),
         alert=Alerting.ONCE,
     )
@@ -1003,8 +1011,8 @@ class Reason(enum.StrEnum):
             "任务开始一个新的 run，之前的检查点和输出仍保留在存储中。",
         ),
         remedy=Text(
-            "To continue the earlier run, copy its checkpoint with `kubectl deepseek checkpoints fork --step`, and submit"
-            " the job again with the name of the copy in checkpoint.run.",
+            "To continue the earlier run, copy its checkpoint with `kubectl deepseek checkpoints fork --step`, and"
+            " submit the job again with the name of the copy in checkpoint.run.",
             "如需继续之前的 run，请用 `kubectl deepseek checkpoints fork --step` 复制其检查点，"
             "再将 checkpoint.run 设为副本的名称并重新提交任务。",
         ),
@@ -1018,8 +1026,8 @@ class Reason(enum.StrEnum):
             "The job resumes a checkpoint that was saved with other settings.", "任务从以不同设置保存的检查点继续训练。"
         ),
         remedy=Text(
-            "Check in the log that the new values apply. To start from step 0, use a new job name, and do not name a job or"
-            " run to resume.",
+            "Check in the log that the new values apply."
+            " To start from step 0, use a new job name, and do not name a job or run to resume.",
             "请在日志中确认新设置已生效。如需从第 0 步开始，请使用新的任务名，且不要指定要续训的任务或 run。",
         ),
         command=_ALL_LOGS,
@@ -1031,7 +1039,8 @@ class Reason(enum.StrEnum):
         Text("No step or save was seen after the checkpoint was restored.", "恢复检查点后，未观察到任何训练步或保存。"),
         effect=Text("The results may be those of the earlier job.", "结果可能来自之前的任务。"),
         remedy=Text(
-            "If the log shows no training either, the run had already finished; raise the number of steps to train further.",
+            "If the log shows no training either, the run had already finished;"
+            " raise the number of steps to train further.",
             "如果日志中也没有训练记录，说明该 run 此前已完成；如需继续训练请增大总步数。",
         ),
         alert=Alerting.ONCE,
@@ -1113,7 +1122,8 @@ class Reason(enum.StrEnum):
         Severity.WARNING,
         Text("Training is diverging.", "训练正在发散。"),
         effect=Text(
-            "A script's last finite checkpoint is pinned in the store. watchdog.onDivergence decides whether training continues.",
+            "A script's last finite checkpoint is pinned in the store."
+            " watchdog.onDivergence decides whether training continues.",
             "脚本最后一个数值正常的检查点会固定保留在存储中。是否继续训练由 watchdog.onDivergence 决定。",
         ),
         remedy=Text("Lower the learning rate, or correct the data.", "请调低学习率或修正数据。"),
@@ -1164,7 +1174,8 @@ class Reason(enum.StrEnum):
         ),
         effect=Text("They are truncated or skipped.", "这些对话将被截断或跳过。"),
         remedy=Text(
-            "Raise training.sequenceLength, or shorten the conversations. After the first checkpoint, that needs a new job.",
+            "Raise training.sequenceLength, or shorten the conversations."
+            " After the first checkpoint, that needs a new job.",
             "请调大 training.sequenceLength，或缩短对话。已有检查点后，需要新建任务。",
         ),
         alert=Alerting.ONCE,
@@ -1255,7 +1266,8 @@ class Reason(enum.StrEnum):
             "训练进程继续运行，但不会检测故障，也不会更新状态。暂停、删除和截止时间仍然有效。",
         ),
         remedy=Text(
-            "Undo the last change to the job. If there was none, ask an administrator to check the operator's version and log.",
+            "Undo the last change to the job."
+            " If there was none, ask an administrator to check the operator's version and log.",
             "请撤销对任务的最近一次修改。如果没有修改，请联系管理员检查 operator 的版本和日志。",
         ),
         command=_EDIT,

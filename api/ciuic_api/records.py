@@ -72,7 +72,8 @@ class Sample(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nonfinite: bool = False
     """Whether a loss was NaN or infinite. Such values are omitted from the other fields."""
     values: dict[str, float] = {}
-    """The metrics that the script has named, such as `accuracy`. A sample has only those reported since the previous one."""
+    """The metrics that the script has named, such as `accuracy`. A sample has only those reported since the previous
+    one."""
 
 
 class GpuSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -161,7 +162,8 @@ class RankLines(msgspec.Struct, frozen=True):
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """The stacks and output that the agents collected for a failure or stall. The suspect rank comes first in both lists."""
+    """The stacks and output that the agents collected for a failure or stall. The suspect rank comes first in both
+    lists."""
 
     stalled: bool
     """Whether the ranks were inspected while they were still running."""

@@ -1,7 +1,7 @@
 """The meaning of `code.requirements`, which the client checks and the agent installs.
 
-The value is a pip requirements file, or the pyproject.toml or setup.py of a Python project. The latter may be followed by
-extras and dependency groups in brackets, as in `pyproject.toml[train,cpu]`.
+The value is a pip requirements file, or the pyproject.toml or setup.py of a Python project. The latter may be followed
+by extras and dependency groups in brackets, as in `pyproject.toml[train,cpu]`.
 """
 
 import codecs
@@ -91,7 +91,8 @@ def is_project(path: str) -> bool:
 
 
 def find_uv_calls(root: Path, command: Sequence[str]) -> list[str]:
-    """Return the calls of uv in a command and in the shell scripts below `root` that it names, also through other scripts."""
+    """Return the calls of uv in a command and in the shell scripts below `root` that it names, also through other
+    scripts."""
     texts, seen, calls = [" ".join(command)], set(), []
     for text in texts:
         text = re.sub(r"(?m)^\s*#.*", "", text).replace("\\\n", " ")
@@ -139,7 +140,10 @@ class PythonProject:
 
     @property
     def is_package(self) -> bool:
-        """Whether the project itself is built. Many only list dependencies, and have a layout that no backend accepts."""
+        """Whether the project itself is built.
+
+        Many only list dependencies, and have a layout that no backend accepts.
+        """
         if (choice := self.get("tool", "uv", "package")) is not None:
             return bool(choice)
         settings = (self.get("build-system"), self.get("tool", "setuptools"), self.get("project", "dynamic"))

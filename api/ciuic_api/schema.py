@@ -96,7 +96,10 @@ def with_rules(*entries: dict[str, str]) -> ConfigDict:
 
 
 def checked(rule: str, message: str, *, max_length: int, min_length: int | None = None) -> Any:
-    """Declare a string field that must satisfy a CEL rule. The API server needs `max_length` to estimate the rule's cost."""
+    """Declare a string field that must satisfy a CEL rule.
+
+    The API server needs `max_length` to estimate the rule's cost.
+    """
     return Field(min_length=min_length, max_length=max_length, json_schema_extra=rules(cel(rule, message)))
 
 
@@ -116,8 +119,8 @@ def keyed_by(key: str) -> dict[str, Any]:
 def directory_field(field: str) -> Any:
     """Declare a field that must be an absolute directory path or an S3 URI."""
     message = (
-        f"{field} must be a directory in the pod, such as /data/x, or an S3 URI, such as s3://bucket/x; copy the files to"
-        " one of these first"
+        f"{field} must be a directory in the pod, such as /data/x, or an S3 URI, such as s3://bucket/x;"
+        " copy the files to one of these first"
     )
     return checked("self.startsWith('/') || self.startsWith('s3://')", message, min_length=1, max_length=1024)
 
@@ -172,7 +175,10 @@ _UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "
 
 
 def parse_quantity(text: str) -> Decimal:
-    """Convert a Kubernetes quantity such as 500m or 4Gi to a number. Raises ValueError or ArithmeticError if it is invalid."""
+    """Convert a Kubernetes quantity such as 500m or 4Gi to a number.
+
+    Raises ValueError or ArithmeticError if it is invalid.
+    """
     if text[-1:].isdecimal():
         return Decimal(text)
     if text.endswith("m"):

@@ -1,11 +1,13 @@
 """The part of the problem catalog that says what an error means: its cause, its scope and its remedy.
 
-A `Reason` says what has happened to a job. A signature explains the evidence behind it, which can be log text, an exit code, an
-XID or the result of the GPU probe. Agents send only the name, and the operator ignores names that it does not know. The scopes
-Container and Node identify broken hardware, which a job repairs or leaves. All other signatures only explain and locate an error.
+A `Reason` says what has happened to a job. A signature explains the evidence behind it, which can be log text, an exit
+code, an XID or the result of the GPU probe. Agents send only the name, and the operator ignores names that it does not
+know. The scopes Container and Node identify broken hardware, which a job repairs or leaves. All other signatures only
+explain and locate an error.
 
-To add a signature, define it in this module and run `make gen`. The first one that matches a text wins, so specific errors come
-before the general ones that wrap them. The built-in log rules and the table in docs/jobs/troubleshooting.md are derived from here.
+To add a signature, define it in this module and run `make gen`. The first one that matches a text wins, so specific
+errors come before the general ones that wrap them. The built-in log rules and the table in docs/jobs/troubleshooting.md
+are derived from here.
 """
 
 import enum
@@ -47,9 +49,11 @@ class Signature:
     is_secondary: bool = False
     """Whether another rank's failure causes this error, so that any other failure is the better explanation."""
     is_self_explanatory: bool = False
-    """Whether the error's own text says everything, so that the job's status does not repeat the cause and the remedy."""
+    """Whether the error's own text says everything, so that the job's status does not repeat the cause and the
+    remedy."""
     states_cause: bool = False
-    """Whether the error's own text is the best statement of the cause, so that the job's status adds only the remedy."""
+    """Whether the error's own text is the best statement of the cause, so that the job's status adds only the
+    remedy."""
 
 
 _CUDA_RULE, _NCCL_RULE, _ASCEND_RULE = "cuda-fatal", "nccl-aborted", "ascend-fatal"
@@ -89,14 +93,17 @@ DRIVER_TOO_OLD = Signature(
     ),
     pattern=r"NVIDIA driver on your system is too old|driver version is insufficient for CUDA runtime"
     r"|forward compatibility was attempted on non supported HW|PTX was compiled with an unsupported toolchain",
-    symptom="`The NVIDIA driver on your system is too old`, `CUDA driver version is insufficient for CUDA runtime version`",
+    symptom=(
+        "`The NVIDIA driver on your system is too old`, `CUDA driver version is insufficient for CUDA runtime version`"
+    ),
 )
 DRIVER_NOT_FOUND = Signature(
     "DriverNotFound",
     Scope.PROCESS,
     Text("The container has no NVIDIA driver.", "容器中没有 NVIDIA 驱动。"),
     Text(
-        "Check that the job requests GPUs. If the NVIDIA runtime is not the node's default, set runtimeClassName in podTemplate.",
+        "Check that the job requests GPUs."
+        " If the NVIDIA runtime is not the node's default, set runtimeClassName in podTemplate.",
         "请确认任务申请了 GPU。如果 NVIDIA 运行时不是节点的默认运行时，请在 podTemplate 中设置 runtimeClassName。",
     ),
     pattern=r"Found no NVIDIA driver on your system",
@@ -145,8 +152,8 @@ GPU_ACCESS_LOST = Signature(
     Scope.CONTAINER,
     Text("The container cannot access its GPUs.", "容器无法访问其 GPU。"),
     Text(
-        "Check that the job requests GPUs. If it does, enable CDI in the NVIDIA Container Toolkit: without CDI, containers can"
-        " lose their GPUs when systemd reloads.",
+        "Check that the job requests GPUs. If it does, enable CDI in the NVIDIA Container Toolkit:"
+        " without CDI, containers can lose their GPUs when systemd reloads.",
         "请确认任务申请了 GPU。如果已申请，请在 NVIDIA Container Toolkit 中启用 CDI："
         "未启用 CDI 时，systemd 重新加载可能使容器失去 GPU。",
     ),
@@ -185,9 +192,10 @@ PEER_ACCESS_UNSUPPORTED = Signature(
     Scope.PROCESS,
     Text("Two GPUs of the node cannot access each other's memory.", "该节点的两块 GPU 无法互相访问显存。"),
     Text(
-        "Check the node with nvidia-smi topo -p2p r. If its GPUs have no peer access, set NCCL_P2P_DISABLE=1 and turn off"
-        " features that need it.",
-        "请用 nvidia-smi topo -p2p r 检查该节点。如果其 GPU 不支持 P2P 访问，请设置 NCCL_P2P_DISABLE=1 并关闭依赖它的功能。",
+        "Check the node with nvidia-smi topo -p2p r."
+        " If its GPUs have no peer access, set NCCL_P2P_DISABLE=1 and turn off features that need it.",
+        "请用 nvidia-smi topo -p2p r 检查该节点。"
+        "如果其 GPU 不支持 P2P 访问，请设置 NCCL_P2P_DISABLE=1 并关闭依赖它的功能。",
     ),
     pattern=r"peer access is not supported between these two devices",
     symptom="`peer access is not supported between these two devices`",
@@ -292,7 +300,8 @@ KERNEL_CRASHED = Signature(
     Scope.PROCESS,
     Text("A CUDA kernel has crashed.", "某个 CUDA 内核崩溃。"),
     Text(
-        "If it happens on several nodes, find the kernel with CUDA_LAUNCH_BLOCKING=1. If only on one, test that node's GPUs.",
+        "If it happens on several nodes, find the kernel with CUDA_LAUNCH_BLOCKING=1."
+        " If only on one, test that node's GPUs.",
         "如果多个节点都出现，请用 CUDA_LAUNCH_BLOCKING=1 定位该内核；如果只在一个节点出现，请检测该节点的 GPU。",
     ),
     pattern=r"an illegal (?:memory access|instruction) was encountered|unspecified launch failure"
@@ -341,9 +350,9 @@ RDMA_RETRIES_EXCEEDED = Signature(
     Scope.LINK,
     Text("An RDMA peer has stopped answering.", "RDMA 对端不再响应。"),
     Text(
-        "At startup, check the GID, VLAN and MTU. During training, read the counters in `kubectl deepseek diagnostics`: replace"
-        " the cable if link_downed or symbol_error rises, and set NCCL_IB_TC to the lossless class if packet_seq_err rises."
-        " On large networks, try NCCL_IB_TIMEOUT=22.",
+        "At startup, check the GID, VLAN and MTU. During training, read the counters in `kubectl deepseek diagnostics`:"
+        " replace the cable if link_downed or symbol_error rises, and set NCCL_IB_TC to the lossless class if"
+        " packet_seq_err rises. On large networks, try NCCL_IB_TIMEOUT=22.",
         "如果发生在启动时，请检查 GID、VLAN 和 MTU。如果发生在训练中，请查看 `kubectl deepseek diagnostics` 中的计数："
         "link_downed 或 symbol_error 增长时请更换线缆，packet_seq_err 增长时请将 NCCL_IB_TC 设为无损流量类别。"
         "大规模网络可尝试 NCCL_IB_TIMEOUT=22。",
@@ -410,7 +419,8 @@ GPU_MEMORY_OCCUPIED = Signature(
     Scope.NODE,
     Text("Something other than the job's ranks occupies the GPU's memory.", "GPU 显存被任务 rank 之外的进程占用。"),
     Text(
-        "Find that process with nvidia-smi on the node. If the GPU is shared on purpose, limit the memory of each user.",
+        "Find that process with nvidia-smi on the node."
+        " If the GPU is shared on purpose, limit the memory of each user.",
         "请在该节点上用 nvidia-smi 找到该进程。如果该 GPU 是有意共享的，请限制每个使用者的显存。",
     ),
     symptom="Out of GPU memory, and NVML showed a quarter or more in use while no rank was running",
@@ -470,7 +480,10 @@ PEER_UNREACHABLE = Signature(
         "Set network.interface: auto, and allow all TCP ports between the job's pods.",
         "请设置 network.interface: auto，并放通任务各 Pod 之间的所有 TCP 端口。",
     ),
-    pattern=r"socket\w*Connect\w*: [Cc]onnect to \S+ (?:failed|returned [\w ]+, exceeded)|socket\w*Connect\w*: [Cc]onnect returned",
+    pattern=(
+        r"socket\w*Connect\w*: [Cc]onnect to \S+ (?:failed|returned [\w ]+, exceeded)"
+        r"|socket\w*Connect\w*: [Cc]onnect returned"
+    ),
     symptom="`socketStartConnect: Connect to ... failed`",
     is_remote=True,
     is_secondary=True,
@@ -541,13 +554,16 @@ PACKAGE_MISSING = Signature(
     Scope.SPEC,
     Text("A Python package or module is not in the pod.", "Pod 中缺少某个 Python 包或模块。"),
     Text(
-        "List packages in requirements.txt or pyproject.toml and start the job with `kubectl deepseek run`, which installs"
-        " them and uploads your own modules. For an extra or a group such as dev, add --extra NAME. Alternatively, use an"
-        " image that has them.",
+        "List packages in requirements.txt or pyproject.toml and start the job with `kubectl deepseek run`, which"
+        " installs them and uploads your own modules. For an extra or a group such as dev, add --extra NAME."
+        " Alternatively, use an image that has them.",
         "请将依赖写入 requirements.txt 或 pyproject.toml，并用 `kubectl deepseek run` 启动任务，"
         "它会安装依赖并上传你自己的模块。对于 extra 或 dev 等依赖组，请加上 --extra NAME。也可以使用已包含它们的镜像。",
     ),
-    pattern=r"^\s*ModuleNotFoundError: |python[\d.]*: No module named |\bpip3?(?:: (?:command )?not found$| cannot be started: )",
+    pattern=(
+        r"^\s*ModuleNotFoundError: |python[\d.]*: No module named |\bpip3?(?:: (?:command )?not found$"
+        r"| cannot be started: )"
+    ),
     symptom="`ModuleNotFoundError: ...`, `pip: command not found`",
     states_cause=True,
 )
@@ -556,8 +572,8 @@ SCRIPT_MISSING = Signature(
     Scope.SPEC,
     Text("The script is not in the pod.", "Pod 中没有该脚本。"),
     Text(
-        "Check the script's path. `kubectl deepseek run` uploads the current directory; otherwise the script must be in the"
-        " image or on a volume.",
+        "Check the script's path. `kubectl deepseek run` uploads the current directory;"
+        " otherwise the script must be in the image or on a volume.",
         "请检查脚本路径。`kubectl deepseek run` 会上传当前目录；否则脚本必须位于镜像或存储卷中。",
     ),
     pattern=r": can't open file '",
@@ -583,8 +599,8 @@ COMMAND_NOT_FOUND = Signature(
     Scope.SPEC,
     Text("The command's program is not in the image.", "镜像中没有该命令对应的程序。"),
     Text(
-        "Correct the program's name, add its package to the project's requirements, or use an image that has it. In a job"
-        " file, each word of the command must be a separate item, as in command: [python, train.py].",
+        "Correct the program's name, add its package to the project's requirements, or use an image that has it."
+        " In a job file, each word of the command must be a separate item, as in command: [python, train.py].",
         "请更正程序名，或把它所在的包加入项目依赖，或使用包含它的镜像。"
         "在任务文件中，命令的每个单词都必须是单独的一项，例如 command: [python, train.py]。",
     ),
@@ -672,7 +688,8 @@ MEGATRON_RESULT_INVALID = Signature(
     Scope.SPEC,
     Text("Megatron has stopped because a result failed its validation.", "Megatron 因结果未通过校验而停止。"),
     Text(
-        "Read its diagnosis in the logs. `Possible persistent error` or `Possible transient error` names a suspect GPU.",
+        "Read its diagnosis in the logs."
+        " `Possible persistent error` or `Possible transient error` names a suspect GPU.",
         "请查看日志中的诊断结果。`Possible persistent error` 或 `Possible transient error` 会指出可疑的 GPU。",
     ),
     symptom="Megatron's exit code 17",
@@ -708,7 +725,10 @@ def find_signature(name: str | None) -> Signature | None:
 
 
 def find_xid_signature(xid: int) -> Signature | None:
-    """Return the signature of an XID that leaves the GPU unusable. After others, such as 13, 31 and 94, a restart is enough."""
+    """Return the signature of an XID that leaves the GPU unusable.
+
+    After others, such as 13, 31 and 94, a restart is enough.
+    """
     return _BY_XID.get(xid)
 
 

@@ -13,7 +13,10 @@ MAX_PROCESS_CHARACTERS = 160
 
 
 def group_stacks(stacks: Iterable[Stack], suspect: int | None = None) -> list[StackGroup]:
-    """Group equal stacks. The suspect's group is first, then the smallest, because a rank that differs is a likely cause."""
+    """Group equal stacks.
+
+    The suspect's group is first, then the smallest, because a rank that differs is a likely cause.
+    """
     by_stack: dict[tuple[str, tuple[str, ...]], list[Stack]] = {}
     for stack in sorted(stacks, key=lambda stack: stack.rank):
         by_stack.setdefault((stack.process_state[:1], hide_own_frames(stack.frames)[:MAX_FRAMES]), []).append(stack)

@@ -71,7 +71,8 @@ def parse_node_record(body: dict[str, Any]) -> VerdictRecord:
 def build_node_record(record: VerdictRecord, previous: dict[str, Any]) -> dict[str, Any]:
     """Return the object that replaces `previous`, which is empty if there is none.
 
-    It keeps the resourceVersion, so the API server rejects it if the operator or an administrator has written in between.
+    It keeps the resourceVersion, so the API server rejects it if the operator or an administrator has written in
+    between.
     """
     metadata = previous.get("metadata") or {"name": NODE_RECORD_NAME}
     return {"apiVersion": API_VERSION, "kind": NODE_RECORD_KIND, "metadata": metadata, "record": record.to_json()}

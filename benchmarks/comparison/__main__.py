@@ -1,7 +1,8 @@
-"""Measure recoveries and saves under several launchers, and write docs/measurements/comparison.md and the summary in the READMEs.
+"""Measure recoveries and saves under several launchers, and write docs/measurements/comparison.md and the summary in
+the READMEs.
 
-SCHEMES is a comma-separated list. The run adds jobs until each of them has its number of complete samples, or ROUNDS, and
-publishes after each job, so it continues where an earlier run has stopped. A scheme's samples are replaced once the
+SCHEMES is a comma-separated list. The run adds jobs until each of them has its number of complete samples, or ROUNDS,
+and publishes after each job, so it continues where an earlier run has stopped. A scheme's samples are replaced once the
 product's code has changed. MINUTES limits the whole run. All samples and logs also go to reports/comparison.
 """
 

@@ -205,7 +205,8 @@ class Job:
         if fault is Fault.CRASH:
             worker.send_signal(signal.SIGKILL)
         elif fault is Fault.HANG:
-            # The script then sleeps. After SIGSTOP, it could not react to SIGTERM, which would cost torchrun another 30 s.
+            # The script then sleeps. After SIGSTOP, it could not react to SIGTERM, which would cost torchrun another 30
+            # s.
             worker.send_signal(signal.SIGRTMIN)
         else:
             name = pod["metadata"]["name"]

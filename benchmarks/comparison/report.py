@@ -1,4 +1,5 @@
-"""Turns the raw samples and the model into docs/measurements/comparison.md, and into the chart and the summary of the READMEs."""
+"""Turns the raw samples and the model into docs/measurements/comparison.md, and into the chart and the summary of the
+READMEs."""
 
 import re
 import statistics

@@ -15,7 +15,8 @@ class Fault(enum.StrEnum):
 class Recovery(BaseModel):
     fault: Fault
     detection_seconds: float | None = None
-    """The time from the fault, or from a later last step, until all training processes had ended. None if they did not."""
+    """The time from the fault, or from a later last step, until all training processes had ended. None if they did
+    not."""
     restart_seconds: float | None = None
     """The time from then until the next completed step. None if there was none."""
     waited_seconds: float

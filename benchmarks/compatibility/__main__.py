@@ -1,8 +1,8 @@
 """Take real frameworks through crashes, hangs, lost pods, drains and suspensions. It needs root.
 
-Each module in `frameworks/` exports a tuple `FRAMEWORKS`. The variable FRAMEWORKS is a comma-separated filter. Each framework
-writes its row in docs/scripts/compatibility.md as soon as it has run, so an interrupted suite loses one at most. The
-files and logs of a run with a failure are kept.
+Each module in `frameworks/` exports a tuple `FRAMEWORKS`. The variable FRAMEWORKS is a comma-separated filter. Each
+framework writes its row in docs/scripts/compatibility.md as soon as it has run, so an interrupted suite loses one at
+most. The files and logs of a run with a failure are kept.
 """
 
 import asyncio

@@ -25,7 +25,8 @@ class Program:
     """A job of two pods that imports nothing of ours."""
 
     spec: Mapping[str, Any]
-    """The fields of the job's spec, such as `command`. The suite adds `nodes`, `accelerator`, `watchdog` and the store."""
+    """The fields of the job's spec, such as `command`. The suite adds `nodes`, `accelerator`, `watchdog` and the
+    store."""
     venv: Path
     """The environment whose programs come first on the PATH."""
     files: Mapping[str, str] = field(default_factory=dict)

@@ -1,8 +1,8 @@
 """Takes one job through a drain, a suspension and a crash, with saves on request and automatic saves.
 
-Each attempt is paused at a step that the script does not save. After a drain or a suspension, the next attempt must begin at the
-last step that any rank has completed. After the crash, it must begin at an automatic save. A second job runs without any of this,
-and the losses of both are compared.
+Each attempt is paused at a step that the script does not save. After a drain or a suspension, the next attempt must
+begin at the last step that any rank has completed. After the crash, it must begin at an automatic save. A second job
+runs without any of this, and the losses of both are compared.
 """
 
 import json
@@ -67,7 +67,10 @@ async def interrupt(run: Run, kind: str, attempt: int, *, saves_any_step: bool) 
 async def run_interruptions(
     api: ApiServer, s3: S3Server, directory: Path, framework: Framework, program: Program
 ) -> AsyncIterator[str]:
-    """Yield the result of each interruption and of the comparison of losses. Raise AssertionError at the first that fails."""
+    """Yield the result of each interruption and of the comparison of losses.
+
+    Raise AssertionError at the first that fails.
+    """
     plan = {
         attempt: {
             "node": framework.stepping_node,

@@ -1,8 +1,9 @@
 """Takes one job through all faults, with a real operator, API server, S3 server and agents.
 
-Each of the first three attempts saves once and is paused just before its next save. When that save is in the store, the fault is
-injected. The fourth attempt is killed during its first save, and the fifth completes. A second job runs without faults, and
-the losses of both are compared. Automatic saves are off, so that each attempt resumes from a known step.
+Each of the first three attempts saves once and is paused just before its next save. When that save is in the store, the
+fault is injected. The fourth attempt is killed during its first save, and the fifth completes. A second job runs
+without faults, and the losses of both are compared. Automatic saves are off, so that each attempt resumes from a known
+step.
 """
 
 import asyncio

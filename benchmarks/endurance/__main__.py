@@ -1,7 +1,7 @@
 """Train an unmodified script with checkpoints of 500 MB through faults, and update docs/measurements/soak.md.
 
-Without arguments, the job goes through an hour of mixed faults. With `bad-state`, a short job meets an unloadable checkpoint and
-a diverging batch. In both cases, a plain pod first trains the same steps without faults.
+Without arguments, the job goes through an hour of mixed faults. With `bad-state`, a short job meets an unloadable
+checkpoint and a diverging batch. In both cases, a plain pod first trains the same steps without faults.
 """
 
 import sys

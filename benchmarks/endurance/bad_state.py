@@ -69,7 +69,8 @@ def measure() -> str:
         "## An unloadable checkpoint and a diverging batch",
         "",
         training.describe_run("ARGS=bad-state"),
-        f"A job with checkpoints of over 500 MB, in a governed namespace, trains for {STEPS} steps and saves every {SAVE_STEPS}.",
+        f"A job with checkpoints of over 500 MB, in a governed namespace, trains for {STEPS} steps and saves every"
+        f" {SAVE_STEPS}.",
         "",
         "| Event | Result |",
         "| --- | --- |",

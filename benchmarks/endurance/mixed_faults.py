@@ -1,7 +1,7 @@
 """Takes the job through a seeded mix of faults.
 
-MINUTES (default 60) sets the planned training time, GAP_SECONDS (default 120) the mean time between two faults, and SEED their
-order. A run of less than an hour only prints its report, and leaves the README's picture as it is.
+MINUTES (default 60) sets the planned training time, GAP_SECONDS (default 120) the mean time between two faults, and
+SEED their order. A run of less than an hour only prints its report, and leaves the README's picture as it is.
 """
 
 import os
@@ -239,10 +239,12 @@ def measure() -> str:
         "## Endurance of an unmodified script",
         "",
         training.describe_run(f"SEED={SEED}"),
-        "A [Trainer script](../benchmarks/endurance/train.py) runs under `torchrun` in two pods, with default settings.",
+        "A [Trainer script](../benchmarks/endurance/train.py) runs under `torchrun` in two pods, with default"
+        " settings.",
         "Its namespace has restricted Pod Security, a quota that the job fills, and a sidecar that ignores SIGTERM.",
         f"The script uses DDP, so each pod holds and restores the whole checkpoint of {checkpoint_megabytes:.0f} MB.",
-        f"It saves every {SAVE_STEPS} steps, and each step sleeps for {SLEEP_SECONDS:g} s in place of a large model's computation.",
+        f"It saves every {SAVE_STEPS} steps, and each step sleeps for {SLEEP_SECONDS:g} s in place of a large model's"
+        " computation.",
         "",
         *render_results(status, observations),
         training.describe_weights(weights, expected_weights),
@@ -251,7 +253,8 @@ def measure() -> str:
         "",
         *render_recoveries(observations),
         "",
-        "These sizes were sampled before each fault. Faults replace the processes, so none of them ran for the whole time.",
+        "These sizes were sampled before each fault."
+        " Faults replace the processes, so none of them ran for the whole time.",
         "",
         *render_sizes(observations),
     ]

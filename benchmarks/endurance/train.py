@@ -1,7 +1,8 @@
-"""A Hugging Face Trainer script that has no code for heartbeats, uploads or resuming, and prints a hash of its final weights.
+"""A Hugging Face Trainer script that has no code for heartbeats, uploads or resuming, and prints a hash of its final
+weights.
 
-Most of the model is a table of position embeddings. It is trained, but a step reads few of its rows, so a checkpoint has
-more than 500 MB while a step stays cheap.
+Most of the model is a table of position embeddings. It is trained, but a step reads few of its rows, so a checkpoint
+has more than 500 MB while a step stays cheap.
 """
 
 import argparse

@@ -1,8 +1,8 @@
 """Inject each class of fault into real pods and write the results to docs/measurements/failures.md.
 
-This needs the local cluster with all images. Results are saved to docs/measurements/failures.json immediately, so an interrupted
-run resumes. A class is measured again after the product code changes. INJECTIONS sets the count per class (default 10),
-and CLASSES is a comma-separated filter.
+This needs the local cluster with all images. Results are saved to docs/measurements/failures.json immediately, so an
+interrupted run resumes. A class is measured again after the product code changes. INJECTIONS sets the count per class
+(default 10), and CLASSES is a comma-separated filter.
 """
 
 import json

@@ -1,7 +1,7 @@
 """Shell completion through kubectl's protocol for plugins.
 
-kubectl runs `kubectl_complete-deepseek` with the words after `deepseek`, of which the last is the one to complete. The output
-has one candidate per line, with an optional description after a tab, and ends with a directive.
+kubectl runs `kubectl_complete-deepseek` with the words after `deepseek`, of which the last is the one to complete. The
+output has one candidate per line, with an optional description after a tab, and ends with a directive.
 """
 
 import enum

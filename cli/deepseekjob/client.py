@@ -14,8 +14,8 @@ from deepseekjob.project.task import Task
 class Client:
     """A client that starts and finds the jobs of one namespace.
 
-    It has the permissions of your kubeconfig or, in a pod, of the pod's service account. Jobs do not depend on the client, so
-    your program can exit and find them again with `get_job`. All methods block.
+    It has the permissions of your kubeconfig or, in a pod, of the pod's service account. Jobs do not depend on the
+    client, so your program can exit and find them again with `get_job`. All methods block.
 
     Example:
         ```python
@@ -36,8 +36,8 @@ class Client:
         Args:
             namespace: The namespace of the jobs. The default is that of the context.
             context: The name of a context in the kubeconfig. The default is the current context.
-            kubeconfig: The path of the kubeconfig. The default is the variable KUBECONFIG, then ~/.kube/config, and then the
-                service account of the pod in which the program runs.
+            kubeconfig: The path of the kubeconfig. The default is the variable KUBECONFIG, then ~/.kube/config, and
+                then the service account of the pod in which the program runs.
 
         Raises:
             ClientError: There is no usable kubeconfig.
@@ -48,8 +48,8 @@ class Client:
     def run(self, task: Task) -> Job:
         """Check a task, upload its code and data, and start it as a job.
 
-        This returns when the upload has finished, which can be before the pods run. Call `Job.wait` to wait for the result.
-        If the upload of the code fails or is interrupted, the new job is deleted again.
+        This returns when the upload has finished, which can be before the pods run. Call `Job.wait` to wait for the
+        result. If the upload of the code fails or is interrupted, the new job is deleted again.
 
         A task that uploads its directory always creates a new job. A task with only a job file applies that file as
         `kubectl apply` does, so it can also update a job or retry a failed one.
@@ -61,8 +61,8 @@ class Client:
             The job. `Job.name` has its name, which is generated if neither the task nor an applied file gives one.
 
         Raises:
-            ClientError: The task is invalid, its name is taken, its file has several jobs, or the cluster or the store has
-                refused it.
+            ClientError: The task is invalid, its name is taken, its file has several jobs, or the cluster or the store
+                has refused it.
             OSError: A file of the project cannot be read.
 
         Example:
@@ -84,8 +84,9 @@ class Client:
             task: The command or the job file, with its resources.
 
         Returns:
-            A context manager that gives one plan for each job. A plan has the job's name as `name` and its manifest as `job`.
-            Pass it to `start` inside the `with` block, because the packed directory is deleted when the block ends.
+            A context manager that gives one plan for each job. A plan has the job's name as `name` and its manifest as
+            `job`. Pass it to `start` inside the `with` block, because the packed directory is deleted when the block
+            ends.
 
         Raises:
             ClientError: The task is invalid. Like the next error, this is raised when the block is entered.
@@ -103,8 +104,8 @@ class Client:
         """Upload the code and data of a planned job, and start it.
 
         Args:
-            plan: A result of `plan`, whose `with` block has not ended. Start the plans of a file in their order, because the
-                first one also applies the file's ConfigMaps and Secrets.
+            plan: A result of `plan`, whose `with` block has not ended. Start the plans of a file in their order,
+                because the first one also applies the file's ConfigMaps and Secrets.
 
         Returns:
             The job, whose pods may not run yet.
@@ -127,8 +128,9 @@ class Client:
     ) -> Job:
         """Return a job by its name. No request is sent, so a wrong name fails only when you use the job.
 
-        The job may have been deleted: `Job.logs`, `Job.metrics` and `Job.download` then read the store. The keyword arguments
-        are needed only for a deleted job that did not use the namespace's store or the default `checkpoint.run`.
+        The job may have been deleted: `Job.logs`, `Job.metrics` and `Job.download` then read the store. The keyword
+        arguments are needed only for a deleted job that did not use the namespace's store or the default
+        `checkpoint.run`.
 
         Args:
             name: The name of the job.

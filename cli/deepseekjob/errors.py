@@ -21,8 +21,8 @@ class NotFoundError(ClientError):
 class ApiUnreachableError(ClientError):
     """The API server did not respond, was overloaded or returned a server error.
 
-    The call can be retried. A request that changes something may have had its effect, so look for the job before you repeat
-    `Client.run`.
+    The call can be retried. A request that changes something may have had its effect, so look for the job before you
+    repeat `Client.run`.
     """
 
 

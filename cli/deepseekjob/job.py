@@ -33,8 +33,9 @@ OUTAGE_SECONDS = 600.0
 class Job:
     """A handle to one DeepSeekJob. Get it from `Client.run`, `Client.get_job` or `Client.list_jobs`.
 
-    The handle caches nothing, so each call shows the current state. Every method raises `ClientError` if a request fails.
-    After the job's deletion, `logs`, `metrics` and `download` read the store, and other requests raise `NotFoundError`.
+    The handle caches nothing, so each call shows the current state. Every method raises `ClientError` if a request
+    fails. After the job's deletion, `logs`, `metrics` and `download` read the store, and other requests raise
+    `NotFoundError`.
 
     Example:
         ```python
@@ -59,7 +60,8 @@ class Job:
         """Read the current status of the job and its pods.
 
         Returns:
-            The job's state, progress, checkpoints, failures and pods. The result does not change; call again for a newer one.
+            The job's state, progress, checkpoints, failures and pods. The result does not change; call again for a
+            newer one.
 
         Raises:
             NotFoundError: The job does not exist.
@@ -102,7 +104,9 @@ class Job:
         return status
 
     def poll(self, timeout_seconds: float | None, goal: str) -> Iterator[Json]:
-        """Read the job about once a second. Use this to wait for a condition of your own, and leave the loop when it holds.
+        """Read the job about once a second.
+
+        Use this to wait for a condition of your own, and leave the loop when it holds.
 
         Args:
             timeout_seconds: The longest time to poll, or None for no limit.
@@ -154,8 +158,8 @@ class Job:
     ) -> Iterator[LogLine]:
         """Read the job's log, across restarts and replaced pods.
 
-        The lines come from the pods and from the store, so this also works after the job was deleted. Nothing is read, and
-        no error is raised, until you iterate over the result.
+        The lines come from the pods and from the store, so this also works after the job was deleted. Nothing is read,
+        and no error is raised, until you iterate over the result.
 
         Args:
             rank: The number of a rank, `all` for all ranks and agents, or `failed` for the rank that failed last.
@@ -218,18 +222,19 @@ class Job:
         force: bool = False,
         on_progress: results.ProgressCallback = lambda done_bytes, total_bytes: None,
     ) -> results.Download:
-        """Copy the job's outputs, or one of its checkpoints, to this machine. This also works after the job was deleted.
+        """Copy the job's outputs, or one of its checkpoints, to this machine.
 
-        The outputs are the files that the command has written below its working directory and its checkpoint directory. A
-        running job gives those that it has written so far. The output of the built-in trainer is its exported model.
-        Nothing is written outside the destination.
+        This also works after the job was deleted. The outputs are the files that the command has written below its
+        working directory and its checkpoint directory. A running job gives those that it has written so far. The output
+        of the built-in trainer is its exported model. Nothing is written outside the destination.
 
         Args:
             destination: The directory to write to. The default is the job's name in the current directory.
-            checkpoint: A checkpoint to download instead of the outputs: `latest`, `best`, a step, or a name such as `1000.a2`.
+            checkpoint: A checkpoint to download instead of the outputs: `latest`, `best`, a step, or a name such as
+                `1000.a2`.
             attempt: The attempt whose outputs to download. The default is the last one that has any.
-            include: Paths or patterns that select files, such as `metrics.csv`, `plots` or `*.json`. The default is all files,
-                except those of a running job that are larger than 64 MiB.
+            include: Paths or patterns that select files, such as `metrics.csv`, `plots` or `*.json`. The default is all
+                files, except those of a running job that are larger than 64 MiB.
             force: If true, replace files that already exist.
             on_progress: This function receives the number of bytes that were written so far, and their total.
 
@@ -237,8 +242,8 @@ class Job:
             The paths and the total size of the files that were written.
 
         Raises:
-            ClientError: There are no such outputs or no such checkpoint, `include` matches nothing, a file exists and `force`
-                is false, or both `checkpoint` and `attempt` are given.
+            ClientError: There are no such outputs or no such checkpoint, `include` matches nothing, a file exists and
+                `force` is false, or both `checkpoint` and `attempt` are given.
             OSError: A file cannot be written.
 
         Example:
@@ -264,7 +269,8 @@ class Job:
     def stop(self) -> None:
         """Ask the job to save a final checkpoint and release its nodes. `resume` continues it later.
 
-        This returns at once. `wait(check=False)` returns when the job has stopped. Stopping a stopped job has no effect.
+        This returns at once. `wait(check=False)` returns when the job has stopped. Stopping a stopped job has no
+        effect.
 
         Raises:
             ClientError: The job has already completed or failed.
@@ -283,9 +289,10 @@ class Job:
         return self._set_suspended(False)
 
     def delete(self) -> None:
-        """Delete the job and its pods, without a final checkpoint. To save one, first call `stop` and `wait(check=False)`.
+        """Delete the job and its pods, without a final checkpoint.
 
-        This returns at once. The job's checkpoints, outputs and log stay in the store.
+        To save one, first call `stop` and `wait(check=False)`. This returns at once. The job's checkpoints, outputs and
+        log stay in the store.
 
         Raises:
             NotFoundError: The job does not exist.

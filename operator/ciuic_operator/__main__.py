@@ -1,4 +1,7 @@
-"""This is the entry point of the operator. See `process` for the order of startup and shutdown, and for the exit codes."""
+"""This is the entry point of the operator.
+
+See `process` for the order of startup and shutdown, and for the exit codes.
+"""
 
 import signal
 import sys

@@ -82,7 +82,10 @@ def build_components(
     cluster: str,
     rotator: CertificateRotator,
 ) -> Components:
-    """Create and connect all components. Callbacks refer to components created later, because dependencies are circular."""
+    """Create and connect all components.
+
+    Callbacks refer to components created later, because dependencies are circular.
+    """
 
     platform = Platform(server_url=config.agent_server_url, cluster=cluster, chaos=config.chaos_allowed)
     now = SteadyClock()
@@ -185,7 +188,8 @@ def build_components(
         return build_rank_pod(job, slot, incarnation, platform)
 
     def render_new_pod(job: Job, slot: int, incarnation: int) -> PodBody:
-        # Verdicts, signals and the CA change, so they are left out of the groups of schedulers, which cannot be changed.
+        # Verdicts, signals and the CA change, so they are left out of the groups of schedulers, which cannot be
+        # changed.
         bad_nodes = dict.fromkeys((*verdicts.get_bad_nodes(job.namespace), *node_health.list_avoided_nodes()))
         current = replace(platform, server_ca_pem=rotator.ca_bundle)
         return build_rank_pod(job, slot, incarnation, current, tuple(bad_nodes))

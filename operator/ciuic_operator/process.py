@@ -1,20 +1,20 @@
 """This module starts the operator's components in order and shuts them down together.
 
 Startup order: leader election Lease, certificate, pod and node caches, agent server, leader label, kopf. Jobs
-come last, because a job that is planned before its pods are cached would seem to have lost them. Jobs with pods are read
-before kopf lists all jobs, so that their recovery does not wait for thousands of finished ones.
+come last, because a job that is planned before its pods are cached would seem to have lost them. Jobs with pods are
+read before kopf lists all jobs, so that their recovery does not wait for thousands of finished ones.
 
 Shutdown order: reconcile loops, agent server, kopf, Lease, alerts. Running passes may finish first, and the Lease is
 released so that a standby takes over at once.
 
-Every component is a supervised task. If one fails, the process exits, because a restart does not affect training, whereas
-an operator that lacks a component would look healthy and recover nothing.
+Every component is a supervised task. If one fails, the process exits, because a restart does not affect training,
+whereas an operator that lacks a component would look healthy and recover nothing.
 
-A slow or unreachable API server is never a failure. If another process takes the Lease, all components shut down, and the
-process starts again as a standby with a new event loop, so that no task or cache of the old leader remains.
+A slow or unreachable API server is never a failure. If another process takes the Lease, all components shut down, and
+the process starts again as a standby with a new event loop, so that no task or cache of the old leader remains.
 
-Exit codes: 0 stopped by a signal, 1 a component failed or the event loop stalled, 2 invalid settings, 3 another operator
-manages this cluster.
+Exit codes: 0 stopped by a signal, 1 a component failed or the event loop stalled, 2 invalid settings, 3 another
+operator manages this cluster.
 """
 
 import asyncio
@@ -68,11 +68,13 @@ class StartupInterrupted(Exception):
 
 
 RECURSION_LIMIT = 12_000
-"""The API server accepts JSON that is nested 10,000 levels deep. Failing to decode one job would end the watch for all jobs."""
+"""The API server accepts JSON that is nested 10,000 levels deep. Failing to decode one job would end the watch for all
+jobs."""
 
 
 class EscapingFormatter(logging.Formatter):
-    """Escapes control characters and indents continuation lines, so that only a real entry starts in the first column."""
+    """Escapes control characters and indents continuation lines, so that only a real entry starts in the first
+    column."""
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)s %(name)s %(message)s")
@@ -105,7 +107,10 @@ def main() -> int:
 
 
 async def serve(config: Settings) -> int:
-    """Wait for the Lease and then lead. Return 0 after a signal or the loss of the Lease, and otherwise the exit code."""
+    """Wait for the Lease and then lead.
+
+    Return 0 after a signal or the loss of the Lease, and otherwise the exit code.
+    """
     stop = asyncio.Event()
     install_signal_handlers(stop)
     if _signal_received.is_set():
@@ -170,7 +175,8 @@ async def run_as_leader(
     probes: Probes,
     stop: asyncio.Event,
 ) -> int:
-    """Run the components that require leadership until a signal arrives, the Lease is lost or a supervised task fails."""
+    """Run the components that require leadership until a signal arrives, the Lease is lost or a supervised task
+    fails."""
     components: Components | None = None
     stop_kopf = asyncio.Event()
     tasks: dict[str, asyncio.Task[None]] = {}
@@ -248,7 +254,10 @@ async def run_as_leader(
 
 
 async def stop_serving(components: Components, tasks: Mapping[str, asyncio.Task[None]]) -> None:
-    """Let running passes finish, write what is buffered, and disconnect the agents. Startup may have been incomplete."""
+    """Let running passes finish, write what is buffered, and disconnect the agents.
+
+    Startup may have been incomplete.
+    """
     components.intake.stop()
     await components.reconciler.stop(SHUTDOWN_TIMEOUT_SECONDS)
     if "events" in tasks:

@@ -1,8 +1,8 @@
 """Lets a training script report its steps, metrics and phases. The built-in trainer uses the same functions.
 
-A report is a write to shared memory, which the pod's agent reads once per second. If all ranks call `step`, the job's status
-shows the step and the loss, and hangs are detected. The first call of `step` or `restored` turns off the automatic step reports
-of the startup hook. Outside a DeepSeekJob, the functions only check their arguments.
+A report is a write to shared memory, which the pod's agent reads once per second. If all ranks call `step`, the job's
+status shows the step and the loss, and hangs are detected. The first call of `step` or `restored` turns off the
+automatic step reports of the startup hook. Outside a DeepSeekJob, the functions only check their arguments.
 
 Example:
     from ciuic import progress
@@ -43,8 +43,8 @@ _writer: ProgressWriter | None = None
 def restored(completed: int) -> None:
     """Report the step at which training resumes.
 
-    Every rank calls this once, after it has loaded a checkpoint and before its first step. The rank is then in the phase
-    `compile`, because the first step takes longer than the others.
+    Every rank calls this once, after it has loaded a checkpoint and before its first step. The rank is then in the
+    phase `compile`, because the first step takes longer than the others.
 
     Args:
         completed: The number of optimizer steps that the checkpoint contains.
@@ -63,8 +63,8 @@ def step(completed: int, **metrics: SupportsFloat | None) -> None:
     Args:
         completed: The number of completed optimizer steps since the start of the run, including those before a restart.
         **metrics: Numbers, or tensors with one element. None is skipped. Reading a tensor waits for its device. `loss`,
-            `eval_loss`, `learning_rate`, `gradient_norm` and `tokens_per_second` have charts of their own. Up to 32 other
-            names are kept, and further ones cause a warning.
+            `eval_loss`, `learning_rate`, `gradient_norm` and `tokens_per_second` have charts of their own. Up to 32
+            other names are kept, and further ones cause a warning.
 
     Raises:
         ValueError: `completed` is negative or at least `10**15`, or a name does not have 1 to 48 printable characters.
@@ -121,7 +121,8 @@ def _warn_about_limit() -> None:
 def phase(name: str) -> Iterator[None]:
     """Run a block with the hang timeout of another phase.
 
-    Put this around work between two steps that takes much longer than a step. The previous phase resumes after the block.
+    Put this around work between two steps that takes much longer than a step. The previous phase resumes after the
+    block.
 
     Args:
         name: `init`, `compile`, `restore`, `eval`, `checkpoint` or `data`. `watchdog.timeouts` sets their timeouts.
@@ -158,6 +159,9 @@ def get_writer() -> ProgressWriter | None:
 
 
 def set_writer(writer: ProgressWriter | None) -> None:
-    """Select the record that this module writes. With None, the next report opens the one that the environment names."""
+    """Select the record that this module writes.
+
+    With None, the next report opens the one that the environment names.
+    """
     global _writer
     _writer = writer

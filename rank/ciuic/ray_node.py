@@ -1,9 +1,11 @@
 """Starts this pod's Ray node with the image's own Python, and in the first pod runs the job's command afterward.
 
-Usage: `python -m ciuic.ray_node ADDRESS COMMAND...`, where ADDRESS is the pod's IP address. RAY_ADDRESS is the rendezvous
-address, at which the first pod announces the head's port. The head opens that port before it can accept nodes.
+Usage: `python -m ciuic.ray_node ADDRESS COMMAND...`, where ADDRESS is the pod's IP address. RAY_ADDRESS is the
+rendezvous address, at which the first pod announces the head's port. The head opens that port before it can accept
+nodes.
 
-This process becomes the command in the first pod and `ray start --block` in the others, so the agent gets their exit codes.
+This process becomes the command in the first pod and `ray start --block` in the others, so the agent gets their exit
+codes.
 """
 
 from __future__ import annotations
@@ -47,8 +49,8 @@ def main(arguments: Sequence[str]) -> None:
     address, *command = arguments
     if importlib.util.find_spec("ray") is None:
         _fail(
-            f"launchMode is Ray, but {sys.executable} in the image has no package ray. Install ray[default] in the image,"
-            " or put the environment that has it first on PATH.",
+            f"launchMode is Ray, but {sys.executable} in the image has no package ray."
+            " Install ray[default] in the image, or put the environment that has it first on PATH.",
             NOT_FOUND_EXIT_CODE,
         )
     host, _, port = os.environ["RAY_ADDRESS"].rpartition(":")

@@ -19,14 +19,14 @@ _current: tuple[int, Callable[[], PathLike]] | None = None
 def save_if_requested(completed: int, save: Callable[[], PathLike]) -> None:
     """Call `save` if a save was requested.
 
-    Every rank calls this after each step. Usually it only checks one file and returns. Either all ranks call `save` at this
-    step or none does, so `save` may use collectives. If the job is about to stop, this function then blocks until the process
-    gets SIGTERM, so that no further step is lost.
+    Every rank calls this after each step. Usually it only checks one file and returns. Either all ranks call `save` at
+    this step or none does, so `save` may use collectives. If the job is about to stop, this function then blocks until
+    the process gets SIGTERM, so that no further step is lost.
 
     Args:
         completed: The number of completed optimizer steps. It must be equal on all ranks.
-        save: The script's usual save. It must return the file or directory that holds the checkpoint, also on a rank that
-            writes nothing.
+        save: The script's usual save. It must return the file or directory that holds the checkpoint, also on a rank
+            that writes nothing.
 
     Raises:
         Exception: `save` has raised it.

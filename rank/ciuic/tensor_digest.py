@@ -1,7 +1,7 @@
 """Computes a digest of sharded tensors that is independent of the sharding.
 
-The digest is the sum, modulo 2^64, of each element's bits weighted by its index and tensor name. Per-rank digests therefore add
-up to the global digest, and swapping two elements or tensors changes it.
+The digest is the sum, modulo 2^64, of each element's bits weighted by its index and tensor name. Per-rank digests
+therefore add up to the global digest, and swapping two elements or tensors changes it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Uploads the files of a script's checkpoints as chunks.
 
-A large file is split into chunks, and small files are packed into one. A chunk never changes. The writer remembers the pieces that
-the store has, so it skips both the files that an earlier checkpoint has stored and what an interrupted upload has sent.
+A large file is split into chunks, and small files are packed into one. A chunk never changes. The writer remembers the
+pieces that the store has, so it skips both the files that an earlier checkpoint has stored and what an interrupted
+upload has sent.
 
 Invariant: a file is in a stored part only if it was unchanged after each of its blocks had been read.
 """

@@ -5,8 +5,8 @@ claims/g<generation>.bid.<job UID>.json        the job wants to own the run
 claims/g<generation>.a<attempt>.<job UID>.json the job owns the run
 
 Each change of owner starts a new generation. A job writes its bid, lists the bids, and claims the run only if it is the
-sole bidder. With read-after-write consistency, two bidders cannot both miss each other. The highest generation and attempt
-wins, so a delayed write cannot restore an earlier owner.
+sole bidder. With read-after-write consistency, two bidders cannot both miss each other. The highest generation and
+attempt wins, so a delayed write cannot restore an earlier owner.
 """
 
 import re
@@ -65,7 +65,8 @@ class ClaimLog:
         return claims
 
     def list_redundant(self, retained: int) -> list[str]:
-        """Return the keys of old claims that decide nothing, because their generation has an earlier and a later one."""
+        """Return the keys of old claims that decide nothing, because their generation has an earlier and a later
+        one."""
         claims = [claim for claim in self.list_claims() if claim.attempt]
         triples = zip(claims, claims[1:-retained], claims[2:], strict=False)
         return [claim.key for before, claim, after in triples if before.generation == after.generation]
@@ -117,7 +118,10 @@ class ClaimLog:
         return None if owner.uid == claimant.uid else owner
 
     def _read_back(self, generation: int, claimant: Owner) -> Owner:
-        """List the claims again after a write, and return the owner. Raises StoreUnreachableError if the listing lags."""
+        """List the claims again after a write, and return the owner.
+
+        Raises StoreUnreachableError if the listing lags.
+        """
         claims = [claim for claim in self.list_claims() if claim.generation >= generation]
         owner = self._find_owner(claims, claimant.uid)
         if owner is None or (owner.uid == claimant.uid and owner.attempt < claimant.attempt):

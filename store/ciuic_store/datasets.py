@@ -1,11 +1,14 @@
-"""The format of uploaded datasets, which all jobs of a namespace share. `<checkpoint.path>/<namespace>/_datasets/` contains:
+"""The format of uploaded datasets, which all jobs of a namespace share.
+
+`<checkpoint.path>/<namespace>/_datasets/` contains:
 
 chunks/<sha256>     at most PART_BYTES of data
 manifests/<sha256>  a Manifest as JSON; written after its chunks
 
-A dataset is the concatenation of its files, cut into chunks. Small files therefore need no request of their own, an interrupted
-transfer continues at the next chunk, and two versions of a dataset share the chunks that are equal. Each object is named by the
-hash of its content, so the digest in a job's spec proves every byte. No job's name begins with `_`, so no run is in the way.
+A dataset is the concatenation of its files, cut into chunks. Small files therefore need no request of their own, an
+interrupted transfer continues at the next chunk, and two versions of a dataset share the chunks that are equal. Each
+object is named by the hash of its content, so the digest in a job's spec proves every byte. No job's name begins with
+`_`, so no run is in the way.
 """
 
 import msgspec
@@ -46,7 +49,10 @@ def get_manifest_key(prefix: str, digest: str) -> str:
 
 
 def list_bucket_objects(store: Store, key: str) -> tuple[list[ObjectInfo], bool]:
-    """Return the objects below a prefix, or else the one with that key, and whether it is the latter. Raises StoreError."""
+    """Return the objects below a prefix, or else the one with that key, and whether it is the latter.
+
+    Raises StoreError.
+    """
     prefix = f"{key.rstrip('/')}/".lstrip("/")
     listed = call_with_retries(lambda: store.list(prefix))
     objects = [entry for entry in listed if not entry.key.endswith("/")]  # Some tools mark folders so.

@@ -49,7 +49,8 @@ class FileTier:
     """A `PartTier`. Of its other methods, `add`, `verify`, `move` and `sweep` take time."""
 
     def __init__(self, directories: Sequence[Path], slot: int, find_room: Callable[[int], Path]) -> None:
-        """`find_room` returns the one of `directories` that has room for a number of bytes, or raises MemoryTierFull."""
+        """`find_room` returns the one of `directories` that has room for a number of bytes, or raises
+        MemoryTierFull."""
         self._directories = directories
         self._find_room = find_room
         self.slot = slot
@@ -113,7 +114,10 @@ class FileTier:
     # --- Writing. A part is prepared beside the tier's directory, and then enters it with one rename. ---
 
     def add(self, part: Part, directory: Path) -> None:
-        """Take over the files in `part.root`, which is on the volume of `directory`. Raises FileChangedError or OSError."""
+        """Take over the files in `part.root`, which is on the volume of `directory`.
+
+        Raises FileChangedError or OSError.
+        """
         self.part_bytes = part.list_offsets(0)[-1]
         crc32s = _compute_checksums(_view_files(part, self.slot, Path(part.root)), part.files)
         part = replace(part, files={name: replace(entry, crc32s=crc32s[name]) for name, entry in part.files.items()})

@@ -1,6 +1,7 @@
 """The container's original environment and stderr.
 
-In a pod, the agent and the store command are started by agent/launcher.c, which hides the environment and redirects stderr.
+In a pod, the agent and the store command are started by agent/launcher.c, which hides the environment and redirects
+stderr.
 """
 
 import os

@@ -108,7 +108,10 @@ def _select_safe_files(files: Sequence[StoredFile]) -> list[StoredFile]:
 
 
 def is_selected(name: str, patterns: Sequence[str]) -> bool:
-    """Return whether a file, or a directory above it, matches a pattern. `*` also matches slashes. No pattern selects all."""
+    """Return whether a file, or a directory above it, matches a pattern.
+
+    `*` also matches slashes. No pattern selects all.
+    """
     paths = [posixpath.normpath(pattern) for pattern in patterns]
     return not paths or any(fnmatchcase(name, path) or fnmatchcase(name, f"{path}/*") for path in paths)
 

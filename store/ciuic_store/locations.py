@@ -1,7 +1,7 @@
 """Reads the files of a script's checkpoint from wherever they are: this pod, a peer or the store.
 
-A `Location` is one pod's part in one place. A `Fetcher` tries the locations of each part in order, and remembers the blocks that it
-has written, so an interrupted download continues.
+A `Location` is one pod's part in one place. A `Fetcher` tries the locations of each part in order, and remembers the
+blocks that it has written, so an interrupted download continues.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

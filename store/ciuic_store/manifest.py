@@ -1,4 +1,5 @@
-"""The JSON manifest that describes a checkpoint's shards, and the order in which checkpoints are tried for a restore."""
+"""The JSON manifest that describes a checkpoint's shards, and the order in which checkpoints are tried for a
+restore."""
 
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, TypeVar
@@ -19,7 +20,10 @@ class DamagedCheckpointError(Exception):
 
 
 class UnsupportedVersion(Exception):
-    """The manifest has an unknown format version. The checkpoint is not damaged, so it must not be skipped or deleted."""
+    """The manifest has an unknown format version.
+
+    The checkpoint is not damaged, so it must not be skipped or deleted.
+    """
 
 
 class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,7 +37,8 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     best: CheckpointId | None = None
     """The checkpoint with the lowest validation loss so far, as recorded in the shard by the trainer."""
     token: str = ""
-    """If the shard is the index of a script's files, this identifies their save. All shards must have the same token."""
+    """If the shard is the index of a script's files, this identifies their save. All shards must have the same
+    token."""
     chunks: dict[str, int] = {}
     """The chunks that hold those files, each with the size in bytes that it must at least have."""
     is_automatic: bool = False
@@ -80,7 +85,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_files(self) -> bool:
-        """Whether a script has saved the checkpoint as files. Otherwise the shards are those of the built-in trainer."""
+        """Whether a script has saved the checkpoint as files.
+
+        Otherwise the shards are those of the built-in trainer.
+        """
         return any(shard.token for shard in self.shards)
 
     @property
@@ -124,7 +132,8 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
 
 
 def merge_attempts(recorded: Iterable[Attempt], from_operator: Iterable[Attempt]) -> list[Attempt]:
-    """Merge the attempt records in the store with those from the operator, which take precedence, and sort them by number."""
+    """Merge the attempt records in the store with those from the operator, which take precedence, and sort them by
+    number."""
     links = {link.attempt: link for link in recorded} | {link.attempt: link for link in from_operator}
     return [links[number] for number in sorted(links)]
 

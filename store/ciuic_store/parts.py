@@ -1,7 +1,8 @@
 """A pod's part of a script's checkpoint, which is an index of files.
 
-The index takes the place of a rank's shard in the manifest. The contents are elsewhere: in a pod they are ordinary files
-(`LocalPart`), and in the store they are in chunks, which later checkpoints share (`chunks.py`). `locations.py` reads both.
+The index takes the place of a rank's shard in the manifest. The contents are elsewhere: in a pod they are ordinary
+files (`LocalPart`), and in the store they are in chunks, which later checkpoints share (`chunks.py`). `locations.py`
+reads both.
 """
 
 import bisect
@@ -86,7 +87,10 @@ def read_sample(path: Path | str, size_bytes: int) -> int | None:
 
 
 class Role(enum.IntEnum):
-    """The relation of a file to a checkpoint's save. If the pods of a shared volume disagree, the highest role counts."""
+    """The relation of a file to a checkpoint's save.
+
+    If the pods of a shared volume disagree, the highest role counts.
+    """
 
     OTHER = 0
     COMPANION = 1
@@ -172,7 +176,8 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     kept: tuple[str, ...] = ()
     """The older saves that a resume needs too."""
     prefers_newest: bool = False
-    """Whether the newest of several files with one name is restored, and not the pod's own. Ray's workers change pods."""
+    """Whether the newest of several files with one name is restored, and not the pod's own. Ray's workers change
+    pods."""
     stages: tuple[TrainingStage, ...] = ()
     marks: tuple[str, ...] = ()
     """See `Observations.marks`."""
@@ -229,7 +234,10 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def decode_part(index: bytes) -> Part:
-    """Parse an index. Raises DamagedCheckpointError for one that no agent writes, since others may write to the store."""
+    """Parse an index.
+
+    Raises DamagedCheckpointError for one that no agent writes, since others may write to the store.
+    """
     try:
         part = msgspec.json.decode(index, type=Part)
     except (ValueError, msgspec.DecodeError) as error:
@@ -247,7 +255,10 @@ def decode_part(index: bytes) -> Part:
 
 
 class LocalPart:
-    """A part whose files are in this pod. Reading a changed file raises FileChangedError, or SnapshotNotFoundError for a peer."""
+    """A part whose files are in this pod.
+
+    Reading a changed file raises FileChangedError, or SnapshotNotFoundError for a peer.
+    """
 
     def __init__(self, part: Part, slot: int, locate: Callable[[str], tuple[Path, FileVersion]]) -> None:
         """`locate` returns the path from which a file is read, and the version that it must have there."""
@@ -282,7 +293,10 @@ class LocalPart:
         return data
 
     def read_stream(self, span: range) -> memoryview:
-        """Read from the stream for peers, in which the files follow the index. A range ends with the index or the stream."""
+        """Read from the stream for peers, in which the files follow the index.
+
+        A range ends with the index or the stream.
+        """
         names, offsets = self._layout
         if span.start < offsets[0]:
             return self.shard.body.read_range(span)

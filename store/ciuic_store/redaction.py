@@ -1,7 +1,7 @@
 """Masking of secrets in text that leaves the pod.
 
-Secrets are registered for the whole process, and all functions are thread-safe. Always redact text before truncating it,
-because a part of a secret is not recognized.
+Secrets are registered for the whole process, and all functions are thread-safe. Always redact text before truncating
+it, because a part of a secret is not recognized.
 """
 
 import dataclasses

@@ -18,23 +18,24 @@ diagnostics/a<attempt>/                       what the pods collected about a st
 logs/                                         the files of experiment trackers
 archive/                                      each job's summary, log and curves; see `run_archive.py`
 
-Lifecycle of a checkpoint. Every pod calls `put_shard` for its shards, without waiting for the others. One pod calls `commit`
-until all shard records exist, and then writes the manifest. Retention later deletes the manifest and then the shards.
+Lifecycle of a checkpoint. Every pod calls `put_shard` for its shards, without waiting for the others. One pod calls
+`commit` until all shard records exist, and then writes the manifest. Retention later deletes the manifest and then the
+shards.
 
-A store offers no transactions or locks, only objects that appear atomically, and any writer can die between two requests.
-The order of the requests therefore carries all guarantees:
+A store offers no transactions or locks, only objects that appear atomically, and any writer can die between two
+requests. The order of the requests therefore carries all guarantees:
 
-- A checkpoint exists if and only if its manifest does. The manifest is written last and deleted first, so an interruption
-  leaves only shards that no reader uses and that retention collects.
+- A checkpoint exists if and only if its manifest does. The manifest is written last and deleted first, so an
+  interruption leaves only shards that no reader uses and that retention collects.
 - Whoever finds a manifest can also trace its lineage, because the attempt records are written before it.
 - A key always gets the same content, so every write can be repeated after a lost response.
 - No job can overwrite another's data, because `<uid>` is the UID of the writer. Objects
   are neither read nor deleted if the claims assign their attempt number to another job than their writer. This is what
   keeps a run safe in stores without conditional writes, where two jobs can briefly believe that they own it.
 - A deletion asks for permission before each step, because the attempt may have been superseded since it began.
-- A deletion first removes the record of shard 0, which the manifest has made redundant, and then reads the pins. A pin is
-  first written, and then that record is read. At least one of the two sees the other, so a checkpoint is never deleted
-  after `pin` has returned. The deletion writes nothing, so this also works in a full store.
+- A deletion first removes the record of shard 0, which the manifest has made redundant, and then reads the pins. A pin
+  is first written, and then that record is read. At least one of the two sees the other, so a checkpoint is never
+  deleted after `pin` has returned. The deletion writes nothing, so this also works in a full store.
 """
 
 import dataclasses
@@ -125,7 +126,8 @@ class CheckpointRepository:
         self._prefix = prefix
         self._compatibility_key = compatibility_key
         self._traits: dict[CheckpointId, Traits] | None = None
-        """The committed checkpoints of the last inventory that have not been deleted since. It is replaced as a whole."""
+        """The committed checkpoints of the last inventory that have not been deleted since. It is replaced as a
+        whole."""
         self._stored_bytes = 0
         self._recorded: set[Attempt] = set()
         """These attempt records are known to exist in the store."""
@@ -173,7 +175,8 @@ class CheckpointRepository:
             self._store.get(self._key(".probe"))
 
     def probe(self, nonce: str) -> bool:
-        """Check that the store supports writes, reads, listings and deletes, and return whether it has create-if-absent.
+        """Check that the store supports writes, reads, listings and deletes, and return whether it has
+        create-if-absent.
 
         Raises StoreRejectedError or StoreUnreachableError.
         """
@@ -185,8 +188,8 @@ class CheckpointRepository:
             if key not in [entry.key for entry in self._store.list(key)]:
                 raise StoreRejectedError(
                     f"{self._store.location} does not list objects written under {self._prefix}; use a store with"
-                    " read-after-write consistency, an endpoint without the bucket name, and a checkpoint.path that has no"
-                    " empty, '.' or '..' segments"
+                    " read-after-write consistency, an endpoint without the bucket name, and a checkpoint.path that has"
+                    " no empty, '.' or '..' segments"
                 )
             self._store.detect_create_if_absent(key)
         finally:
@@ -357,7 +360,8 @@ class CheckpointRepository:
             raise StoreRejectedError(str(error)) from error
 
     def check_present(self, manifest: Manifest) -> None:
-        """Raise DamagedCheckpointError if the store listing shows that a shard of the manifest is missing or has the wrong size."""
+        """Raise DamagedCheckpointError if the store listing shows that a shard of the manifest is missing or has the
+        wrong size."""
         prefix = self._key("steps", self._locate(manifest.checkpoint), "")
         listed = {entry.key: entry.size_bytes for entry in self._store.list(prefix)}
         for shard in manifest.shards:
@@ -393,7 +397,10 @@ class CheckpointRepository:
         return sum(f"/{self._name(checkpoint)}." in chunk for chunk in self.list_chunks())
 
     def find_chunks(self, chunks: Collection[str]) -> dict[str, int]:
-        """Return the size in bytes of those chunks that exist. Those of one pod are found without listing the others."""
+        """Return the size in bytes of those chunks that exist.
+
+        Those of one pod are found without listing the others.
+        """
         prefixes = {f"{chunk.partition('/')[0]}/" for chunk in chunks if _CHUNK.fullmatch(chunk)}
         if not prefixes:
             return {}
@@ -408,7 +415,8 @@ class CheckpointRepository:
         _request_each(self._store.delete, list(map(self._chunk_key, chunks)))
 
     def delete_unused_chunks(self, run: Inventory, may_delete: Callable[[], bool]) -> None:
-        """Delete the chunks that nothing needs, after `take_inventory` has returned `run` and checkpoints were deleted."""
+        """Delete the chunks that nothing needs, after `take_inventory` has returned `run` and checkpoints were
+        deleted."""
         remaining = self._traits or {}
         released = {chunk for item in run.committed.keys() - remaining.keys() for chunk in run.committed[item].chunks}
         matches = filter(None, map(_CHUNK.fullmatch, self.list_chunks()))
@@ -420,7 +428,10 @@ class CheckpointRepository:
     # --- Writing ---
 
     def put_shard(self, record: ShardRecord, body: RangeReader) -> None:
-        """Upload a shard and then its record. This is idempotent, because the key identifies the checkpoint and rank."""
+        """Upload a shard and then its record.
+
+        This is idempotent, because the key identifies the checkpoint and rank.
+        """
         if self._is_inherited(record.checkpoint):
             return
         key = self._shard_key(self._name(record.checkpoint), record.rank)
@@ -436,8 +447,8 @@ class CheckpointRepository:
     def put_file(self, name: str, content: Path | bytes, is_needed: Callable[[], bool] = lambda: True) -> str:
         """Upload a file that is not part of a checkpoint, such as an output, a log or diagnostics, and return its URI.
 
-        `name` is relative to the run. A file that is growing is uploaded up to its current size. Raises OSError if it cannot be
-        read, StoreError after the store's retries, and TransferCanceledError once `is_needed` returns False.
+        `name` is relative to the run. A file that is growing is uploaded up to its current size. Raises OSError if it
+        cannot be read, StoreError after the store's retries, and TransferCanceledError once `is_needed` returns False.
         """
         with ExitStack() as stack:
             if isinstance(content, Path):
@@ -452,8 +463,9 @@ class CheckpointRepository:
     def name_output(self, attempt: int, name: str) -> str:
         """Return the name of an output of a custom script for `put_file`.
 
-        `name` is relative to the working directory, or else to the checkpoint directory. It starts with `pod-<n>/` for every
-        pod but the first. An attempt that has failed or was stopped may have outputs too, and they may be incomplete.
+        `name` is relative to the working directory, or else to the checkpoint directory. It starts with `pod-<n>/` for
+        every pod but the first. An attempt that has failed or was stopped may have outputs too, and they may be
+        incomplete.
         """
         return f"outputs/{self._name(f'a{attempt}')}/{name}"
 
@@ -517,8 +529,8 @@ class CheckpointRepository:
     def commit(self, checkpoint: CheckpointId, lineage: Sequence[Attempt], world_size: int) -> list[int]:
         """Write the manifest of a checkpoint with `world_size` shards. If any are missing, returns their ranks instead.
 
-        The attempts in `lineage` are recorded too. Even an attempt without checkpoints is needed to link later attempts to
-        the checkpoints of its ancestors.
+        The attempts in `lineage` are recorded too. Even an attempt without checkpoints is needed to link later attempts
+        to the checkpoints of its ancestors.
         """
         if self._is_inherited(checkpoint):
             return []

@@ -1,6 +1,7 @@
-"""The retention policy, as pure functions that select what to delete from the store. See docs/design/tenants-and-upgrades.md.
+"""The retention policy, as pure functions that select what to delete from the store.
 
-In all functions, `tip` is the attempt whose lineage is current and `attempts` are the known links of that lineage.
+See docs/design/tenants-and-upgrades.md. In all functions, `tip` is the attempt whose lineage is current and `attempts`
+are the known links of that lineage.
 
 A committed checkpoint is retained for one of these reasons. Only the first three let the store grow with time.
 
@@ -11,8 +12,8 @@ A committed checkpoint is retained for one of these reasons. Only the first thre
 - An attempt has restored it, and fewer than `keep.last` checkpoints have been committed on the lineage since.
 - It is on an abandoned branch, and is recent or no later attempt has committed a checkpoint.
 
-If the attempt records do not show whether a checkpoint is on the lineage, it is retained. A chunk is retained as long as a
-committed checkpoint has it, or an upload may still refer to it.
+If the attempt records do not show whether a checkpoint is on the lineage, it is retained. A chunk is retained as long
+as a committed checkpoint has it, or an upload may still refer to it.
 """
 
 import enum
@@ -29,7 +30,8 @@ MIN_RECENT_CHECKPOINTS = 2
 MIN_ABANDONED_AGE = timedelta(hours=24)
 """A checkpoint on an abandoned branch is retained for this long after its commit, so that a user can pin or fork it."""
 MAX_ATTEMPTS_WITH_RECORDS = 100
-"""Diagnostics, updates of the mirror, claims and attempt records are retained for more attempts than a job's status refers to."""
+"""Diagnostics, updates of the mirror, claims and attempt records are retained for more attempts than a job's status
+refers to."""
 MAX_ATTEMPTS_WITH_OUTPUTS = 3
 """A job completes only once, so the outputs of its earlier attempts are from attempts that failed in another pod."""
 
@@ -95,8 +97,8 @@ def select_deletions(run: Inventory, keep: RetentionPolicy) -> dict[CheckpointId
 def select_unused_chunks(run: Inventory, origins: Mapping[str, CheckpointId], released: Set[str]) -> list[str]:
     """Return the chunks that can be deleted.
 
-    `origins` has the checkpoint for which each stored chunk was uploaded. `released` are the chunks of the checkpoints that have
-    just been deleted. An upload reuses only the chunks of the script's newest own checkpoint, and later ones.
+    `origins` has the checkpoint for which each stored chunk was uploaded. `released` are the chunks of the checkpoints
+    that have just been deleted. An upload reuses only the chunks of the script's newest own checkpoint, and later ones.
     """
     on_lineage = filter_by_lineage(run.committed, run.tip, run.attempts)
     newest = next((item for item in on_lineage if not run.committed[item].is_automatic), CheckpointId(0, 0))
@@ -132,8 +134,8 @@ def find_expired(
 ) -> list[CheckpointId]:
     """Return the checkpoints on the lineage that `keep` no longer retains, oldest first.
 
-    `automatic_saves` take no place from the script's own saves, so the one that they build on is retained. They expire once they
-    are no longer among the newest.
+    `automatic_saves` take no place from the script's own saves, so the one that they build on is retained. They expire
+    once they are no longer among the newest.
     """
     on_lineage = filter_by_lineage(committed, tip, attempts)
     newest_first = [checkpoint for checkpoint in on_lineage if checkpoint not in automatic_saves]
@@ -148,7 +150,8 @@ def find_best(
 ) -> CheckpointId | None:
     """Return the checkpoint with the lowest evaluation loss among the committed ones of a lineage.
 
-    Each manifest names the best checkpoint up to its step. If that one is missing or damaged, an older manifest decides.
+    Each manifest names the best checkpoint up to its step. If that one is missing or damaged, an older manifest
+    decides.
     """
     for checkpoint in newest_first:
         best = get_traits(checkpoint).best
@@ -185,7 +188,10 @@ def find_unneeded_attempts(stored: Iterable[CheckpointId], tip: int, attempts: S
 
 
 def _find_first_traceable(tip: int, attempts: Sequence[Attempt]) -> int:
-    """Return the lowest attempt of which the records show whether it is an ancestor. A missing record hides older ones."""
+    """Return the lowest attempt of which the records show whether it is an ancestor.
+
+    A missing record hides older ones.
+    """
     oldest = min(find_fork_steps(tip, attempts))
     is_root = any(link.attempt == oldest and link.restored is None for link in attempts)
     return 0 if is_root else oldest
@@ -206,7 +212,8 @@ def _count_recent(keep: RetentionPolicy) -> int:
 
 
 def _find_milestones(newest_first: Sequence[CheckpointId], every_steps: int) -> set[CheckpointId]:
-    """Return the first checkpoint at or after each multiple of `every_steps`, as the exact step may have been skipped."""
+    """Return the first checkpoint at or after each multiple of `every_steps`, as the exact step may have been
+    skipped."""
     if not every_steps:
         return set()
     firsts = {checkpoint.step // every_steps: checkpoint for checkpoint in newest_first}

@@ -6,9 +6,9 @@ archive/log/<uid>/<segment>.gz          consecutive lines of one container, each
 archive/failed.json                     the attempts and slots in which failures began; their logs are deleted last
 archive/dropped.json                    the period from which log segments were deleted to meet the size limit
 
-A segment is named `p<incarnation>.<boot>.<first line>.a<attempt>.s<slot>`. It has one writer, which replaces it with a longer
-version until it is full, so a quiet job creates few objects. Lines are numbered per container, which lets a reader detect
-gaps and join the archive with the log of a live pod.
+A segment is named `p<incarnation>.<boot>.<first line>.a<attempt>.s<slot>`. It has one writer, which replaces it with a
+longer version until it is full, so a quiet job creates few objects. Lines are numbered per container, which lets a
+reader detect gaps and join the archive with the log of a live pod.
 
 Tenants can write these objects, so readers bound what they decompress and skip what they cannot parse.
 """
@@ -195,7 +195,8 @@ class RunArchive:
         return lines
 
     def read_pod_log(self, segments: Sequence[Segment], is_wanted: Callable[[Segment], bool]) -> Iterator[LogLine]:
-        """Yield the lines of the wanted ones among all `segments` of a pod, with a notice wherever lines are missing."""
+        """Yield the lines of the wanted ones among all `segments` of a pod, with a notice wherever lines are
+        missing."""
         for boot, of_container in groupby(segments, lambda segment: segment.start.boot):
             expected: int | None = 0
             for segment in of_container:
@@ -250,8 +251,8 @@ def select_excess(
 ) -> list[ObjectInfo]:
     """Return the segments to delete: first those of ordinary pods, then of the pod with rank 0, then of failed pods.
 
-    Each of the three groups may keep a quarter of each limit. Otherwise a talkative rank 0 would displace the newest lines of a
-    pod that is about to fail. `failed_pods` has pairs of an attempt and a slot.
+    Each of the three groups may keep a quarter of each limit. Otherwise a talkative rank 0 would displace the newest
+    lines of a pod that is about to fail. `failed_pods` has pairs of an attempt and a slot.
     """
     ordinary, first, failed = list[ObjectInfo](), list[ObjectInfo](), list[ObjectInfo]()
     for entry in objects:
@@ -278,7 +279,10 @@ def _sum_bytes(objects: Iterable[ObjectInfo]) -> int:
 
 
 def _select_middle(objects: Sequence[ObjectInfo], max_bytes: int, max_count: int) -> list[ObjectInfo]:
-    """Return the objects beyond the limits. The oldest ones may use a quarter of each limit, and the newest ones the rest."""
+    """Return the objects beyond the limits.
+
+    The oldest ones may use a quarter of each limit, and the newest ones the rest.
+    """
     by_age = sorted(objects, key=lambda entry: (entry.modified, entry.key))
     start = head_bytes = 0
     while start < min(len(by_age), max_count // 4) and head_bytes + by_age[start].size_bytes <= max_bytes // 4:

@@ -20,7 +20,10 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "run",
         metavar="RUN",
-        help="s3://BUCKET/PATH/NAMESPACE/JOB, pvc://CLAIM/PATH/NAMESPACE/JOB or an absolute path; .../RUN with checkpoint.run",
+        help=(
+            "s3://BUCKET/PATH/NAMESPACE/JOB, pvc://CLAIM/PATH/NAMESPACE/JOB or an absolute path;"
+            " .../RUN with checkpoint.run"
+        ),
     )
     parser.add_argument("--endpoint", help="URL of an S3-compatible object store (default: AWS)")
     parser.add_argument("--region", help="region of the bucket")
@@ -45,7 +48,10 @@ def add_destination_option(parser: argparse.ArgumentParser) -> None:
 
 
 def open_export(options: argparse.Namespace) -> AbstractContextManager[Path]:
-    """Provide an empty directory, whose files appear at `options.destination` if the block succeeds. Raises ExportError."""
+    """Provide an empty directory, whose files appear at `options.destination` if the block succeeds.
+
+    Raises ExportError.
+    """
     if "://" in options.destination:
         return _open_remote_export(options)
     return _open_local_export(Path(options.destination))

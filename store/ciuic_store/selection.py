@@ -1,4 +1,7 @@
-"""Selects a checkpoint of a run by its ID, its step or its evaluation loss. Ranks use this too, so it needs no S3 client."""
+"""Selects a checkpoint of a run by its ID, its step or its evaluation loss.
+
+Ranks use this too, so it needs no S3 client.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -48,7 +51,10 @@ def find_best_checkpoint(run: CheckpointRepository) -> CheckpointId | None:
 
 
 def select_checkpoint(run: CheckpointRepository, requested: CheckpointSelector) -> Manifest:
-    """Return the manifest of the requested checkpoint. A step, or None for the newest, refers to the current lineage."""
+    """Return the manifest of the requested checkpoint.
+
+    A step, or None for the newest, refers to the current lineage.
+    """
     if requested == BEST:
         requested = find_best_checkpoint(run)
         if requested is None:
@@ -120,7 +126,10 @@ def parse_checkpoint(text: str) -> CheckpointSelector:
 def hold_checkpoint(
     run: CheckpointRepository, requested: CheckpointSelector, reason: str, ranks: int | None = None
 ) -> Iterator[Manifest]:
-    """Select a checkpoint and pin it while it is read. A store that is full or read-only can still be read without a pin."""
+    """Select a checkpoint and pin it while it is read.
+
+    A store that is full or read-only can still be read without a pin.
+    """
     manifest, key = select_loadable_checkpoint(run, requested, ranks), None
     try:
         key = run.pin(manifest, user=None, reason=reason, expires=datetime.now(UTC) + READER_PIN_DURATION)

@@ -1,7 +1,7 @@
 """Streams the shards of a committed checkpoint from the store and verifies the checksum of each block.
 
-At the original world size, shards are read unchanged. At another world size, only the blocks that the new rank needs are
-read, and one block per source shard is cached.
+At the original world size, shards are read unchanged. At another world size, only the blocks that the new rank needs
+are read, and one block per source shard is cached.
 """
 
 import logging
@@ -66,7 +66,8 @@ class ShardReader:
         return b"".join(self._read(blocks))[start : start + len(part)]
 
     def read_resharded(self, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ShardStream:
-        """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in `kinds`."""
+        """Stream the shard of `rank` at a new world size, with all buffers and the partitioned tensors listed in
+        `kinds`."""
         any_source = find_nearest_rank(rank, world_size, self.manifest.world_size)
         headers, cached_blocks = self._read_headers([any_source])
         reshard_plan = plan_reshard(headers[any_source], rank, world_size, kinds)
@@ -108,7 +109,10 @@ class ShardReader:
         headers: Mapping[int, ShardHeader],
         cached_blocks: dict[int, tuple[int, memoryview]],
     ) -> Generator[memoryview, None, None]:
-        """Yield the new header and then each byte range. Ranges ascend within each source shard, so no block is read twice."""
+        """Yield the new header and then each byte range.
+
+        Ranges ascend within each source shard, so no block is read twice.
+        """
         yield memoryview(header_bytes)
         blocks = dict.fromkeys(block for piece in pieces for block, _ in _locate_blocks(piece, headers, self.manifest))
         downloads = self._read([block for block in blocks if cached_blocks[block.source][0] != block.number])

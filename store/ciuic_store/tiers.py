@@ -1,8 +1,8 @@
 """The interface of the places in a pod that keep parts of checkpoints.
 
-A part is what one rank of the built-in trainer, or one pod of a script, contributes to a checkpoint. In the store it is one shard.
-A tier keeps the newest parts of one rank or pod, in memory or on a local disk: `BufferTier` in the trainer's buffers, and
-`FileTier` as files. The upload queue, replicas, handoffs and the server for peers use only this interface.
+A part is what one rank of the built-in trainer, or one pod of a script, contributes to a checkpoint. In the store it is
+one shard. A tier keeps the newest parts of one rank or pod, in memory or on a local disk: `BufferTier` in the trainer's
+buffers, and `FileTier` as files. The upload queue, replicas, handoffs and the server for peers use only this interface.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -59,7 +59,10 @@ class PartTier(PartHolder, Protocol):
         """Return the complete parts, newest first, without verifying them."""
 
     def receive(self, reader: ShardReader, *, persist: bool) -> None:
-        """Copy and verify the part that is the only shard of a reader. Raises its errors, MemoryTierError or OSError."""
+        """Copy and verify the part that is the only shard of a reader.
+
+        Raises its errors, MemoryTierError or OSError.
+        """
 
     def request_upload(self, checkpoint: CheckpointId) -> None: ...
 

@@ -1,11 +1,12 @@
 """Gives accesses to volumes a deadline, so that a blocked one is reported instead of stopping work silently.
 
-A system call on a stale network mount neither fails nor returns, and no signal or timeout can end it. The only remedies are
-outside this process, so all that the agent can do is to say which volume it is waiting for.
+A system call on a stale network mount neither fails nor returns, and no signal or timeout can end it. The only remedies
+are outside this process, so all that the agent can do is to say which volume it is waiting for.
 
-The deadline is not a limit on the duration, because copying a large checkpoint can take any time. It applies to the time in
-which the accessing thread uses no CPU. That needs no cooperation from the code that it watches, and a thread that merely
-waits for a slow volume still wakes up for every reply. Like logging, the registry is global, and it is thread-safe.
+The deadline is not a limit on the duration, because copying a large checkpoint can take any time. It applies to the
+time in which the accessing thread uses no CPU. That needs no cooperation from the code that it watches, and a thread
+that merely waits for a slow volume still wakes up for every reply. Like logging, the registry is global, and it is
+thread-safe.
 """
 
 import sys

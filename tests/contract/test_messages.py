@@ -22,7 +22,10 @@ MESSAGE_SOURCES = (
 
 
 def list_phrases(file: Path) -> Iterator[str]:
-    """Yield the strings of a module that have several words, except docstrings. Each placeholder becomes the digit 1."""
+    """Yield the strings of a module that have several words, except docstrings.
+
+    Each placeholder becomes the digit 1.
+    """
     nodes = list(ast.walk(ast.parse(file.read_text())))
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     for node in nodes:

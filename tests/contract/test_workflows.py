@@ -1,4 +1,5 @@
-"""The GitHub workflows run only pinned actions, test before they release, and keep the signing identity away from builds."""
+"""The GitHub workflows run only pinned actions, test before they release, and keep the signing identity away from
+builds."""
 
 import re
 from typing import Any

@@ -93,7 +93,10 @@ def chart(helm: Command, kubectl: Command) -> None:
 def governed(
     request: pytest.FixtureRequest, kubectl: Command, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[GovernedNamespace | None]:
-    """Give a test of the default suite a governed namespace for two pods. A test that needs root joins another suite."""
+    """Give a test of the default suite a governed namespace for two pods.
+
+    A test that needs root joins another suite.
+    """
     if DEFAULT not in list_suites(request.node):
         yield None
         return
@@ -174,7 +177,8 @@ class Apply(Protocol):
 
 @pytest.fixture
 def apply(operator: Operator, kubectl: Command, namespace: str, governed: GovernedNamespace | None) -> Apply:
-    """Create the S3 Secret and the scripts ConfigMap, and return a function that applies a job as the namespace's user."""
+    """Create the S3 Secret and the scripts ConfigMap, and return a function that applies a job as the namespace's
+    user."""
     kubectl = governed.user if governed else kubectl
     for resource in (jobs.SECRET, jobs.SCRIPTS):
         kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)

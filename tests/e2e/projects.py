@@ -86,7 +86,8 @@ def project(
 
 @pytest.fixture
 def keyless_kubeconfig(kubectl: Command, kubeconfig: Path, namespace: str, tmp_path: Path) -> Path:
-    """Return the kubeconfig of a user who can read neither Secrets nor nodes, and so reaches the store through a pod."""
+    """Return the kubeconfig of a user who can read neither Secrets nor nodes, and so reaches the store through a
+    pod."""
     resources = "pods,pods/exec,pods/log,deepseekjobs"
     kubectl("create", "role", "keyless", "-n", namespace, "--verb=get,list,create,delete", f"--resource={resources}")
     kubectl("create", "rolebinding", "keyless", "-n", namespace, "--role=keyless", f"--serviceaccount={namespace}:user")

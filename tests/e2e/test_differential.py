@@ -1,4 +1,5 @@
-"""Compares a real Job with a DeepSeekJob, for programs that need a container's limits and for a sample of the others."""
+"""Compares a real Job with a DeepSeekJob, for programs that need a container's limits and for a sample of the
+others."""
 
 import json
 from dataclasses import dataclass

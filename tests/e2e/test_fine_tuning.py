@@ -1,4 +1,5 @@
-"""Test that the fine-tuning examples survive a killed rank and export a model that gives the taught answer and stops."""
+"""Test that the fine-tuning examples survive a killed rank and export a model that gives the taught answer and
+stops."""
 
 import json
 import os
@@ -35,7 +36,8 @@ FineTune = Callable[..., Path]
 def fine_tune(
     apply: Apply, deepseek: Command, kubectl: Command, namespace: str, run_name: str, tmp_path: Path
 ) -> FineTune:
-    """Return a function that runs the example with a model from a local mirror, kills a rank and downloads the export."""
+    """Return a function that runs the example with a model from a local mirror, kills a rank and downloads the
+    export."""
 
     def run(pretrained: Path, training: dict[str, Any], example: dict[str, Any] = EXAMPLE) -> Path:
         shutil.copy(ROOT / "deploy/examples/chat.jsonl", tmp_path)

@@ -1,8 +1,8 @@
 """Runs the commands in the tutorial and the task guides that follow the comment `<!-- run -->`.
 
-The marked blocks of a page run in order, in one shell, in an empty directory and in a new namespace with a default store.
-Commands between the lines `<!-- run` and `-->` run too, but readers do not see them. They do what the text asks the reader to
-do, such as waiting for a checkpoint.
+The marked blocks of a page run in order, in one shell, in an empty directory and in a new namespace with a default
+store. Commands between the lines `<!-- run` and `-->` run too, but readers do not see them. They do what the text asks
+the reader to do, such as waiting for a checkpoint.
 """
 
 import os

@@ -76,7 +76,8 @@ def prepare_timme(root: Path) -> str:
 
 PROJECTS: dict[str, Callable[[Path], str]] = {
     "trl==1.20.0": prepare_trl,  # It has a flat layout and an extra, and the image has another copy of it.
-    "llamafactory==0.9.5": prepare_llamafactory,  # It has src/ and hatchling, and needs older packages than the image's.
+    # It has src/ and hatchling, and needs older packages than the image's.
+    "llamafactory==0.9.5": prepare_llamafactory,
     "litgpt==0.5.13": prepare_litgpt,  # It has a flat layout, and runs with `uv run` in a shell script.
     "timme==0.0.5": prepare_timme,  # It has src/ and pdm-backend, and needs the torchvision that fits the image.
 }

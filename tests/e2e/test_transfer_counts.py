@@ -1,7 +1,7 @@
 """Counts the bytes and connections of four real pods in a save, a crash, a lost pod and a drain.
 
-The counts come from the kernel. Requests are encrypted and checksums are internal, so only the component test of the same name
-counts those.
+The counts come from the kernel. Requests are encrypted and checksums are internal, so only the component test of the
+same name counts those.
 """
 
 import re
@@ -22,11 +22,13 @@ from tests.support.cluster.jobs import TrainingJob, wait_until
 
 PART_BYTES, SMALL_PART_BYTES = 64 * 2**20, 2**20
 SHARD_BYTES = (SMALL_PART_BYTES, PART_BYTES, SMALL_PART_BYTES, PART_BYTES)
-"""Pod 1 is replaced. The replica that it must refill is small, so that it can be told from what the pod fetches to load."""
+"""Pod 1 is replaced. The replica that it must refill is small, so that it can be told from what the pod fetches to
+load."""
 SLOTS = range(len(SHARD_BYTES))
 TOLERANCE_PARTS = 0.2
 MAX_CONNECTIONS, MAX_FIRST_POD_CONNECTIONS = 70, 140
-"""These include the store but not the heartbeats to both adjacent pods. The first pod also scans the run and commits."""
+"""These include the store but not the heartbeats to both adjacent pods. The first pod also scans the run and
+commits."""
 
 
 class Counts(NamedTuple):

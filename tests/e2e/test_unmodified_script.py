@@ -22,7 +22,8 @@ CONTAINER = {
     "volumeMounts": [{"name": "scripts", "mountPath": "/scripts"}],
 }
 STARTUP_SECONDS = 600
-"""Importing Transformers and DeepSpeed in both pods takes most of a minute on idle cores, and five in a busy parallel suite."""
+"""Importing Transformers and DeepSpeed in both pods takes most of a minute on idle cores, and five in a busy parallel
+suite."""
 
 
 def build_watchdog(step_seconds: int = 600) -> dict[str, Any]:

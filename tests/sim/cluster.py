@@ -110,7 +110,8 @@ class Cluster:
     deleting: bool = False
     """Whether the job is deleted, but a finalizer keeps it."""
     stuck_pods: set[str] = field(default_factory=set)
-    """The UIDs of pods that never finish terminating. Their processes are killed, but Kubernetes does not learn of it."""
+    """The UIDs of pods that never finish terminating. Their processes are killed, but Kubernetes does not learn of
+    it."""
     blocked_nodes: set[str] = field(default_factory=set)
     """Nodes on which new pods cannot read their checkpoint volume."""
     has_lasting_fault: bool = False
@@ -118,7 +119,8 @@ class Cluster:
     script_steps: int = 0
     """The step at which a custom script ends."""
     saves_on_sigterm: bool = True
-    """Whether a custom script saves a checkpoint once all of its ranks have received SIGTERM. Otherwise it just dies."""
+    """Whether a custom script saves a checkpoint once all of its ranks have received SIGTERM. Otherwise it just
+    dies."""
     resumes: bool = True
     """Whether a script loads the restored checkpoint. Otherwise it starts at step 0."""
     failed_nodes: set[str] = field(default_factory=set)
@@ -128,9 +130,11 @@ class Cluster:
     name: str = "tiny"
     """The simulated time at which the job was created."""
     pod_quota: int | None = None
-    """The most unfinished pods that the namespace's ResourceQuota allows. Terminating pods count until they are removed."""
+    """The most unfinished pods that the namespace's ResourceQuota allows. Terminating pods count until they are
+    removed."""
     has_slow_removal: bool = False
-    """Whether the pod of a lost node stays for as long as the quota controller counts it. Otherwise its node soon returns."""
+    """Whether the pod of a lost node stays for as long as the quota controller counts it. Otherwise its node soon
+    returns."""
     quota_freed_at: float = -math.inf
     """When a pod was last removed. The quota controller needs a moment to notice that."""
     pull_seconds: float = 0.0

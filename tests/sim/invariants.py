@@ -1,7 +1,7 @@
 """Invariants checked against the simulation's ground truth.
 
-They run on every persisted plan, rank start and checkpoint deletion. The one about waits runs on a timer, because it has to
-notice that nothing happens.
+They run on every persisted plan, rank start and checkpoint deletion. The one about waits runs on a timer, because it
+has to notice that nothing happens.
 """
 
 from __future__ import annotations
@@ -371,7 +371,8 @@ class InvariantChecker:
         cluster.deleted.append((uid, checkpoint))
 
     def check_storage(self, cluster: Cluster, keep: RetentionPolicy) -> None:
-        """Check after retention that the stored checkpoints on the lineage are bounded, however often the job restarts."""
+        """Check after retention that the stored checkpoints on the lineage are bounded, however often the job
+        restarts."""
         stored = sorted(c for c in cluster.store.manifests if self.is_on_lineage(c))
         milestones = stored[-1].step // keep.every_steps if stored and keep.every_steps else 0
         if len(stored) > keep.last + milestones + 1:  # A failed attempt may have restored an older one.

@@ -1,6 +1,7 @@
 """A simulated cluster whose job is admitted by Kueue, placed by a gang scheduler, or both.
 
-It checks that the job's pods are those that were admitted, never exceed the quota, and give it back in time after an eviction.
+It checks that the job's pods are those that were admitted, never exceed the quota, and give it back in time after an
+eviction.
 """
 
 from dataclasses import dataclass, replace
@@ -17,7 +18,8 @@ from tests.sim.cluster import Cluster, Operator
 from tests.sim.invariants import Violation
 
 EVICTION_SECONDS = 900.0
-"""An evicted job has stopped within this time: a failing upload, a grace period, and the time until a pod counts as stuck."""
+"""An evicted job has stopped within this time: a failing upload, a grace period, and the time until a pod counts as
+stuck."""
 
 
 @dataclass

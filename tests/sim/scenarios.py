@@ -1,8 +1,8 @@
 """Generation, execution and shrinking of seeded fault scenarios for jobs of one to four pods.
 
-One generator draws all scenarios. Each has a job and some of the common faults, and then gets a random subset of FEATURES, so
-that every combination of features occurs. A feature has its own random numbers: adding one does not change what the others
-draw. Tests that rely on a particular seed name its features, which keeps that scenario the same.
+One generator draws all scenarios. Each has a job and some of the common faults, and then gets a random subset of
+FEATURES, so that every combination of features occurs. A feature has its own random numbers: adding one does not change
+what the others draw. Tests that rely on a particular seed name its features, which keeps that scenario the same.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -181,13 +181,19 @@ def add_grace_periods(scenario: Scenario, _rng: Random) -> Scenario:
 
 
 def add_permanent_fault(scenario: Scenario, rng: Random) -> Scenario:
-    """Add a fault that never ends by itself. An update makes a stuck pod matter, because it needs all pods to be gone."""
+    """Add a fault that never ends by itself.
+
+    An update makes a stuck pod matter, because it needs all pods to be gone.
+    """
     faults = rng.choice(((block_volume,), (block_all_volumes,), (stick_pod,), (stick_pod, change_image)))
     return scenario.add_faults(rng, *faults)
 
 
 def add_long_store_fault(scenario: Scenario, rng: Random) -> Scenario:
-    """Make the store unreachable or full for minutes. Sometimes the job trains throughout, and the faults are spread out."""
+    """Make the store unreachable or full for minutes.
+
+    Sometimes the job trains throughout, and the faults are spread out.
+    """
     if rng.random() < 0.3:
         stretch = LONG_STEPS / STEPS
         scenario = replace(scenario, steps=LONG_STEPS, faults=tuple((at * stretch, f) for at, f in scenario.faults))
@@ -246,7 +252,10 @@ def _draw_external_events(rng: Random, at_most: int) -> Iterator[tuple[float, Fa
 
 
 def run_to_completion(cluster: Cluster) -> None:
-    """Run until the job finishes. Raise Violation unless it completes, fails for a valid reason or needs help and says so."""
+    """Run until the job finishes.
+
+    Raise Violation unless it completes, fails for a valid reason or needs help and says so.
+    """
 
     def has_ended() -> bool:
         return cluster.status.state in TERMINAL or is_beyond_help(cluster)
@@ -259,7 +268,10 @@ def run_to_completion(cluster: Cluster) -> None:
 
 
 def check_quota_is_returned(cluster: Cluster) -> None:
-    """Check that a finished job gives back its quota. If it keeps its pods on purpose, it must do so after an eviction."""
+    """Check that a finished job gives back its quota.
+
+    If it keeps its pods on purpose, it must do so after an eviction.
+    """
     if cluster.status.state not in TERMINAL or not cluster.holds_quota:
         return
     if cluster.spec.run_policy.clean_pod_policy is CleanPodPolicy.NONE:
@@ -273,7 +285,8 @@ def check_quota_is_returned(cluster: Cluster) -> None:
 
 
 def is_beyond_help(cluster: Cluster) -> bool:
-    """Return whether the job has alerted about a blocked volume, and replacing its pod is useless or would lose progress."""
+    """Return whether the job has alerted about a blocked volume, and replacing its pod is useless or would lose
+    progress."""
     if not cluster.alerts.get(Reason.WAIT_OVERDUE):
         return False
     newest = cluster.status.last_checkpoint

@@ -11,16 +11,17 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 TEMPLATES = {
     # It adds a default system prompt and supports tools.
     "qwen2": (
-        "{% if messages[0].role != 'system' %}<|start|>system\nBe brief.{{ tools | tojson if tools }}<|end|>\n{% endif %}"
-        "{% for m in messages %}<|start|>{{ m.role }}\n{% if m.role == 'assistant' %}[[{{ m.content }}"
-        "{% if 'tool_calls' in m %}<call>{{ m.tool_calls | tojson }}{% endif %}<|end|>\n]]"
-        "{% else %}{{ m.content }}<|end|>\n{% endif %}{% endfor %}{% if add_generation_prompt %}<|start|>assistant\n{% endif %}"
+        "{% if messages[0].role != 'system' %}<|start|>system\nBe brief.{{ tools | tojson if tools }}<|end|>\n{% endif"
+        " %}{% for m in messages %}<|start|>{{ m.role }}\n{% if m.role == 'assistant' %}[[{{ m.content }}{% if"
+        " 'tool_calls' in m %}<call>{{ m.tool_calls | tojson }}{% endif %}<|end|>\n]]{% else %}{{ m.content }}<|end|>\n"
+        "{% endif %}{% endfor %}{% if add_generation_prompt %}<|start|>assistant\n{% endif %}"
     ),
     # Only the last answer gets a reasoning block, so a conversation does not start with its shorter versions.
     "qwen3": (
         "{% for m in messages %}<|start|>{{ m.role }}\n{% if m.role == 'assistant' %}[["
         "{% if loop.last and '</think>' not in m.content %}<think>\n\n</think>\n\n{% endif %}{{ m.content }}<|end|>\n]]"
-        "{% else %}{{ m.content }}<|end|>\n{% endif %}{% endfor %}{% if add_generation_prompt %}<|start|>assistant\n{% endif %}"
+        "{% else %}{{ m.content }}<|end|>\n{% endif %}{% endfor %}{% if add_generation_prompt %}<|start|>assistant\n"
+        "{% endif %}"
     ),
     # It writes BOS itself and trims the content.
     "llama3": (
@@ -41,10 +42,10 @@ TEMPLATES = {
     ),
     # The system prompt moves to the last question.
     "mistral": (
-        "{{ bos_token }}{% set last = messages | selectattr('role', '==', 'user') | list | last %}{% for m in messages %}"
-        "{% if m.role == 'assistant' %}[[{{ m.content }}{{ eos_token }}]]{% elif m.role != 'system' %}(INST)"
-        "{% if m == last and messages[0].role == 'system' %}{{ messages[0].content }}{% endif %}{{ m.content }}(/INST)"
-        "{% endif %}{% endfor %}"
+        "{{ bos_token }}{% set last = messages | selectattr('role', '==', 'user') | list | last %}{% for m in messages"
+        " %}{% if m.role == 'assistant' %}[[{{ m.content }}{{ eos_token }}]]{% elif m.role != 'system' %}(INST){% if m"
+        " == last and messages[0].role == 'system' %}{{ messages[0].content }}{% endif %}{{ m.content }}(/INST){% endif"
+        " %}{% endfor %}"
     ),
 }
 SPECIAL_TOKENS = ("<s>", "</s>", "<|start|>", "<|end|>")

@@ -5,8 +5,8 @@ ABORT = (
     " error - nccl hit async error: remote process exited or there was a network error"
 )
 FULL_GPU = (
-    "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 20.00 MiB. GPU 1 has a total capacity of 79.11 GiB of which"
-    " 9.00 MiB is free. Process 4242 has 78.50 GiB memory in use."
+    "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 20.00 MiB."
+    " GPU 1 has a total capacity of 79.11 GiB of which 9.00 MiB is free. Process 4242 has 78.50 GiB memory in use."
 )
 OWN_GPU = f"{FULL_GPU} Of the allocated memory 70.00 GiB is allocated by PyTorch, and 7.00 GiB is reserved by PyTorch."
 """Inside a PID namespace, PyTorch lists the rank itself as another process."""

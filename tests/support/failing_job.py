@@ -1,4 +1,7 @@
-"""A job with two pods whose attempts end as a test says. The real planner decides, and pods follow its actions at once."""
+"""A job with two pods whose attempts end as a test says.
+
+The real planner decides, and pods follow its actions at once.
+"""
 
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -83,7 +86,10 @@ class FailingJob:
     def crash(
         self, error: str = BUG, step: int = 0, *, slots: tuple[int, ...] = (1,), code: int = 1, **fields: Any
     ) -> "FailingJob":
-        """End the attempt with an exception, and start the next one. `fields` are for the reports of the failed pods."""
+        """End the attempt with an exception, and start the next one.
+
+        `fields` are for the reports of the failed pods.
+        """
         self.end_attempt(error, step, slots=slots, code=code, **fields)
         return self.restart()
 

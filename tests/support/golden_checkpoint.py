@@ -1,9 +1,10 @@
-"""Describes the committed checkpoint in golden/checkpoint-v2, which shows whether a change has altered the stored format.
+"""Describes the committed checkpoint in golden/checkpoint-v2, which shows whether a change has altered the stored
+format.
 
 CONTRIBUTING.md says when and how to write it again.
 
-Two ranks wrote the run. Attempt 2 resumed from step 2, skipped samples 8 to 19 as after a rollback, and saved step 5. Checksum
-blocks are 16 KiB instead of the default size.
+Two ranks wrote the run. Attempt 2 resumed from step 2, skipped samples 8 to 19 as after a rollback, and saved step 5.
+Checksum blocks are 16 KiB instead of the default size.
 """
 
 import os

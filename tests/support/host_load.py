@@ -1,7 +1,8 @@
 """Keeps timings from a busy host out of the documentation.
 
-Before a measurement, the whole host must be idle. During it, the benchmark's own processes and the local cluster may use
-any amount of CPU time, but other programs and other virtual machines may not. One busy interval spoils the rest of the run.
+Before a measurement, the whole host must be idle. During it, the benchmark's own processes and the local cluster may
+use any amount of CPU time, but other programs and other virtual machines may not. One busy interval spoils the rest of
+the run.
 """
 
 import threading

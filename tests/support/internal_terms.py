@@ -7,6 +7,9 @@ CHECKPOINT_ID = re.compile(r"(?<![/\w])\d+\.a\d+\b")
 
 
 def find_internal_term(message: str) -> str | None:
-    """Return an internal term in a message, or None. Details after its first sentence may name checkpoints by their IDs."""
+    """Return an internal term in a message, or None.
+
+    Details after its first sentence may name checkpoints by their IDs.
+    """
     match = TERMS.search(message) or CHECKPOINT_ID.search(message.partition(". ")[0])
     return match[0] if match else None

@@ -1,6 +1,7 @@
 """A job whose script is played by a test, with real files, the agents' real code, a real store and a simulated clock.
 
-Nothing runs by itself: `wait` lets each agent poll and upload. What the hook and the kernel would report comes from `Script`.
+Nothing runs by itself: `wait` lets each agent poll and upload. What the hook and the kernel would report comes from
+`Script`.
 """
 
 import os

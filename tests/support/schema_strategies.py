@@ -1,7 +1,8 @@
 """Hypothesis strategies that generate JSON values from the schemas of the job spec and the agent protocol.
 
-Unlike a general JSON Schema generator, these favor small numbers and names that the planner knows, so that attempts, ranks and
-phases often match the job. Rules between fields (CEL) are not applied: the values are a superset of what the API server accepts.
+Unlike a general JSON Schema generator, these favor small numbers and names that the planner knows, so that attempts,
+ranks and phases often match the job. Rules between fields (CEL) are not applied: the values are a superset of what the
+API server accepts.
 """
 
 from typing import Any

@@ -47,7 +47,10 @@ MARKS = [pytest.mark.suite("host"), *REQUIREMENTS]
 
 
 def run_module(module: str, directory: Path, *arguments: str, memory_mib: int = 1024) -> dict[str, Any]:
-    """Boot a guest, run a module in it as root, and return the JSON that it prints last. Logs are kept in `directory`."""
+    """Boot a guest, run a module in it as root, and return the JSON that it prints last.
+
+    Logs are kept in `directory`.
+    """
     command = build_command(module, directory, *arguments, memory_mib=memory_mib)
     try:
         subprocess.run(command, stdin=subprocess.DEVNULL, check=True, timeout=TIMEOUT_SECONDS)
@@ -83,7 +86,8 @@ def create_disk(contents: Path, disk: Path) -> list[str]:
 
 
 def build_network_options(port: int) -> list[str]:
-    """Return the QEMU options for a device in the pod network, with one loopback port of the host forwarded to the node."""
+    """Return the QEMU options for a device in the pod network, with one loopback port of the host forwarded to the
+    node."""
     network = (
         f"user,id=pods,ipv6=off,net={POD_CIDR},host={HOST_ADDRESS},hostfwd=tcp:127.0.0.1:{port}-{BRIDGE_IP}:{port}"
     )
@@ -97,7 +101,10 @@ def describe_console(directory: Path) -> str:
 
 
 def install_system(layout: Layout) -> Path:
-    """Install QEMU, and return a cached directory with the kernel and BusyBox. The kernel is not installed on the host."""
+    """Install QEMU, and return a cached directory with the kernel and BusyBox.
+
+    The kernel is not installed on the host.
+    """
     packages.ensure(layout, PACKAGES)
     system = layout.cache / "vm"
     with locking.exclusive(layout, "vm.lock"), tempfile.TemporaryDirectory(dir=layout.cache) as temporary:
@@ -112,7 +119,8 @@ def install_system(layout: Layout) -> Path:
 
 
 def _copy_sources(destination: Path) -> Path:
-    """Copy the project's code with its bytecode, so that the guest does not read a checkout that other processes change.
+    """Copy the project's code with its bytecode, so that the guest does not read a checkout that other processes
+    change.
 
     QEMU silently truncates a directory listing if the host deletes an entry at the same time. Imports then fail.
     """

@@ -1,7 +1,7 @@
 """Tests a whole job on cgroup v2, with the kubelet's default of killing a container whose process runs out of memory.
 
-Emulation is slow, so only containerd, the kubelet and the pod run in the guest. The API server, the scheduler, the operator
-and S3 run on the host.
+Emulation is slow, so only containerd, the kubelet and the pod run in the guest. The API server, the scheduler, the
+operator and S3 run on the host.
 """
 
 import re

@@ -1,4 +1,7 @@
-"""Tests of the agent's checks and the huge page DaemonSet on a kernel with Soft-RoCE and cgroup v2. They share one boot."""
+"""Tests of the agent's checks and the huge page DaemonSet on a kernel with Soft-RoCE and cgroup v2.
+
+They share one boot.
+"""
 
 from typing import Any
 

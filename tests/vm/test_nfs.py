@@ -1,7 +1,7 @@
 """Two pods save to real NFS through separate mounts, crash and resume. Run with `make test SUITE=storage`.
 
-The NFS server and the clients with their caches run in the guest. An emulated agent needs minutes to start, so the agents
-run on the host, and `relay_mount.py` passes their file operations to the guest.
+The NFS server and the clients with their caches run in the guest. An emulated agent needs minutes to start, so the
+agents run on the host, and `relay_mount.py` passes their file operations to the guest.
 """
 
 import asyncio

@@ -62,7 +62,8 @@ def build(
     *,
     push: bool = False,
 ) -> None:
-    """Build a Dockerfile and unpack the image into the first node's store, or with `push`, upload it to its registry."""
+    """Build a Dockerfile and unpack the image into the first node's store, or with `push`, upload it to its
+    registry."""
     for path in (dockerfile, context):
         if not path.exists():
             raise Failure(f"{path} does not exist. Pass a Dockerfile with --file and a directory with --context.")

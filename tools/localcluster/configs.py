@@ -50,7 +50,8 @@ def write(layout: Layout, containerd_v1: bool) -> None:
     if containerd_v1:
         templates["containerd.toml"] = v1_template
     if cgroups.is_v2():
-        # By default, an OOM kill takes the whole container on cgroup v2. This keeps the tests' results the same as on v1.
+        # By default, an OOM kill takes the whole container on cgroup v2. This keeps the tests' results the same as on
+        # v1.
         templates["kubelet.yaml"] += "singleProcessOOMKill: true\n"
     for name, template in templates.items():
         directory = layout.config / "cni" if name.endswith(".conflist") else layout.config

@@ -18,7 +18,8 @@ from tools.localcluster.output import Failure
 
 ALIAS = "deepseekjob:"
 NEW_BRIDGE = "deepseekjob0"
-"""The bridge has this name until it has its alias. A killed `up` thus never leaves one that seems to belong to others."""
+"""The bridge has this name until it has its alias. A killed `up` thus never leaves one that seems to belong to
+others."""
 IPTABLES_COMMANDS = ("iptables", "ip6tables")
 CLUSTER_CHAINS = re.compile(r"^(KUBE-|CNI-)")
 FORWARD_CHAIN = "CNI-DEEPSEEKJOB"  # The prefix makes `down` remove this chain with the others.

@@ -151,7 +151,10 @@ class AgentProcess:
 
 
 def is_parent(pid: int) -> bool:
-    """Return whether a process is a parent, or the built-in trainer's parent during its imports. It has no name after exit."""
+    """Return whether a process is a parent, or the built-in trainer's parent during its imports.
+
+    It has no name after exit.
+    """
     if get_process_name(pid) in (fork_points.PROCESS_NAME, ""):
         return True
     is_forked = get_process_name(next(iter(list_ancestors(pid)), 0)) == fork_points.PROCESS_NAME

@@ -143,7 +143,10 @@ class Pods:
             await asyncio.sleep(poll_seconds)
 
     def _has_restart_order(self) -> bool:
-        """Return whether the operator has ordered a container restart. An agent that crashes stays down, so tests notice it."""
+        """Return whether the operator has ordered a container restart.
+
+        An agent that crashes stays down, so tests notice it.
+        """
         return any(
             repair["action"] == RepairAction.RESTART_CONTAINER
             for repair in self._job.status().get("internal", {}).get("repairs", ())

@@ -1,8 +1,8 @@
 """Starts operators and agents quickly, by forking them from a server that has already done their imports.
 
-Tests start about 200 of these processes, and the imports take 1 to 2 s of CPU time each. A forked process is a real child
-of the test process, with its own environment, directory and log. It is executed instead if its environment has a variable
-that takes effect only when Python starts.
+Tests start about 200 of these processes, and the imports take 1 to 2 s of CPU time each. A forked process is a real
+child of the test process, with its own environment, directory and log. It is executed instead if its environment has a
+variable that takes effect only when Python starts.
 
 Both kinds run this file as their main program, so it imports only the standard library.
 """

@@ -14,7 +14,10 @@ GUARD_SECONDS = float(os.environ.get("GUARD_SECONDS", "600"))
 
 
 def compute_pause_seconds(poll_started: float, min_seconds: float = POLL_SECONDS) -> float:
-    """Return the pause after a poll. It grows with the poll's duration, so that polling with kubectl does not fill a core."""
+    """Return the pause after a poll.
+
+    It grows with the poll's duration, so that polling with kubectl does not fill a core.
+    """
     return max(min_seconds, min(3 * (time.monotonic() - poll_started), MAX_PAUSE_SECONDS))
 
 

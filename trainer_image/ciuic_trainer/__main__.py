@@ -89,7 +89,10 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
 
 
 def choose_exit_code(error: TrainerError, *, is_resumed: bool) -> int:
-    """Return the exit code for an error. The one that fails the job at once requires that no cause of it can go away."""
+    """Return the exit code for an error.
+
+    The one that fails the job at once requires that no cause of it can go away.
+    """
     if isinstance(error, PeerDamagedError):
         return PEER_FAILED_EXIT_CODE
     if not isinstance(error, ConfigurationError):
@@ -145,7 +148,10 @@ def read_training(env: RankEnv, arguments: Sequence[str]) -> Training:
 
 
 def stand_by(directory: Path, modules: Sequence[str]) -> None:
-    """Do all imports, including those of `modules`, and stay at this fork point. Returns in each rank of each attempt."""
+    """Do all imports, including those of `modules`, and stay at this fork point.
+
+    Returns in each rank of each attempt.
+    """
     gc.disable()  # Imports create little garbage, but collection would take a fifth of their time.
     for name in (f"{__package__}.warm_imports", *modules):
         importlib.import_module(name)

@@ -82,7 +82,10 @@ class AnomalyMonitor:
             self._handle_divergence(train, state, result, location)
         exclusion_limit = max(MAX_EXCLUDED_SAMPLES, BAD_MICRO_BATCHES * max(self._stepper.packer.rank_batch_sizes))
         if len(state.excluded_samples) > exclusion_limit:
-            message = f"step {train.step}: more than {exclusion_limit} samples cause non-finite losses; check the training data"
+            message = (
+                f"step {train.step}: more than {exclusion_limit} samples cause non-finite losses;"
+                " check the training data"
+            )
             raise DivergedError(message, Rollback(message=message))
         return state
 
@@ -119,7 +122,8 @@ class AnomalyMonitor:
         return DivergedError(message, build_rollback(since, train.consumed_samples, message))
 
     def _find_cause(self, order: SampleOrder, result: StepResult) -> tuple[dict[int, int], str]:
-        """Return the samples that caused a non-finite step, mapped to their ranks, and where the first NaN or Inf arose."""
+        """Return the samples that caused a non-finite step, mapped to their ranks, and where the first NaN or Inf
+        arose."""
         stepper = self._stepper
         finite = result.micro_losses.isfinite().to(torch.uint8)
         ranks = gather_from_ranks(finite)
@@ -168,12 +172,14 @@ class AnomalyMonitor:
         if factor < previous:
             self._report(
                 WarningReason.LEARNING_RATE_LOWERED,
-                f"Step {step}: steps were skipped repeatedly, so the learning rate is now {factor:g} times the scheduled rate.",
+                f"Step {step}: steps were skipped repeatedly, so the learning rate is now {factor:g} times the"
+                " scheduled rate.",
             )
         else:
             self._report(
                 "LearningRateRaised",
-                f"Step {step}: training is stable again, so the learning rate is now {factor:g} times the scheduled rate.",
+                f"Step {step}: training is stable again, so the learning rate is now {factor:g} times the scheduled"
+                " rate.",
             )
 
     def _report(self, reason: str, message: str) -> None:

@@ -1,4 +1,5 @@
-"""Chooses the micro-batch size and sequence length for `auto` settings, and checks that training and snapshots fit in memory."""
+"""Chooses the micro-batch size and sequence length for `auto` settings, and checks that training and snapshots fit in
+memory."""
 
 from collections.abc import Sequence
 

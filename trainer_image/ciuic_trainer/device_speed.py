@@ -1,8 +1,8 @@
 """Measures the relative speed of the ranks for `training.rankWeights` in the mode Auto.
 
-Step time cannot show it, because all ranks wait for the slowest. Instead, each rank times its own computation in a few forward
-passes over the same tokens. This happens only before the first step: changing the batch split during training would change
-floating-point rounding and break bitwise reproducibility.
+Step time cannot show it, because all ranks wait for the slowest. Instead, each rank times its own computation in a few
+forward passes over the same tokens. This happens only before the first step: changing the batch split during training
+would change floating-point rounding and break bitwise reproducibility.
 """
 
 import statistics

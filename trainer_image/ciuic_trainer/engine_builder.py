@@ -1,11 +1,12 @@
 """Builds the DeepSpeed configuration, optimizer and engine for a model.
 
-The engine always runs ZeRO stage 3. Lower stages keep the weights gathered between updates, and stage 1 also defers the gradient
-reduction. Checkpoints, guards and digests are therefore the same for all stages, and a job can resume with a different stage.
+The engine always runs ZeRO stage 3. Lower stages keep the weights gathered between updates, and stage 1 also defers the
+gradient reduction. Checkpoints, guards and digests are therefore the same for all stages, and a job can resume with a
+different stage.
 
 NVMe offload keeps optimizer state and weights in memory-mapped files on a local disk.
-DeepSpeed treats this as CPU offload, and the kernel pages the data in and out. Checkpoint code sees ordinary tensors, and no
-DeepSpeed extension has to be compiled.
+DeepSpeed treats this as CPU offload, and the kernel pages the data in and out. Checkpoint code sees ordinary tensors,
+and no DeepSpeed extension has to be compiled.
 """
 
 import mmap
@@ -58,7 +59,10 @@ from ciuic_trainer.pretrained.source import Pretrained
 
 
 def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
-    """Build the DeepSpeed configuration. The trainer, not DeepSpeed, controls gradient accumulation and the learning rate."""
+    """Build the DeepSpeed configuration.
+
+    The trainer, not DeepSpeed, controls gradient accumulation and the learning rate.
+    """
     parameters = training.model.dimensions().parameters
     bucket = min(BUCKET_ELEMENTS, parameters)
     settings = training.deepspeed_config().settings
@@ -220,8 +224,8 @@ def allocate_zeros_on_disk(tensor: torch.Tensor, directory: str) -> torch.Tensor
             mapped = mmap.mmap(file.fileno(), tensor.nbytes)
     except OSError as error:
         raise ResourceError(
-            f"{ZERO}: nvme_path {directory} cannot store {format_bytes(tensor.nbytes)}: {error.strerror}; mount a local disk"
-            " with enough free space there, using spec.cache or podTemplate"
+            f"{ZERO}: nvme_path {directory} cannot store {format_bytes(tensor.nbytes)}: {error.strerror};"
+            " mount a local disk with enough free space there, using spec.cache or podTemplate"
         ) from error
     return torch.frombuffer(mapped, dtype=tensor.dtype).view(tensor.shape)
 

@@ -27,13 +27,18 @@ from ciuic_trainer.engine.device import Device, find_vendor
 from ciuic_trainer.errors import ResourceError
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
-"""The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90 minutes."""
+"""The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90
+minutes."""
 NODE_MEMORY_FRACTION = 0.9
-"""Snapshots fill the node's memory only up to this share, so that the kubelet does not evict a pod that has no limit."""
+"""Snapshots fill the node's memory only up to this share, so that the kubelet does not evict a pod that has no
+limit."""
 
 
 def measure_available_memory(device: Device, env: RankEnv, training: Training) -> MemoryBudget:
-    """Return the host, device and disk bytes available per rank, as the minimum over all ranks. All ranks must call this."""
+    """Return the host, device and disk bytes available per rank, as the minimum over all ranks.
+
+    All ranks must call this.
+    """
     host = cgroup_memory.measure_capacity_bytes(env.memory_limit_bytes) // env.local_world_size
     safe = min(host, int(NODE_MEMORY_FRACTION * psutil.virtual_memory().total) // env.local_world_size)
     file_bytes = estimate_file_bytes(training, env.world_size) * env.local_world_size
@@ -57,11 +62,15 @@ def measure_available_memory(device: Device, env: RankEnv, training: Training) -
 
 
 DETERMINISTIC_ENV = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "HCCL_DETERMINISTIC": "true"}
-"""These variables make vendor libraries deterministic. They are read on first use and never override the user's values."""
+"""These variables make vendor libraries deterministic. They are read on first use and never override the user's
+values."""
 
 
 def open_device(env: RankEnv, *, deterministic: bool) -> Device:
-    """Select and configure this rank's device, or raise ConfigurationError. CPUs always use deterministic algorithms."""
+    """Select and configure this rank's device, or raise ConfigurationError.
+
+    CPUs always use deterministic algorithms.
+    """
     vendor = find_vendor(env)
     os.environ["DS_ACCELERATOR"] = vendor.device  # Otherwise DeepSpeed guesses and logs a warning.
     if vendor.plugin is not None:

@@ -1,7 +1,8 @@
 """Runs one optimizer step on all ranks: a forward and backward pass per micro-batch, then the update.
 
-The host must stay ahead of the device, so nothing here reads from it before the last backward pass has been queued. Copies to the
-device go through `Device.copy_from_host`, because `torch.tensor(..., device=...)` waits for all queued work.
+The host must stay ahead of the device, so nothing here reads from it before the last backward pass has been queued.
+Copies to the device go through `Device.copy_from_host`, because `torch.tensor(..., device=...)` waits for all queued
+work.
 """
 
 import math
@@ -41,7 +42,8 @@ class StepResult:
     stop: bool
     """Whether any rank has received a stop request."""
     micro_steps: int
-    """The number of micro-steps at the job's full size. A shrunk elastic job runs more, and packed records may need fewer."""
+    """The number of micro-steps at the job's full size. A shrunk elastic job runs more, and packed records may need
+    fewer."""
     layout: StepLayout
     micro_losses: torch.Tensor
     """The token-summed loss of each of this rank's micro-batches, of shape (micro-batches,)."""
@@ -60,7 +62,10 @@ class StepResult:
 
 @dataclass(frozen=True, kw_only=True)
 class Stepper:
-    """Holds everything that an optimizer step needs. The position in the data and all other loop state stay in the trainer."""
+    """Holds everything that an optimizer step needs.
+
+    The position in the data and all other loop state stay in the trainer.
+    """
 
     engine: Engine
     step_hook: OptimizerStepHook
@@ -129,7 +134,10 @@ class Stepper:
         return micro_losses
 
     def _forward(self, batch: Batch, *, has_samples: bool, is_timed: bool) -> torch.Tensor:
-        """Return a micro-batch's token-summed loss. One without samples only lets this rank take part in the collectives."""
+        """Return a micro-batch's token-summed loss.
+
+        One without samples only lets this rank take part in the collectives.
+        """
         on_device = batch.move(self.device.copy_from_host)
         with ExitStack() as observers:
             if has_samples:

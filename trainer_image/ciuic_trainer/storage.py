@@ -1,8 +1,8 @@
 """One interface for the files in a local directory, below an S3 prefix, or in the job's run.
 
 Ranks reach the store themselves, with the endpoint and the credentials of `spec.checkpoint`. Each request asks for the
-current keys, so they can be rotated while a job runs. A rank waits for a store that is down instead of failing, because a
-restart would not help. The operator recognizes that wait by this module's name in the rank's stack, and limits it.
+current keys, so they can be rotated while a job runs. A rank waits for a store that is down instead of failing, because
+a restart would not help. The operator recognizes that wait by this module's name in the rank's stack, and limits it.
 """
 
 import functools

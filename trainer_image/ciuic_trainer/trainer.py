@@ -3,16 +3,18 @@
 Lifecycle
 ---------
 1. `Trainer()` joins the process group, opens the data, and builds the model and the ZeRO-3 engine.
-2. `restore` loads the checkpoint that the operator selected. The agent has already put this rank's shard into the memory tier.
+2. `restore` loads the checkpoint that the operator selected. The agent has already put this rank's shard into the
+   memory tier.
 3. `run` repeats a step, an evaluation if one is due, and a snapshot if one is due. The agent uploads the snapshots.
-4. After the last step, the model is exported if the job asks for it. After SIGTERM, all ranks save the same step and exit.
+4. After the last step, the model is exported if the job asks for it. After SIGTERM, all ranks save the same step and
+   exit.
 
 Invariants
 ----------
-- Control flow depends only on values that are equal on all ranks: the step, the data cursor, the reduced loss and the stop
-  request. Every rank therefore runs the same collectives in the same order.
-- Whatever a later step depends on is in `TrainState`, the engine or the random number generators. A snapshot has all three, so a
-  resumed run continues as the interrupted one would have.
+- Control flow depends only on values that are equal on all ranks: the step, the data cursor, the reduced loss and the
+  stop request. Every rank therefore runs the same collectives in the same order.
+- Whatever a later step depends on is in `TrainState`, the engine or the random number generators. A snapshot has all
+  three, so a resumed run continues as the interrupted one would have.
 - Slow work runs in a phase of `ciuic.progress`, because the watchdog applies a separate hang timeout to each phase.
 - The trainer never recovers by itself. It raises an error or exits, and the operator decides what happens next.
 """
@@ -238,7 +240,10 @@ class Trainer:
         return resolve_model(training, self.pretrained)
 
     def _open_data(self, training: Training) -> Training:
-        """Open or tokenize the datasets. Return `training`, with the evaluation turned off if there is no data for it."""
+        """Open or tokenize the datasets.
+
+        Return `training`, with the evaluation turned off if there is no data for it.
+        """
         model_dir = self.pretrained.directory if self.pretrained else None
         self.data = JobData(training, model_dir, self.env, self.log.info)
         self.sources = self.data.sources
@@ -303,7 +308,8 @@ class Trainer:
                 self._warn(WarningReason.RECORDS_TOO_LONG, warning)
 
     def _setup_evaluation(self) -> None:
-        """Select the evaluation samples, and forget the best loss of the restored run if it was measured on other data."""
+        """Select the evaluation samples, and forget the best loss of the restored run if it was measured on other
+        data."""
         training, state = self.training, self.state
         self.evaluation = Evaluation(self.held_out, training, self.env, self.device)
         eval_data = compute_data_digest(self.validation.sources) if self.validation else ""
@@ -612,7 +618,8 @@ class Trainer:
         profile = self.training.profile
         if profile is not None and profile.from_step <= step:
             self.log.info(
-                f"profiling is skipped: training.profile.fromStep is {profile.from_step}, but step {step} is already complete"
+                "profiling is skipped:"
+                f" training.profile.fromStep is {profile.from_step}, but step {step} is already complete"
             )
         if self.precision.warnings:  # The agent keeps one message for each reason.
             self._warn(WarningReason.PRECISION_UNAVAILABLE, " ".join(self.precision.warnings))

@@ -1,7 +1,7 @@
 """Compile DeepSpeed's FusedAdam for CUDA without a GPU: compile_fused_adam.py OUTPUT_DIRECTORY.
 
-CUDA_HOME holds only the compiler. The other headers and the runtime library are those of PyTorch's wheels. The sources and the
-nvcc flags are DeepSpeed's own, so the op computes the same values as one that DeepSpeed compiles at startup.
+CUDA_HOME holds only the compiler. The other headers and the runtime library are those of PyTorch's wheels. The sources
+and the nvcc flags are DeepSpeed's own, so the op computes the same values as one that DeepSpeed compiles at startup.
 """
 
 import importlib

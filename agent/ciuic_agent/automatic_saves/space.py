@@ -1,4 +1,7 @@
-"""Decides whether automatic saves fit into the pod's memory or onto its disk. The decisions are pure, and `Gauge` measures."""
+"""Decides whether automatic saves fit into the pod's memory or onto its disk.
+
+The decisions are pure, and `Gauge` measures.
+"""
 
 import enum
 import os
@@ -47,7 +50,8 @@ class Limit:
 
 
 def count_needed_bytes(own_bytes: int, peer_bytes: int) -> int:
-    """Return the most that automatic saves occupy, given the size of this pod's part and of the part that it keeps for a peer."""
+    """Return the most that automatic saves occupy, given the size of this pod's part and of the part that it keeps for
+    a peer."""
     return MAX_PARTS * (own_bytes + peer_bytes)
 
 
@@ -87,7 +91,10 @@ class Gauge:
         return count_used_bytes(self._roots[medium])
 
     def measure(self, medium: Medium) -> Limit:
-        """Return the tightest limit of a medium. It does not depend on the automatic saves, so a recent sample is reused."""
+        """Return the tightest limit of a medium.
+
+        It does not depend on the automatic saves, so a recent sample is reused.
+        """
         now = time.monotonic()
         if medium not in self._samples or now - self._samples[medium][0] > SAMPLE_SECONDS:
             limits = self._measure_memory() if medium is Medium.MEMORY else self._measure_disk()
@@ -141,7 +148,10 @@ class Gauge:
         return limits
 
     def _measure_disk_peak(self) -> int:
-        """Add up the files that count as ephemeral storage. Those of the image are older than the agent and do not count."""
+        """Add up the files that count as ephemeral storage.
+
+        Those of the image are older than the agent and do not count.
+        """
         now = time.monotonic()
         if self._disk_scanned_at is None or now - self._disk_scanned_at > DISK_SCAN_SECONDS:
             sizes = {}
@@ -170,7 +180,10 @@ def count_used_bytes(directory: Path) -> int:
 
 
 def _stat_files(root: Path) -> Iterator[os.stat_result]:
-    """Yield the status of each file below a directory. Other mounts are not touched, because a network volume can block."""
+    """Yield the status of each file below a directory.
+
+    Other mounts are not touched, because a network volume can block.
+    """
     mounts = set()
     if root == Path("/"):
         mounts = {partition.mountpoint for partition in psutil.disk_partitions(all=True)}

@@ -8,7 +8,8 @@ own-<slot>/          this pod's parts; see `ciuic_store.file_tier`
 replica-<slot>/      the parts of the previous slot
 pool/                the links by which the ranks find their files for reuse; see `ciuic.hook.saves.file_pool`
 
-The job has priority. If its own use grows into the margin of a limit, the saves move to the other medium or are deleted.
+The job has priority. If its own use grows into the margin of a limit, the saves move to the other medium or are
+deleted.
 """
 
 import logging
@@ -36,7 +37,8 @@ _ORDERED_RESTART_FILE = "ordered-restart"
 
 
 def record_ordered_restart(memory_dir: Path) -> None:
-    """Tell the agent of the next container that this one did not run out of memory, so that its saves can stay there."""
+    """Tell the agent of the next container that this one did not run out of memory, so that its saves can stay
+    there."""
     with suppress(OSError):
         (memory_dir / _ORDERED_RESTART_FILE).touch()
 
@@ -102,7 +104,10 @@ class AutomaticSaveStorage:
         self._is_measured = True
 
     def create_restored_dir(self, size_bytes: int, own_dir: Path | None) -> Path | None:
-        """Return an empty directory for a restore, or None if it fits nowhere. Files in `own_dir` need no room beside it."""
+        """Return an empty directory for a restore, or None if it fits nowhere.
+
+        Files in `own_dir` need no room beside it.
+        """
         needed_bytes = dict.fromkeys((self._medium, _get_other(self._medium)), size_bytes)
         for medium, root in self._roots.items():
             if own_dir is not None and own_dir.is_relative_to(root):
@@ -125,8 +130,9 @@ class AutomaticSaveStorage:
     def choose_incoming_dir(self, estimated_bytes: int, *, has_own_save: bool = True) -> Path | Finding:
         """Return the directory for the next automatic save, or explain why there is none.
 
-        The estimate applies until the job has saved. Until the peer has offered a part, it is taken to be as large as our own.
-        Until the script has made a save of its own, the job's peak lacks the memory for that, so one more part is reserved.
+        The estimate applies until the job has saved. Until the peer has offered a part, it is taken to be as large as
+        our own. Until the script has made a save of its own, the job's peak lacks the memory for that, so one more part
+        is reserved.
         """
         sizes = {}
         for name, tier in self._tiers.copy().items():

@@ -1,7 +1,8 @@
-"""Serves the files that a running command has written so far to `kubectl deepseek download`, which starts this with exec.
+"""Serves the files that a running command has written so far to `kubectl deepseek download`, which starts this with
+exec.
 
-It speaks the protocol of `ciuic_store.backends.remote`, so it needs no other pod and no store. Keys are the names of the outputs.
-The process has the lowest priority, holds one part of one file at a time and writes nothing.
+It speaks the protocol of `ciuic_store.backends.remote`, so it needs no other pod and no store. Keys are the names of
+the outputs. The process has the lowest priority, holds one part of one file at a time and writes nothing.
 """
 
 import builtins

@@ -1,11 +1,11 @@
 """Decides which files of a command are uploaded as its outputs, and when.
 
-Outputs are the files that a command leaves next to its checkpoints and, in a job with `spec.code`, those that it writes below
-its working directory. They are listed once per attempt, after the checkpoint source has settled:
+Outputs are the files that a command leaves next to its checkpoints and, in a job with `spec.code`, those that it writes
+below its working directory. They are listed once per attempt, after the checkpoint source has settled:
 
 - If the ranks have succeeded, the job completes only after the upload.
-- If the job has failed or the pod is terminating, the files in the working directory are about to be lost. They are uploaded
-  for a limited time after the last checkpoint, smallest first.
+- If the job has failed or the pod is terminating, the files in the working directory are about to be lost. They are
+  uploaded for a limited time after the last checkpoint, smallest first.
 - An attempt that is restarted in the same pod uploads nothing, because its files are still there.
 
 Outputs share the thread that uploads checkpoints, and give way whenever a checkpoint needs it.
@@ -199,7 +199,10 @@ def _is_cache(directory: str) -> bool:
 
 
 def walk_outputs(root: Path, is_skipped: Callable[[Path], bool]) -> Iterator[Path]:
-    """Yield the files below a directory. Links and other volumes are left out, because they may hold a whole data set."""
+    """Yield the files below a directory.
+
+    Links and other volumes are left out, because they may hold a whole data set.
+    """
     if is_skipped(root):
         return
     for parent, directories, names in os.walk(root):

@@ -1,7 +1,7 @@
 """Runs the restore of the checkpoint that an attempt resumes from in a thread, and classifies its errors.
 
-A restore has two steps: the source's `prepare`, after which the ranks can start, and `complete_restore`, which runs while
-they initialize. An error has one of three meanings, because the operator must react differently:
+A restore has two steps: the source's `prepare`, after which the ranks can start, and `complete_restore`, which runs
+while they initialize. An error has one of three meanings, because the operator must react differently:
 
 - A delay, such as an unreachable store. The step is retried, and the checkpoint stays selected.
 - A failure of the checkpoint. The operator selects an older one.
@@ -84,8 +84,8 @@ class Restorer:
     ) -> None:
         """Start or retry `prepare` in the background, unless a restore is already running.
 
-        `checkpoint` is None if `prepare` only readies a checkpoint directory for a start at step 0. `complete` follows a
-        successful `prepare`, and the start of the ranks does not wait for it.
+        `checkpoint` is None if `prepare` only readies a checkpoint directory for a start at step 0. `complete` follows
+        a successful `prepare`, and the start of the ranks does not wait for it.
         """
 
         async def restore() -> None:

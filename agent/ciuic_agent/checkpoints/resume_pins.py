@@ -1,4 +1,5 @@
-"""Pins the checkpoints from which a script has not provably continued or after which it has diverged, beyond retention."""
+"""Pins the checkpoints from which a script has not provably continued or after which it has diverged, beyond
+retention."""
 
 import logging
 from collections.abc import Callable
@@ -26,7 +27,8 @@ class ResumePins:
     def __init__(self, repository: CheckpointRepository) -> None:
         self._repository = repository
         self._done: set[tuple[PinKind, CheckpointId]] = set()
-        """The current orders that have been carried out. They are not repeated, since a user may have removed the pin."""
+        """The current orders that have been carried out. They are not repeated, since a user may have removed the
+        pin."""
         self._finite: CheckpointId | None = None
 
     def apply(self, orders: PinOrders) -> set[CheckpointId]:

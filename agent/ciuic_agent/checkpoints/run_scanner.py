@@ -1,4 +1,5 @@
-"""Scans of the run in the store, by which slot 0 checks the store, claims ownership and lists the restorable checkpoints."""
+"""Scans of the run in the store, by which slot 0 checks the store, claims ownership and lists the restorable
+checkpoints."""
 
 import logging
 import threading
@@ -60,12 +61,18 @@ class _PendingScan:
 
 
 class RunScanner:
-    """Tracks the owner and the checkpoints of the run in the store. Scans and claims block, so run them in a worker thread."""
+    """Tracks the owner and the checkpoints of the run in the store.
+
+    Scans and claims block, so run them in a worker thread.
+    """
 
     def __init__(
         self, config: AgentConfig, boot_id: str, store: CheckpointRepository | None, store_error: str = ""
     ) -> None:
-        """Create the scanner. If the store's client could not be created, `store` is None and `store_error` explains why."""
+        """Create the scanner.
+
+        If the store's client could not be created, `store` is None and `store_error` explains why.
+        """
         self._config = config
         self._boot_id = boot_id
         self._store = store
@@ -105,7 +112,10 @@ class RunScanner:
         return msgspec.structs.replace(result, scanned_attempt=0)
 
     def invalidate(self) -> None:
-        """Mark the last store scan as stale. Call this after committing a checkpoint and before reporting the commit."""
+        """Mark the last store scan as stale.
+
+        Call this after committing a checkpoint and before reporting the commit.
+        """
         self._commits += 1
 
     def claim(self) -> bool:
@@ -140,7 +150,10 @@ class RunScanner:
         return self.has_started_ranks and not self._has_recorded_fingerprint
 
     def record_fingerprint(self) -> None:
-        """Try to store this job's settings as the run's fingerprint. Scans and uploads report any error of the store."""
+        """Try to store this job's settings as the run's fingerprint.
+
+        Scans and uploads report any error of the store.
+        """
         with suppress(StoreError, RunNotOwnedError):
             self.claim()
 
@@ -155,7 +168,10 @@ class RunScanner:
         )
 
     def scan(self, attempt: int) -> None:
-        """Scan the run in the store and update `run_state`. The run is claimed first, so that the reported owner is current."""
+        """Scan the run in the store and update `run_state`.
+
+        The run is claimed first, so that the reported owner is current.
+        """
         commits = self._commits
         self._pending_scan = _PendingScan(attempt, commits, since=time.monotonic())
         try:
@@ -177,7 +193,10 @@ class RunScanner:
         self._pending_scan = None
 
     def _read_run_state(self, attempt: int) -> RunState:
-        """Probe the store, claim the run, and list the checkpoints from which the operator selects. Raises StoreError."""
+        """Probe the store, claim the run, and list the checkpoints from which the operator selects.
+
+        Raises StoreError.
+        """
         store = self._store
         if store is None:
             raise StoreRejectedError(self._store_error)
@@ -226,7 +245,8 @@ class RunScanner:
     def _check_manifests(
         self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int, run_start: int
     ) -> tuple[list[CheckpointId], list[str], str]:
-        """Return the valid checkpoints in restore order, the errors of invalid ones, and the first compatibility key."""
+        """Return the valid checkpoints in restore order, the errors of invalid ones, and the first compatibility
+        key."""
         if self._checked_attempt != attempt:  # the failure of the previous attempt may also have destroyed checkpoints
             self._checked, self._checked_attempt = {}, attempt
         attempts, tip = recorded, None
@@ -253,7 +273,10 @@ class RunScanner:
         return valid, errors, compatibility_key
 
     def _check_manifest(self, store: CheckpointRepository, checkpoint: CheckpointId) -> _ManifestCheck | None:
-        """Check that a checkpoint is complete and fits this job's size. Returns None if it was deleted after the listing."""
+        """Check that a checkpoint is complete and fits this job's size.
+
+        Returns None if it was deleted after the listing.
+        """
         cached = self._checked.get(checkpoint)
         if cached is not None and not cached.error:
             return cached

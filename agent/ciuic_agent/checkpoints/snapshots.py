@@ -1,7 +1,8 @@
 """The checkpoint source of the built-in trainer, whose ranks write and load their own buffers in the memory tier.
 
-A rank's snapshot is one shard. Its header says whether it is meant for the store and whether it has been uploaded, so the
-source needs no state or thread of its own. `ciuic_store.snapshots.memory_tier` explains how ranks and readers share the buffers.
+A rank's snapshot is one shard. Its header says whether it is meant for the store and whether it has been uploaded, so
+the source needs no state or thread of its own. `ciuic_store.snapshots.memory_tier` explains how ranks and readers share
+the buffers.
 """
 
 import errno
@@ -46,12 +47,18 @@ class SnapshotSource(CheckpointSource):
         self._verification = threading.Lock()
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
-        """Only headers are read, because the whole job waits for this. `complete_restore` checks the selected snapshot."""
+        """Only headers are read, because the whole job waits for this.
+
+        `complete_restore` checks the selected snapshot.
+        """
         with self._verification:  # The previous attempt's verification may be about to discard a snapshot.
             return self.list_local()
 
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
-        """Fetch the shards that the memory tier lacks. They are verified on the way, so the ranks need not do that again."""
+        """Fetch the shards that the memory tier lacks.
+
+        They are verified on the way, so the ranks need not do that again.
+        """
         if directive.restore is None:
             return
         tiers, checkpoint = self._get_buffers(), directive.restore.checkpoint
@@ -115,11 +122,12 @@ def fetch_checkpoint(
 ) -> None:
     """Load the shards that the memory tiers lack from a peer's replica or else from the store.
 
-    These shards are verified during the transfer. Shards that are already in memory are not read. A tier that has no room
-    for its shard is bypassed.
+    These shards are verified during the transfer. Shards that are already in memory are not read. A tier that has no
+    room for its shard is bypassed.
 
     Raises BuffersBusyError during a conflicting upload, MemoryTierFull if there is neither room nor a store, and the
-    peer's or store's error if the checkpoint is corrupt or unavailable. The transfer is aborted once `is_needed` returns False.
+    peer's or store's error if the checkpoint is corrupt or unavailable. The transfer is aborted once `is_needed`
+    returns False.
     """
 
     def fetch(rank: int) -> None:

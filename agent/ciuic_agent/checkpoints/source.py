@@ -1,9 +1,9 @@
 """The checkpoints in a pod, as the uploader and the coordinator see them.
 
-A source keeps parts of checkpoints in tiers (`ciuic_store.tiers`), and lists and uploads them in the same way for every job.
-Its two kinds differ in how the ranks save and load: the built-in trainer uses the tiers itself (`snapshots.py`), and a script uses
-files (`saves/source.py`). The uploader never asks which source it has. The coordinator also tells a script's source
-when the ranks start and exit, because that source watches their files.
+A source keeps parts of checkpoints in tiers (`ciuic_store.tiers`), and lists and uploads them in the same way for every
+job. Its two kinds differ in how the ranks save and load: the built-in trainer uses the tiers itself (`snapshots.py`),
+and a script uses files (`saves/source.py`). The uploader never asks which source it has. The coordinator also tells a
+script's source when the ranks start and exit, because that source watches their files.
 
 Lifecycle. An agent has one source for its whole life. Each attempt uses it in this order:
 
@@ -17,7 +17,8 @@ Uploads are independent of these steps. They continue between attempts, so that 
 Invariants:
 
 - The methods for the event loop never touch a volume or the network, because a blocked loop sends no heartbeats and the
-  pod would be declared lost. They may read the memory tier. The other methods run in worker threads and may block forever.
+  pod would be declared lost. They may read the memory tier. The other methods run in worker threads and may block
+  forever.
 - A source keeps what is pending next to the data, and not in the agent, so that uploads survive a container restart.
 - A source never reports a checkpoint of which it has only seen the beginning.
 """
@@ -55,7 +56,8 @@ class UploadContext:
     """Only checkpoints on the lineage of this attempt are uploaded."""
     slot: int = 0
     shard_count: int = 0
-    """The number of shards that all pods together upload for one checkpoint. It changes when an elastic job is resized."""
+    """The number of shards that all pods together upload for one checkpoint. It changes when an elastic job is
+    resized."""
     lineage: tuple[Attempt, ...] = ()
     keep: RetentionPolicy = field(default_factory=RetentionPolicy)
     confirmed_at: float = -math.inf
@@ -119,7 +121,10 @@ class CheckpointSource(ABC):
     """Whether the job skips saves while uploads are pending, so that the uploader is certain to catch up."""
 
     def __init__(self, get_tiers: Callable[[], Tiers], get_replica_tiers: Callable[[], Tiers]) -> None:
-        """Create the source. The tiers are passed as functions, because they depend on the pod's slot and the job's size."""
+        """Create the source.
+
+        The tiers are passed as functions, because they depend on the pod's slot and the job's size.
+        """
         self._get_tiers = get_tiers
         self._get_replica_tiers = get_replica_tiers
         self._upload_tiers: Tiers = {}
@@ -159,7 +164,8 @@ class CheckpointSource(ABC):
     def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
         """Fetch and verify what `prepare` has left out. The ranks wait for the result before they load anything.
 
-        Raises the errors of `prepare`, or ShardCorrupt if only the pod's copy is corrupt, which the source then no longer lists.
+        Raises the errors of `prepare`, or ShardCorrupt if only the pod's copy is corrupt, which the source then no
+        longer lists.
         """
 
     # --- Uploads: methods for the event loop ---
@@ -171,7 +177,8 @@ class CheckpointSource(ABC):
     def follow(self, context: UploadContext) -> set[CheckpointId]:
         """Cancel the uploads that a new context does not need, and return the checkpoints that were already uploaded.
 
-        It does not need the ones off the lineage or, if the restored checkpoint is itself waiting for upload, any older one.
+        It does not need the ones off the lineage or, if the restored checkpoint is itself waiting for upload, any older
+        one.
         """
         self._upload_tiers = self._get_tiers() if context.attempt else {}
         headers, restored = self._list_headers(), context.restored
@@ -228,9 +235,9 @@ class CheckpointSource(ABC):
 
     @abstractmethod
     def upload(self, upload: Upload, put_shard: Callable[[Shard | None], None], is_needed: Callable[[], bool]) -> None:
-        """Pass the shard of a pending upload to `put_shard`, unless it has just vanished. It is protected from the job meanwhile.
+        """Pass the shard of a pending upload to `put_shard`, unless it has just vanished.
 
-        None stands for a shard that is already in the store.
+        It is protected from the job meanwhile. None stands for a shard that is already in the store.
 
         The upload stops being pending if this ends normally, with TransferCanceledError, or with an error in the
         data, which is raised as SourceDamagedError. After any other exception, it can be retried.
@@ -245,7 +252,10 @@ class CheckpointSource(ABC):
         return
 
     def get_outputs(self) -> SourceOutputs:
-        """Return what the last ranks have left next to their checkpoints. This does not block, and is final once settled."""
+        """Return what the last ranks have left next to their checkpoints.
+
+        This does not block, and is final once settled.
+        """
         return SourceOutputs({}, frozenset())
 
 

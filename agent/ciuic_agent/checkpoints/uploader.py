@@ -1,15 +1,17 @@
 """Moves checkpoints from a `CheckpointSource` to the store. Slot 0 also commits them and deletes expired ones.
 
-Lifecycle of a checkpoint. It is *pending* while the source lists an upload of it. Once this pod has uploaded a shard, slot 0
-also counts it as *uncommitted*, and polls the store until the shards of all pods are there. It is then *committed*. It is
-*abandoned* instead if its data is damaged, another job owns the run, a newer one is committed, or shards stop arriving.
+Lifecycle of a checkpoint. It is *pending* while the source lists an upload of it. Once this pod has uploaded a shard,
+slot 0 also counts it as *uncommitted*, and polls the store until the shards of all pods are there. It is then
+*committed*. It is *abandoned* instead if its data is damaged, another job owns the run, a newer one is committed, or
+shards stop arriving.
 
-Pods coordinate only through the store, so uploads and commits continue while the operator is unreachable. One thread does
-the work in order of value: uploads, commits, final outputs, and deletions last, which can take minutes. After an error it
-backs off and starts over, which is safe because every step is idempotent.
+Pods coordinate only through the store, so uploads and commits continue while the operator is unreachable. One thread
+does the work in order of value: uploads, commits, final outputs, and deletions last, which can take minutes. After an
+error it backs off and starts over, which is safe because every step is idempotent.
 
-Retention runs after each commit, whenever the store is full, and at intervals in between. Until an attempt has committed a
-checkpoint or needs space for one, retention only removes leftovers, because the attempt may yet fall back to an older one.
+Retention runs after each commit, whenever the store is full, and at intervals in between. Until an attempt has
+committed a checkpoint or needs space for one, retention only removes leftovers, because the attempt may yet fall back
+to an older one.
 
 Invariants:
 
@@ -59,14 +61,18 @@ SHARD_TIMEOUT_SECONDS = 600.0
 SHARD_TIMEOUT_FACTOR = 10
 """The timeout for other pods' shards is at least this multiple of the slowest local shard upload."""
 RETENTION_SECONDS = (30.0, 600.0)
-"""Without a commit, retention runs at the first interval in a new attempt or while uploads wait, and else at the second."""
+"""Without a commit, retention runs at the first interval in a new attempt or while uploads wait, and else at the
+second."""
 GC_INTERVAL_SECONDS = 3600.0
 MAX_CONCURRENT_UPLOADS = 64
 
 
 @dataclass
 class _PendingCommit:
-    """A checkpoint that slot 0 cannot commit until the other pods have uploaded their shards. Only the upload thread changes it."""
+    """A checkpoint that slot 0 cannot commit until the other pods have uploaded their shards.
+
+    Only the upload thread changes it.
+    """
 
     since: float
     """The monotonic time at which the last shard arrived or the last store outage ended."""
@@ -121,7 +127,8 @@ class Uploader:
         self._waiting_since: float | None = None
         """The monotonic time since which uploads have been pending without any of them completing."""
         self._parts_at_progress, self._progress_at = 0, clock()
-        """The number of accepted parts, and the monotonic time at which this pod's uploads last advanced or were idle."""
+        """The number of accepted parts, and the monotonic time at which this pod's uploads last advanced or were
+        idle."""
         self._message = ""
         self._recorded_rollback_attempt = 0
         """The last attempt whose rollback has been recorded in the store or needed no record."""
@@ -185,7 +192,8 @@ class Uploader:
         self.wake()
 
     def request_upload(self, checkpoint: CheckpointId) -> None:
-        """Upload a checkpoint that was meant to stay in the pods, because a pod that holds part of it may be deleted."""
+        """Upload a checkpoint that was meant to stay in the pods, because a pod that holds part of it may be
+        deleted."""
         if self._context.is_on_lineage(checkpoint) and self._source.request_upload(checkpoint):
             logger.info("uploading checkpoint %s because a pod that holds part of it is terminating", checkpoint)
             self.wake()
@@ -328,8 +336,9 @@ class Uploader:
     def _record_rollback(self) -> None:
         """Record a rollback in the store immediately, instead of with the attempt's first checkpoint.
 
-        Otherwise a job that is recreated in the meantime would resume from the checkpoints that were rolled back. Nothing
-        is written if the store has no checkpoints, because an attempt record would then suggest that they were lost.
+        Otherwise a job that is recreated in the meantime would resume from the checkpoints that were rolled back.
+        Nothing is written if the store has no checkpoints, because an attempt record would then suggest that they were
+        lost.
         """
         context = self._context
         is_rollback = any(link.skipped_samples for link in context.lineage if link.attempt == context.attempt)
@@ -493,7 +502,10 @@ class Uploader:
     # --- Retention, in the upload thread ---
 
     def _delete_next(self) -> bool:
-        """Delete one expired checkpoint, if any. Deleting thousands of shards takes minutes, so uploads have priority."""
+        """Delete one expired checkpoint, if any.
+
+        Deleting thousands of shards takes minutes, so uploads have priority.
+        """
         deleted = next(self._deletions, None)
         if deleted is not None:
             logger.info("deleted checkpoint %s from the store", deleted)

@@ -1,8 +1,8 @@
 """Collection of diagnostics from stalled or failed ranks before they are killed.
 
-py-spy reads stack traces from a rank's memory. The rank is neither signaled nor paused, so this works even if it is stopped
-or holds the GIL in native code. Only the flight recorder dump needs the rank's cooperation, and collection does not wait
-for it.
+py-spy reads stack traces from a rank's memory. The rank is neither signaled nor paused, so this works even if it is
+stopped or holds the GIL in native code. Only the flight recorder dump needs the rank's cooperation, and collection does
+not wait for it.
 """
 
 import re
@@ -53,7 +53,8 @@ POD_FILES = (
 
 
 def summarize_ranks(targets: Sequence[RankInfo]) -> dict[str, Any]:
-    """Return the exit code, progress and last log lines of each rank after a failure, without inspecting any process."""
+    """Return the exit code, progress and last log lines of each rank after a failure, without inspecting any
+    process."""
     ranks = [{"rank": entry.rank, "exit_code": entry.exit_code, **_describe_progress(entry)} for entry in targets]
     return {"ranks": ranks, **_inspect_pod()}
 
@@ -94,9 +95,10 @@ def _describe_progress(target: RankInfo) -> dict[str, Any]:
 
 
 def inspect_ranks(targets: Sequence[RankInfo]) -> tuple[tuple[Stack, ...], dict[str, Any]]:
-    """Inspect all running ranks in parallel. Returns stack summaries for the operator and the full diagnostics document.
+    """Inspect all running ranks in parallel.
 
-    This takes about two seconds, and at most seven even if processes cannot be read.
+    Returns stack summaries for the operator and the full diagnostics document. This takes about two seconds, and at
+    most seven even if processes cannot be read.
     """
     running = [(target.pid, target) for target in targets if target.pid is not None]
     results = run_concurrently(
@@ -281,7 +283,8 @@ def _shorten_path(path: str) -> str:
 RECENT_CALLS_PER_GROUP = 2
 """This many of each process group's newest collectives are reported, whether or not they have completed."""
 MAX_REPORTED_CALLS = 1024
-"""Limits the collectives in a pod's report. With several kinds of parallelism, each rank can be in about 20 process groups."""
+"""Limits the collectives in a pod's report. With several kinds of parallelism, each rank can be in about 20 process
+groups."""
 _TRANSFER = re.compile(r"(send|recv)(?: \d+(?:->|<-)(\d{1,9}))?")
 """Matches names such as `send 0->1` and `recv 1<-0`, in which the second number is the peer's rank in the group."""
 
@@ -302,7 +305,10 @@ class _Record(msgspec.Struct, frozen=True):
 
 
 def read_dump(file: Path) -> tuple[tuple[Collective, ...], tuple[Transfer, ...]]:
-    """Return the collectives and the unfinished transfers in a rank's dump, oldest first. Both are empty without a dump."""
+    """Return the collectives and the unfinished transfers in a rank's dump, oldest first.
+
+    Both are empty without a dump.
+    """
     try:
         records = [msgspec.json.decode(dump, type=_Record) for dump in file.read_bytes().splitlines()]
     except (OSError, msgspec.DecodeError):
@@ -311,7 +317,8 @@ def read_dump(file: Path) -> tuple[tuple[Collective, ...], tuple[Transfer, ...]]
     members = {name: ranks for record in records for name, ranks in record.members.items()}
     collectives, follows_transfer = [], False
     for entry in entries:
-        # The entry that closes a batch of transfers is not marked as one, and repeats the number of the previous collective.
+        # The entry that closes a batch of transfers is not marked as one, and repeats the number of the previous
+        # collective.
         closes_batch = follows_transfer and entry.profiling_name.endswith(":coalesced")
         if not entry.is_p2p and not closes_batch:
             collectives.append(_to_collective(entry))
@@ -322,7 +329,8 @@ def read_dump(file: Path) -> tuple[tuple[Collective, ...], tuple[Transfer, ...]]
 def _find_unfinished_transfers(entries: Sequence[_Entry], members: dict[str, list[int]]) -> tuple[Transfer, ...]:
     """Return the distinct sends and receives that have not finished.
 
-    The operations of a batch are never marked as finished themselves. An entry named `coalesced` follows and stands for them.
+    The operations of a batch are never marked as finished themselves. An entry named `coalesced` follows and stands for
+    them.
     """
     unfinished: list[Transfer] = []
     batched: dict[str, list[Transfer]] = {}
@@ -352,7 +360,10 @@ def _to_collective(entry: _Entry) -> Collective:
 
 
 def select_for_report(calls: Iterable[Collective], ranks: int) -> tuple[Collective, ...]:
-    """Select each process group's first incomplete collective and its newest ones. The pod's `ranks` share the size limit."""
+    """Select each process group's first incomplete collective and its newest ones.
+
+    The pod's `ranks` share the size limit.
+    """
     groups: dict[str, list[Collective]] = {}
     for call in calls:
         groups.setdefault(call.group, []).append(call)

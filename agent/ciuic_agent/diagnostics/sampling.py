@@ -1,7 +1,9 @@
-"""Sample the stacks of this pod's running ranks and print them as JSON: `python -m ciuic_agent.diagnostics.sampling SECONDS`.
+"""Sample the stacks of this pod's running ranks and print them as JSON:
+`python -m ciuic_agent.diagnostics.sampling SECONDS`.
 
 The main thread of each rank is sampled, and its DataLoader worker processes in turn.
-The processes are neither paused nor signaled. The output has the names of files and functions, but no source code or values.
+The processes are neither paused nor signaled. The output has the names of files and functions, but no source code or
+values.
 """
 
 import linecache
@@ -57,7 +59,8 @@ def find_rank_pids(attempt_dir: Path) -> dict[int, int | None]:
 
 
 def locate_sample(frames: Sequence[Frame]) -> tuple[str, Activity | None]:
-    """Return the innermost frame outside of Python and PyTorch, and the kind of call that it is in, if that is known."""
+    """Return the innermost frame outside of Python and PyTorch, and the kind of call that it is in, if that is
+    known."""
     frames = [frame for frame in frames if not is_wrapper(frame)] or frames
     index = next((index for index, frame in enumerate(frames) if not _LIBRARY.search(frame.filename)), 0)
     own = frames[index]

@@ -53,7 +53,8 @@ class GpuMonitor:
         self._idle_since = -math.inf
         """The monotonic time since which no rank has been running, or infinity while ranks may be running."""
         self.idle_usage: tuple[GpuUsage, ...] = ()
-        """The last usage before the attempt's ranks started, which is that of other processes. It is empty if unknown."""
+        """The last usage before the attempt's ranks started, which is that of other processes. It is empty if
+        unknown."""
         self._query_started_at = math.inf
         """The monotonic start time of the pending driver query, or infinity if there is none."""
 
@@ -83,7 +84,10 @@ class GpuMonitor:
         Worker("gpus", self._poll_forever).start()
 
     def begin_attempt(self) -> None:
-        """Clear the XID errors of the previous attempt. Recovery actions that the driver requires are still reported."""
+        """Clear the XID errors of the previous attempt.
+
+        Recovery actions that the driver requires are still reported.
+        """
         self._errors = {}
         self._faults = self._list_faults(self._states)  # ranks may start before the next poll
         if self._idle_since == math.inf:
@@ -95,7 +99,10 @@ class GpuMonitor:
         self._idle_since = math.inf
 
     def _sample_idle_usage(self) -> None:
-        """Read the GPUs at once, because an in-place restart is over before the next poll. The restart does not wait."""
+        """Read the GPUs at once, because an in-place restart is over before the next poll.
+
+        The restart does not wait.
+        """
         if self._nvml is not None:
             self._read_states(self._nvml)
 

@@ -1,7 +1,7 @@
 """Calls between the agents of one attempt, over the connections that also carry checkpoints.
 
-`call` runs a function that another pod has registered. `gather` exchanges one value among several pods through slot 0, which also
-makes it a barrier. Neither needs the operator once it has sent the addresses.
+`call` runs a function that another pod has registered. `gather` exchanges one value among several pods through slot 0,
+which also makes it a barrier. Neither needs the operator once it has sent the addresses.
 """
 
 import threading

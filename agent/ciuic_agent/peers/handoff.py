@@ -64,7 +64,8 @@ class HandoffReceiver:
             self._on_change()
 
     def _is_obsolete(self, directive: Directive) -> bool:
-        """Return whether the handoff no longer matters: the pod is meant for another slot, or the next attempt is over."""
+        """Return whether the handoff no longer matters: the pod is meant for another slot, or the next attempt is
+        over."""
         slot = directive.handoff.slot if directive.handoff is not None else directive.slot
         return slot not in (SPARE, self.slot) or directive.attempt > self._attempt + 1
 

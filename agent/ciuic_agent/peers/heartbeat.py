@@ -1,8 +1,8 @@
 """Heartbeats between agents: each agent runs a TLS server and pings the agents of adjacent slots every second.
 
 The operator considers a pod lost if neither it nor the pod's peers can reach it. Each agent creates a self-signed
-certificate at startup. Peers verify only its fingerprint, which they receive from the operator. A peer that has sent the
-attempt's token keeps its connection, which anonymous clients cannot displace.
+certificate at startup. Peers verify only its fingerprint, which they receive from the operator. A peer that has sent
+the attempt's token keeps its connection, which anonymous clients cannot displace.
 """
 
 import asyncio
@@ -78,7 +78,10 @@ class PeerMonitor:
     """Serves heartbeat and shard requests from peer agents, and tracks whether those peers respond."""
 
     def __init__(self, identity: Identity, address: str, replicator: Replicator) -> None:
-        """Create the peer server without starting it. `address` is the IP address at which other pods reach this one."""
+        """Create the peer server without starting it.
+
+        `address` is the IP address at which other pods reach this one.
+        """
         self._replicator = replicator
         self._identity = identity
         self._address = address
@@ -124,7 +127,10 @@ class PeerMonitor:
                 self._monitored[slot] = _MonitoredPeer(peer, ping_task)
 
     def ping_now(self) -> None:
-        """Ping all peers now. Ranks take snapshots at the same step, so a new local one means that peers have one too."""
+        """Ping all peers now.
+
+        Ranks take snapshots at the same step, so a new local one means that peers have one too.
+        """
         for monitored in self._monitored.values():
             monitored.wakeup.set()
 
@@ -192,7 +198,10 @@ class PeerMonitor:
                 )
 
     async def _ping(self, slot: int, listener: Listener) -> bool:
-        """Send one heartbeat and return whether it was answered. Any response with the expected certificate shows life."""
+        """Send one heartbeat and return whether it was answered.
+
+        Any response with the expected certificate shows life.
+        """
         with suppress(aiohttp.ClientError, OSError, TimeoutError):
             async with self._get(listener, PATH) as response:
                 if response.status == 200:

@@ -1,8 +1,8 @@
 """Finds out whether a file that a rank could not open exists in the first pod.
 
-Many scripts let rank 0 prepare the data or a tokenizer, and assume a disk that all ranks share. A pod knows only its neighbors,
-so the question is passed down to slot 0. The report of the failure waits for the answer, which takes at most the timeout of a
-heartbeat. Without an answer, the failure is reported as it is.
+Many scripts let rank 0 prepare the data or a tokenizer, and assume a disk that all ranks share. A pod knows only its
+neighbors, so the question is passed down to slot 0. The report of the failure waits for the answer, which takes at most
+the timeout of a heartbeat. Without an answer, the failure is reported as it is.
 """
 
 import asyncio

@@ -34,14 +34,18 @@ LARGE_REQUEST_BYTES, MIN_PARTS_FOR_LARGE_REQUESTS = 3 * BLOCK_BYTES, 128
 INDEX_PREFIX_BYTES = 64 * 1024
 """Most indexes fit into one request of this size."""
 BUSY_PEER_SECONDS = 20.0
-"""All pods may need the files of one, which refuses connections beyond a limit. A restore repeats a read for this long."""
+"""All pods may need the files of one, which refuses connections beyond a limit. A restore repeats a read for this
+long."""
 
 Holders = Mapping[int, PartHolder | Listener | None]
 """The local tier or the pod that has each part. None stands for a pod whose address is not known yet."""
 
 
 class PartReader:
-    """Presents the parts of one checkpoint as objects whose key is their number. It is thread-safe, even after `close`."""
+    """Presents the parts of one checkpoint as objects whose key is their number.
+
+    It is thread-safe, even after `close`.
+    """
 
     def __init__(
         self,

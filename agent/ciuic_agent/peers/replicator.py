@@ -131,7 +131,8 @@ class Replicator:
     # --- Storing replicas ---
 
     def handle_offer(self, slot: int, listener: Listener, offer: bytes) -> None:
-        """Start replicating a new snapshot that the previous slot has announced, unless a transfer is already running."""
+        """Start replicating a new snapshot that the previous slot has announced, unless a transfer is already
+        running."""
         attempt = self._attempt
         is_busy = self._transfer is not None and not self._transfer.done()
         if attempt is None or is_busy or self._is_paused() or slot != self._get_source_slot(attempt):
@@ -158,7 +159,10 @@ class Replicator:
             return self._attempt is attempt
 
         def make_room() -> None:
-            """Keep only the newest complete replica. The new parts would otherwise overwrite it instead of a partial one."""
+            """Keep only the newest complete replica.
+
+            The new parts would otherwise overwrite it instead of a partial one.
+            """
             with self._lock:
                 if not is_needed():
                     raise TransferCanceledError

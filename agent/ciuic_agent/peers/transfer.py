@@ -1,4 +1,5 @@
-"""The blocking HTTPS client and server through which a pod reads the parts of checkpoints in another, and calls its agent."""
+"""The blocking HTTPS client and server through which a pod reads the parts of checkpoints in another, and calls its
+agent."""
 
 import hashlib
 import io
@@ -59,8 +60,8 @@ def request(
 ) -> HTTPResponse:
     """Ask for the summary or a byte range of a part. An error closes the connection.
 
-    A certificate or token mismatch counts as unreachable: a restarted agent has a new certificate and no token yet, but its
-    parts are still valid.
+    A certificate or token mismatch counts as unreachable: a restarted agent has a new certificate and no token yet, but
+    its parts are still valid.
     """
     headers = {"Authorization": f"{AUTH_SCHEME} {token}"}
     if part is not None:
@@ -83,7 +84,10 @@ def request(
 
 
 def post(connection: HTTPSConnection, token: str, name: str, body: bytes, timeout_seconds: float) -> bytes:
-    """Call a function of the peer's `PodGroup`. An error closes the connection, and is raised as StoreUnreachableError."""
+    """Call a function of the peer's `PodGroup`.
+
+    An error closes the connection, and is raised as StoreUnreachableError.
+    """
     with suppress(OSError, HTTPException):
         connection.sock.settimeout(timeout_seconds)
         connection.request("POST", f"{PATH}/{name}", body, {"Authorization": f"{AUTH_SCHEME} {token}"})

@@ -1,9 +1,9 @@
 """Runs the GPU probe in a child process and judges what it has observed.
 
-There are three kinds of result. A definite error is a GPU fault with a signature, whose scope tells the operator what to replace.
-A GPU that works but needs attention gives a warning. Everything else, including a probe that crashes or hangs, is shown as
-unknown and never holds back the ranks. The probe is a child process because a CUDA context would stay in the agent forever, and
-because only a new process notices that the container has lost its devices.
+There are three kinds of result. A definite error is a GPU fault with a signature, whose scope tells the operator what
+to replace. A GPU that works but needs attention gives a warning. Everything else, including a probe that crashes or
+hangs, is shown as unknown and never holds back the ranks. The probe is a child process because a CUDA context would
+stay in the agent forever, and because only a new process notices that the container has lost its devices.
 """
 
 import os
@@ -39,8 +39,9 @@ INITIALIZATION_ERRORS = {
 }
 """The meaning of the results of cuInit. Other results prove nothing about the device."""
 DEVICE_ERRORS = frozenset({214, 220, 700, 702, 714, 715, 716, 717, 718, 719, 999})
-"""These CUDA errors are definite for a kernel that is known to be correct: ECC and NVLink errors, exceptions and launch failures.
-A GPU that is full (2) or in exclusive use (46) is not broken, and neither is a driver that cannot compile the kernel."""
+"""These CUDA errors are definite for a kernel that is known to be correct: ECC and NVLink errors, exceptions and launch
+failures. A GPU that is full (2) or in exclusive use (46) is not broken, and neither is a driver that cannot compile the
+kernel."""
 NVML_VERSION_MISMATCH = 18
 
 
@@ -130,7 +131,8 @@ def describe_as_warning(fault: GpuFault) -> PreflightProblem:
 
 
 def _run_probe(python: str, count: int, environ: Mapping[str, str]) -> Observations:
-    # A process can be stuck in the driver even after SIGKILL, so nothing waits for a pipe or for its exit after the deadline.
+    # A process can be stuck in the driver even after SIGKILL, so nothing waits for a pipe or for its exit after the
+    # deadline.
     with os.fdopen(os.memfd_create("gpu-probe"), "w+b") as output:
         process = subprocess.Popen(
             [python, "-S", str(PROBE_SCRIPT), str(count)],

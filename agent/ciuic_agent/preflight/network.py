@@ -155,7 +155,8 @@ def _find_overlap(usable: Sequence[Interface], available: Sequence[Interface]) -
             return
 
 
-# --- Measures the TCP throughput between two agents. The client sends the server's boot ID and receives a short stream ---
+# --- Measures the TCP throughput between two agents. The client sends the server's boot ID and receives a short stream
+# ---
 
 TIMEOUT_SECONDS = 3.0
 STREAM_SECONDS = 0.5

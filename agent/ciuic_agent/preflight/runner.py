@@ -1,7 +1,8 @@
 """Runs the preflight checks once per pod, and the measurements that the operator requests.
 
-An in-place restart reuses the results, with two exceptions: the checks run again after a lost link, and the GPU probe runs again
-after a device error. The pod reports no result while either is due, which holds back the ranks. Both are repeated while they fail.
+An in-place restart reuses the results, with two exceptions: the checks run again after a lost link, and the GPU probe
+runs again after a device error. The pod reports no result while either is due, which holds back the ranks. Both are
+repeated while they fail.
 """
 
 import asyncio

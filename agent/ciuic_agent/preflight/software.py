@@ -66,7 +66,10 @@ def find_rank_python(config: AgentConfig, environ: Mapping[str, str]) -> str | N
 
 
 def has_known_environment(config: AgentConfig, environ: Mapping[str, str]) -> bool:
-    """Return whether the ranks start in Python. A shell script may first activate another environment or CUDA library."""
+    """Return whether the ranks start in Python.
+
+    A shell script may first activate another environment or CUDA library.
+    """
     return not config.command or is_python(config.command[0], environ.get("PATH", os.defpath))
 
 
@@ -85,7 +88,10 @@ def check_software(config: AgentConfig, environ: Mapping[str, str]) -> Preflight
 
 
 def read_nccl_version(config: AgentConfig, environ: Mapping[str, str]) -> tuple[int, int] | None:
-    """Return the major and minor version of the image's NCCL, or None. NVIDIA's images have a variable, but no package."""
+    """Return the major and minor version of the image's NCCL, or None.
+
+    NVIDIA's images have a variable, but no package.
+    """
     interpreter = _inspect_python(config, environ)
     package = ""
     if interpreter is not None:

@@ -1,10 +1,12 @@
 """Downloads the entries of `spec.datasets`, once per pod. `ciuic_store.datasets` describes the format.
 
-A dataset in a bucket is treated like an uploaded one, with its listing as the manifest. The first pod records that listing in the
-run, so all pods of a job get the same files: later objects are ignored, and a changed object is an error.
+A dataset in a bucket is treated like an uploaded one, with its listing as the manifest. The first pod records that
+listing in the run, so all pods of a job get the same files: later objects are ignored, and a changed object is an
+error.
 
-The number of finished chunks is kept on a volume of the pod. A download therefore continues after an error or a container restart,
-and a finished one costs no request. Files are written in place, because no command runs before all of them are complete.
+The number of finished chunks is kept on a volume of the pod. A download therefore continues after an error or a
+container restart, and a finished one costs no request. Files are written in place, because no command runs before all
+of them are complete.
 """
 
 import errno
@@ -46,8 +48,8 @@ COMPLETE = "complete"
 UPLOAD_AGAIN = "Start the job again with `kubectl deepseek run --data`, which uploads what is missing."
 RESTORE_OBJECT = "Restore the object, or start a new job."
 MORE_SPACE = (
-    "Request enough ephemeral-storage in spec.resources, so that the pod gets a node with room, or keep the data on a volume"
-    " and use --mount."
+    "Request enough ephemeral-storage in spec.resources, so that the pod gets a node with room, or keep the data on a"
+    " volume and use --mount."
 )
 
 
@@ -235,7 +237,10 @@ def _write_progress(record: Path, text: str) -> None:
 
 
 def _check_space(config: AgentConfig, directory: Path, total_bytes: int, done_bytes: int) -> None:
-    """Raise PreparationError if a dataset cannot fit. Above a limit, the kubelet would evict this pod and each replacement."""
+    """Raise PreparationError if a dataset cannot fit.
+
+    Above a limit, the kubelet would evict this pod and each replacement.
+    """
     earlier_bytes = sum(
         int(path.read_text() or 0) for path in Path(config.datasets_directory).glob(".progress-*.bytes")
     )
@@ -246,7 +251,10 @@ def _check_space(config: AgentConfig, directory: Path, total_bytes: int, done_by
         rooms["its volume is limited to {}"] = config.volume_limits[mount]
     for text, room_bytes in rooms.items():
         if total_bytes > room_bytes:
-            cause = f"The dataset for {directory} has {format_bytes(total_bytes)}, but {text.format(format_bytes(room_bytes))}."
+            cause = (
+                f"The dataset for {directory} has {format_bytes(total_bytes)}, but"
+                f" {text.format(format_bytes(room_bytes))}."
+            )
             raise PreparationError(cause, MORE_SPACE)
 
 

@@ -17,14 +17,18 @@ MATCHED_LIBRARIES = (
     "transformers",
     "trl",
 )
-"""Libraries import these whenever they are installed, and they work only with each other's releases of about the same time."""
+"""Libraries import these whenever they are installed, and they work only with each other's releases of about the same
+time."""
 
 _EXTRA_MARKER = re.compile(r"""\bextra\s*==\s*["']([^"']+)["']""")
 _TRUE_MARKER = 'python_version > "0"'
 
 
 def list_dependencies(project: PythonProject, built: metadata.Distribution | None, names: Sequence[str]) -> list[str]:
-    """Return what a project without a lock needs with some extras and groups. `built` is the project, if it is a package."""
+    """Return what a project without a lock needs with some extras and groups.
+
+    `built` is the project, if it is a package.
+    """
     own_name, common, extras = project.get("project", "name"), project.get("project", "dependencies"), project.extras
     if built is not None:  # Only its metadata has the dependencies that setup.py computes.
         own_name, common = built.name, []

@@ -5,12 +5,13 @@ See docs/design/scripts.md.
 Lifecycle, after the datasets have been downloaded, which is all that a job without `spec.code` does:
 
 1. Download the snapshot, once per pod. The job may have been created while it was still being uploaded.
-2. Extract the files that are missing or changed. This is all that a restart does, and it normally only compares metadata.
+2. Extract the files that are missing or changed. This is all that a restart does, and it normally only compares
+   metadata.
 3. Install the requirements, once per pod.
 
-The pod reports no preflight result until then, so the operator starts no ranks and the watchdog has nothing to watch. It reports
-its activity or its problem instead. A step that fails is repeated until the attempt ends, and the operator fails the job only if
-the problem is permanent: a package index that is down must not fail a job.
+The pod reports no preflight result until then, so the operator starts no ranks and the watchdog has nothing to watch.
+It reports its activity or its problem instead. A step that fails is repeated until the attempt ends, and the operator
+fails the job only if the problem is permanent: a package index that is down must not fail a job.
 
 The end of an attempt kills pip like any other child of the agent, and the next attempt starts the installation again.
 """
@@ -138,7 +139,10 @@ class Project:
         self._publish(replace(state, message=activity, detail=detail or ""))
 
     def _prepare_once(self, *, has_run: bool) -> bool:
-        """Run the steps in the module's description, skipping those that are done. This blocks, and runs in a thread."""
+        """Run the steps in the module's description, skipping those that are done.
+
+        This blocks, and runs in a thread.
+        """
         fetch_datasets(self._config, self._announce, has_run=has_run)
         if not self._digest:
             return False

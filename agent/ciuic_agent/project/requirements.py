@@ -1,15 +1,15 @@
 """Installs a project's requirements on top of the packages of the image. See docs/design/scripts.md.
 
 The packages go into a virtual environment that also sees the image's packages. The image is never written to, so it may
-have a read-only root, another virtual environment, or no pip. Its console scripts, such as torchrun, are copied with the new
-interpreter in their first line, so that they see the new packages too.
+have a read-only root, another virtual environment, or no pip. Its console scripts, such as torchrun, are copied with
+the new interpreter in their first line, so that they see the new packages too.
 
 pip installs everything, because only pip counts the image's packages as installed. Each kind of file is first reduced
-to a list of requirements, in which the image's PyTorch replaces the project's. uv does that for uv.lock. The list has versions
-and no download URLs, so it works through any mirror.
+to a list of requirements, in which the image's PyTorch replaces the project's. uv does that for uv.lock. The list has
+versions and no download URLs, so it works through any mirror.
 
-The first pod that finishes its installation records the versions in the store. Every other pod installs exactly those: either
-it finds the record before it starts, or it finds a different one afterward and installs again.
+The first pod that finishes its installation records the versions in the store. Every other pod installs exactly those:
+either it finds the record before it starts, or it finds a different one afterward and installs again.
 
 All functions block.
 """
@@ -79,7 +79,8 @@ _BROKEN_TRANSFER = re.compile(
 )
 _SUCCESS = "ciuic: pip has succeeded"
 
-# The agent has already installed the project, so `uv run` only starts its command. Scripts activate .venv after `uv sync`.
+# The agent has already installed the project, so `uv run` only starts its command. Scripts activate .venv after
+# `uv sync`.
 _UV_WRAPPER = """#!/bin/sh
 case "$1 $2" in "sync "* | "venv " | "venv -"* | "venv .venv")
     echo "deepseekjob: uv $1 is skipped, and .venv is the environment with the job's packages" >&2
@@ -104,8 +105,9 @@ print("\\n" + json.dumps({
     "path": sys.path,
 }))
 """
-# Only pip is loaded from the agent's packages. It reports its own success, because the agent reaps all children centrally.
-# pip treats an index that fails like one that lacks the package, and says what happened only at the debug level.
+# Only pip is loaded from the agent's packages. It reports its own success, because the agent reaps all children
+# centrally. pip treats an index that fails like one that lacks the package, and says what happened only at the debug
+# level.
 _RUN_PIP = f"""
 import sys
 sys.path = [entry for entry in sys.path if entry]
@@ -167,7 +169,8 @@ class Installer:
     def install(self) -> None:
         """Create a new environment and install the requirements, in the versions that the job's first pod has recorded.
 
-        The image's PyTorch packages are `protected`: pip must keep their versions. Raises PreparationError, StoreError or OSError.
+        The image's PyTorch packages are `protected`: pip must keep their versions. Raises PreparationError, StoreError
+        or OSError.
         """
         text = self._read_requirements()
         image = self._create_environment()
@@ -448,7 +451,8 @@ def _find_bundled_pip() -> str:
 
 
 def list_torch_packages(path: list[str]) -> dict[str, str]:
-    """Return the versions of PyTorch and its accelerator libraries on a search path, or nothing if it has no PyTorch."""
+    """Return the versions of PyTorch and its accelerator libraries on a search path, or nothing if it has no
+    PyTorch."""
     versions: dict[str, str] = {}
     for entry in path:
         # Reading the metadata of all packages would take a second in a large image.
@@ -473,7 +477,10 @@ def _describe_package(package: metadata.Distribution) -> str:
 
 
 def _identify_installation(python: Path) -> Path:
-    """Return a path that is the same for all names of an interpreter. A virtual environment only links to its binary."""
+    """Return a path that is the same for all names of an interpreter.
+
+    A virtual environment only links to its binary.
+    """
     configuration = python.parent.parent / "pyvenv.cfg"
     if configuration.exists():
         return configuration.resolve()
@@ -481,7 +488,8 @@ def _identify_installation(python: Path) -> Path:
 
 
 def copy_console_scripts(python: Path, search_path: str, destination: Path) -> None:
-    """Copy the scripts on a PATH that run in the installation of `python`, and make them use the one in `destination`."""
+    """Copy the scripts on a PATH that run in the installation of `python`, and make them use the one in
+    `destination`."""
     seen = {path.name for path in destination.iterdir()}
     installation = _identify_installation(python)
     for directory in dict.fromkeys(filter(os.path.isabs, search_path.split(os.pathsep))):

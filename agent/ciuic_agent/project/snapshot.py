@@ -1,4 +1,5 @@
-"""Keeps the files of a code snapshot in the working directory, and tells them from the files that the command has written.
+"""Keeps the files of a code snapshot in the working directory, and tells them from the files that the command has
+written.
 
 The archive stays in the pod, so that a restart does not depend on the store. All methods block and may raise OSError.
 
@@ -7,7 +8,8 @@ Invariants:
 - Nothing is extracted before the archive's digest has been verified.
 - Nothing is written through a symbolic link, whether the archive or the command has created it.
 - A file is replaced and never written in place, because a checkpoint may have a hard link to it.
-- An uploaded file never takes the place of saved progress, although it may be a checkpoint from a test on the user's machine.
+- An uploaded file never takes the place of saved progress, although it may be a checkpoint from a test on the user's
+  machine.
 """
 
 import gzip
@@ -101,8 +103,9 @@ class Snapshot:
     def extract(self, *, keeps_binary_files: bool = False) -> list[str]:
         """Write the files that are missing or differ from the snapshot, and return their names.
 
-        Other files are kept. With `keeps_binary_files`, so are changed ones that are not text, which may be the command's
-        checkpoints. Raises PreparationError for an entry that is not a file, a directory or a link below the root.
+        Other files are kept. With `keeps_binary_files`, so are changed ones that are not text, which may be the
+        command's checkpoints. Raises PreparationError for an entry that is not a file, a directory or a link below the
+        root.
         """
         if self._versions is not None and all(map(self.is_unchanged, self._versions)):
             return []

@@ -1,8 +1,9 @@
 """Observation of the work that a custom script does between its steps: collectives, forward passes and I/O.
 
-TCP traffic is read per connection through sock_diag(7), which needs no privileges. /proc/PID/io omits `send` and `recv`,
-and the counters of a network interface include the agent's own uploads. The few counters that are needed are decoded
-here, because pyroute2's `DiagSocket` decodes every field of every connection, which takes about 10 times as long.
+TCP traffic is read per connection through sock_diag(7), which needs no privileges. /proc/PID/io omits `send` and
+`recv`, and the counters of a network interface include the agent's own uploads. The few counters that are needed are
+decoded here, because pyroute2's `DiagSocket` decodes every field of every connection, which takes about 10 times as
+long.
 """
 
 import socket
@@ -86,11 +87,13 @@ SAMPLE_INTERVAL_SECONDS = 1.5
 MIN_IO_BYTES_PER_SECOND = 100_000
 """Slower I/O is ignored, because loggers and metric collectors keep running in a hung process."""
 MIN_SEGMENT_BYTES = 512
-"""TCP traffic with a smaller average payload is polling or keepalives, which a large hung job can produce at any rate."""
+"""TCP traffic with a smaller average payload is polling or keepalives, which a large hung job can produce at any
+rate."""
 IO_COUNTERS = ("rchar", "wchar", "read_bytes", "write_bytes")
 """The first pair in /proc/PID/io covers all file systems. The second also covers memory-mapped files."""
 INSPECTION_SECONDS = 3.0
-"""I/O is ignored for this long after a diagnostics request, which makes the rank write its flight recorder to a file."""
+"""I/O is ignored for this long after a diagnostics request, which makes the rank write its flight recorder to a
+file."""
 TRAILING_OUTPUT_SECONDS = 30.0
 """Output this soon after the last progress belongs to that progress and is no sign of further work."""
 RECENT_OUTPUT_SECONDS = 600.0

@@ -2,14 +2,17 @@
 
 Lifecycle
 ---------
-1. `prepare` finds the default cache directories that the image and the user's volumes leave unused, and links the Hub's.
+1. `prepare` finds the default cache directories that the image and the user's volumes leave unused, and links the
+   Hub's.
 2. A parent that imports before the pod has a slot writes to the other ones as ordinary directories.
-3. Before the ranks start, `attach` replaces those with links into the directory of the job and the slot, and locks that.
+3. Before the ranks start, `attach` replaces those with links into the directory of the job and the slot, and locks
+   that.
 4. `evict` deletes such directories that no pod has locked.
 
 Invariants
 ----------
-- No variable is set, so a program that chooses another directory is not affected, and Hugging Face's token stays in the pod.
+- No variable is set, so a program that chooses another directory is not affected, and Hugging Face's token stays in the
+  pod.
 - An error here never fails an attempt. All calls block.
 """
 

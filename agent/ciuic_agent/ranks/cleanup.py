@@ -1,7 +1,8 @@
-"""Removes what earlier attempts have left in the pod, which would fill its volumes after enough restarts. All calls block.
+"""Removes what earlier attempts have left in the pod, which would fill its volumes after enough restarts.
 
-The other things that are kept per attempt have their limits where they are written: diagnostics files in
-`diagnostics/recorder.py`, records and moved checkpoints in `directories/volume.py`, and objects in `ciuic_store.retention`.
+All calls block. The other things that are kept per attempt have their limits where they are written: diagnostics files
+in `diagnostics/recorder.py`, records and moved checkpoints in `directories/volume.py`, and objects in
+`ciuic_store.retention`.
 """
 
 import os
@@ -15,7 +16,8 @@ from ciuic.system import procfs
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 
 MAX_ATTEMPT_DIRS = 2
-"""An attempt's scratch directory can hold downloaded weights. The previous one may have a trace that is being uploaded."""
+"""An attempt's scratch directory can hold downloaded weights. The previous one may have a trace that is being
+uploaded."""
 MAX_LOG_DIRS = 32
 """Tracker files are small, and the pod has the only copy while the store is unreachable."""
 
@@ -38,18 +40,25 @@ def _list_attempts(directory: Path) -> list[Path]:
 
 
 class SharedMemoryCleaner:
-    """Removes the top-level files that killed workers leave in a private /dev/shm. The next ones could not create them again."""
+    """Removes the top-level files that killed workers leave in a private /dev/shm.
+
+    The next ones could not create them again.
+    """
 
     def __init__(self, config: AgentConfig, memory_dir: Path) -> None:
         self._directory: Path | None = None
         if config.private_shm_directory not in (None, os.path.normpath(config.checkpoint_directory or "")):
             self._directory = Path(str(config.private_shm_directory))
         self._initial_list = memory_dir / "initial-shm-files"
-        """Lists what was there before the first attempt, such as an init container's data. It outlives the container."""
+        """Lists what was there before the first attempt, such as an init container's data. It outlives the
+        container."""
         self._spared: list[Path] = []
 
     def clean_after_attempt(self, keep_before: float) -> None:
-        """Remove the leftovers, except those last changed before the Unix time `keep_before`. A kept command needs these."""
+        """Remove the leftovers, except those last changed before the Unix time `keep_before`.
+
+        A kept command needs these.
+        """
         if self._directory is None:
             return
         with suppress(OSError):

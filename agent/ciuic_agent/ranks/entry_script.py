@@ -1,4 +1,5 @@
-"""Identifies the script that a command starts, so that the operator can tell when code that is not pinned has changed."""
+"""Identifies the script that a command starts, so that the operator can tell when code that is not pinned has
+changed."""
 
 import hashlib
 import re

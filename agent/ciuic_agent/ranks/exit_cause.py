@@ -1,8 +1,8 @@
 """Explains the failure of a rank from its exit code, its last log lines and what NVML showed before it started.
 
-The type of the error comes from the startup hook's record, or else from the structure of the traceback. The cause is the message
-that a person would quote, and the output adds its context. The signature names a known kind of error, such as
-a GPU that is out of memory.
+The type of the error comes from the startup hook's record, or else from the structure of the traceback. The cause is
+the message that a person would quote, and the output adds its context. The signature names a known kind of error, such
+as a GPU that is out of memory.
 """
 
 import re
@@ -76,9 +76,9 @@ def describe_failure(
 ) -> AgentFailure:
     """Summarize and classify the exit of a rank. `exit_code` is None if the rank has only announced its abort.
 
-    `lines` are its last log lines, oldest first. `oom_kill` is set if the kernel has killed any process in this container
-    since the ranks started. `idle_gpus` is the usage of the pod's GPUs before the ranks started. `recorded` is what the startup
-    hook has seen of the exit. Secrets must have been removed from it and from the lines.
+    `lines` are its last log lines, oldest first. `oom_kill` is set if the kernel has killed any process in this
+    container since the ranks started. `idle_gpus` is the usage of the pod's GPUs before the ranks started. `recorded`
+    is what the startup hook has seen of the exit. Secrets must have been removed from it and from the lines.
     """
     shortened = [_clean_line(line) for line in lines]
     relevant = list(filter(_is_relevant, shortened))
@@ -163,7 +163,8 @@ def _find_error_type(exit_code: int | None, lines: Sequence[str], recorded: Fata
     types = {found.error_type for found in list_tracebacks(lines) if found.reaches_top} - _LAUNCHER_ERRORS
     if not types and _MISSING_MODULE.match(lines[-1]):
         return ModuleNotFoundError.__name__
-    # The hook would have recorded an uncaught exception. Of several, the text cannot show which is only quoted or logged.
+    # The hook would have recorded an uncaught exception. Of several, the text cannot show which is only quoted or
+    # logged.
     if recorded is not None or len(types) != 1:
         return ""
     return types.pop()
@@ -180,7 +181,10 @@ def _is_relevant(line: str) -> bool:
 def _recognize_error_at(
     lines: Sequence[str], start: int, idle_gpus: Sequence[GpuUsage], local_rank: int
 ) -> "KnownError":
-    """Recognize the error that begins in line `start`. The lines are not shortened, because details can be at their ends."""
+    """Recognize the error that begins in line `start`.
+
+    The lines are not shortened, because details can be at their ends.
+    """
     whole = [_RANK_PREFIX.sub("", _ANSI_ESCAPE.sub("", line)) for line in lines]
     known = recognize_error(whole[start:], whole[:start])
     if known.signature is signatures.GPU_OUT_OF_MEMORY:
@@ -230,8 +234,8 @@ def _read_message(
 ) -> tuple[str, str]:
     """Return the whole message of an error and that of the root of its chain, which may be empty, as one line each.
 
-    Output that follows an exception may be unrelated. Without a record, a line therefore counts only if it is indented, follows a
-    colon, or had the rank prefix of PyTorch's tracebacks.
+    Output that follows an exception may be unrelated. Without a record, a line therefore counts only if it is indented,
+    follows a colon, or had the rank prefix of PyTorch's tracebacks.
     """
 
     def read_from(index: int) -> list[str]:
@@ -258,7 +262,8 @@ def _read_message(
 
 
 def _sanitize_line(line: str) -> str:
-    """Remove ANSI escape sequences and replace unprintable characters, so that the line is safe to show in a terminal."""
+    """Remove ANSI escape sequences and replace unprintable characters, so that the line is safe to show in a
+    terminal."""
     if line.isprintable():
         return line
     return "".join(
@@ -327,7 +332,8 @@ def _drop_background_errors(lines: Sequence[str]) -> list[str]:
 # --- Recognition of the errors in `ciuic_api.signatures` ---
 
 CONTEXT_LINES = 60
-"""Only warnings among this many final lines can explain an error. Older ones may be about something that has recovered."""
+"""Only warnings among this many final lines can explain an error. Older ones may be about something that has
+recovered."""
 OCCUPIED_FRACTION = 0.25
 """A GPU is occupied if this much of its memory is in use without ranks. The driver itself reserves a few percent."""
 ANNOUNCEMENT_SECONDS = 60
@@ -368,7 +374,8 @@ class KnownError:
 def recognize_error(error: Sequence[str], earlier: Sequence[str] = ()) -> KnownError:
     """Recognize the error that begins with the first line of `error`. `earlier` are the lines before it.
 
-    PyTorch often raises a general error. The cause is then in NCCL's `Last error`, or in a warning that was printed before.
+    PyTorch often raises a general error. The cause is then in NCCL's `Last error`, or in a warning that was printed
+    before.
     """
     text = "\n".join(line for line in error if _NCCL_WARNING not in line or line is error[0])
     signature = match_signature(text)
@@ -406,8 +413,8 @@ def _list_warnings(lines: Sequence[str], marker: str) -> list[str]:
 def attribute_gpu_memory(text: str, idle_gpus: Sequence[GpuUsage], local_rank: int) -> Signature:
     """Decide whose memory has filled a GPU, given PyTorch's error and the usage of the GPUs while no rank was running.
 
-    Process IDs prove nothing: NVML gives those of the node, so inside a PID namespace PyTorch lists the rank itself as another
-    process. Memory in use is not an error by itself either, because a GPU may be shared.
+    Process IDs prove nothing: NVML gives those of the node, so inside a PID namespace PyTorch lists the rank itself as
+    another process. Memory in use is not an error by itself either, because a GPU may be shared.
     """
     total = _read_bytes(f"total capac\\w+ of {_SIZE}", text)
     own = _read_bytes(f"{_SIZE} is allocated by PyTorch", text) + _read_bytes(f"{_SIZE} is reserved by PyTorch", text)

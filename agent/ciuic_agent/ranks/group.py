@@ -1,8 +1,8 @@
 """The group of ranks that this pod runs in the current attempt.
 
-`RankGroup` is the one interface to the ranks for the rest of the agent. It starts them, warm or cold, reaps them, and reads
-their progress and failures for the reports. How processes are started and watched depends on the job, so each start selects
-a subclass of `RankProcesses`. `parents.py` decides what stays alive between attempts.
+`RankGroup` is the one interface to the ranks for the rest of the agent. It starts them, warm or cold, reaps them, and
+reads their progress and failures for the reports. How processes are started and watched depends on the job, so each
+start selects a subclass of `RankProcesses`. `parents.py` decides what stays alive between attempts.
 """
 
 import asyncio
@@ -124,7 +124,8 @@ class RankGroup:
         self._thread = ThreadPoolExecutor(1, "start")
         """Processes are started in a thread, because their programs may be on a volume and a fork waits for a reply."""
         self.is_starting = False
-        """Whether that thread is starting ranks. They count as alive meanwhile, so the attempt cannot end without them."""
+        """Whether that thread is starting ranks. They count as alive meanwhile, so the attempt cannot end without
+        them."""
 
     @property
     def _ranks(self) -> list[RankProcess]:
@@ -175,7 +176,8 @@ class RankGroup:
             self.processes.terminate()
 
     async def check_parents(self) -> None:
-        """Start the built-in trainer's parent if it has died, or give up a command whose code or inputs have changed."""
+        """Start the built-in trainer's parent if it has died, or give up a command whose code or inputs have
+        changed."""
 
         def check() -> str | None:
             with watch_volume(COMMAND_LOCATION):
@@ -219,10 +221,12 @@ class RankGroup:
     def start(self, directive: Directive) -> Coroutine[None, None, None]:
         """Create the local ranks, and return the work that starts their processes, which the caller must run.
 
-        A warm start forks new workers from the parents that a custom command has kept, and a cold start runs the command again.
-        The operator chooses for all pods. The built-in trainer takes the second path, but forks from its standby parent.
+        A warm start forks new workers from the parents that a custom command has kept, and a cold start runs the
+        command again. The operator chooses for all pods. The built-in trainer takes the second path, but forks from its
+        standby parent.
 
-        Raises OSError if their files are unwritable. The work raises OSError, or RuntimeError if it cannot create a thread.
+        Raises OSError if their files are unwritable. The work raises OSError, or RuntimeError if it cannot create a
+        thread.
         """
         specs = self._launcher.prepare_ranks(directive)
         self._begin_observing(directive, specs)
@@ -480,7 +484,10 @@ class RankGroup:
         return self._command_activity.update(state, pid, Activity(), active_at, now).no_output_seconds
 
     def read_startup_state(self) -> StartupState:
-        """Return the furthest startup state that all local ranks have reached. Loading later batches does not reset it."""
+        """Return the furthest startup state that all local ranks have reached.
+
+        Loading later batches does not reset it.
+        """
         if self._startup_state is not StartupState.TRAINING:
             self._startup_state = max(
                 self._startup_state, find_startup_state(self._readers.values(), self._metrics_tracker.restored_step)

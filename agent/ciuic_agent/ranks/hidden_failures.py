@@ -5,8 +5,9 @@ The startup hook records the role and the end of the command's Python programs. 
 - A worker or a launcher has failed, in any program of the command.
 - The command has ended without any worker, and its last program has failed. That is how a crash during imports looks.
 
-Other programs may fail, and so may any process whose failure the shell tolerates, as in `torchrun a.py || true`. Without a
-record nothing is concluded, so commands without Python and commands without the hook have only their exit code.
+Other programs may fail, and so may any process whose failure the shell tolerates, as in `torchrun a.py || true`.
+Without a record nothing is concluded, so commands without Python and commands without the hook have only their exit
+code.
 """
 
 import logging
@@ -25,7 +26,8 @@ logger = logging.getLogger(__name__)
 MAX_ERROR_CHARACTERS = 32 * 1024
 """The hook writes less, but a script can write anything into its record."""
 PROPAGATION_SECONDS = 2.0
-"""A command has this long to exit after a failure below it. Its exit code may name the signal, which a record cannot."""
+"""A command has this long to exit after a failure below it. Its exit code may name the signal, which a record
+cannot."""
 
 
 @dataclass(frozen=True)
@@ -58,7 +60,8 @@ class ProgramExits:
         self._ended: set[int] = set()
         """The processes whose exit has been seen and whose record still exists."""
         self.is_stopping = False
-        """Whether the agent is ending the attempt. A shell's `||` then does not make an interrupted worker a success."""
+        """Whether the agent is ending the attempt. A shell's `||` then does not make an interrupted worker a
+        success."""
 
     def poll(self, now: float, children: Container[int | None]) -> list[ProcessRecord]:
         """Return the processes that have just ended. `children` are the agent's own, which cannot hide a failure."""
@@ -99,7 +102,8 @@ class ProgramExits:
             return failure.error
         if last is None:
             return None
-        # A library's destructor may abort after the exception. With any other code, something else has ended the command.
+        # A library's destructor may abort after the exception. With any other code, something else has ended the
+        # command.
         if last.exit_code and exit_code in (last.exit_code, -signal.SIGABRT):
             return last.error
         return FatalError()

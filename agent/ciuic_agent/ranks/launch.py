@@ -87,8 +87,8 @@ def find_interface_name(address: str) -> str | None:
 class TrainerTier(BufferTier):
     """A tier of the built-in trainer, as the agent uses it for downloads and replicas.
 
-    The trainer chooses the layout, but a download can come first. So the agent allocates only the buffers that it writes,
-    and uses the disk if the trainer has chosen it or will have to.
+    The trainer chooses the layout, but a download can come first. So the agent allocates only the buffers that it
+    writes, and uses the disk if the trainer has chosen it or will have to.
     """
 
     def __init__(self, directory: Path, rank: int, launcher: "Launcher") -> None:
@@ -140,7 +140,8 @@ class Launcher:
             self._open_snapshot_disk()
 
     def _open_snapshot_disk(self) -> None:
-        """Choose the disk for snapshots that do not fit in memory, and delete what can no longer be restored from it."""
+        """Choose the disk for snapshots that do not fit in memory, and delete what can no longer be restored from
+        it."""
         config = self._config
         if self.disk_dir.is_dir():
             self._snapshot_disk_dir = self.disk_dir / "snapshots"
@@ -175,9 +176,10 @@ class Launcher:
         return self.nodes * self._config.ranks_per_node
 
     def resize(self, nodes: int) -> None:
-        """Adopt a new job size, and drop the snapshots and replicas, which only fit the old one. No rank may be running.
+        """Adopt a new job size, and drop the snapshots and replicas, which only fit the old one.
 
-        This only renames them, since freeing a large tier takes seconds. Call `free_dropped_tiers` afterward.
+        No rank may be running. This only renames them, since freeing a large tier takes seconds. Call
+        `free_dropped_tiers` afterward.
         """
         for directory in (*self.memory_dir.glob("rank-*"), *self.memory_dir.glob(REPLICAS)):
             with suppress(FileNotFoundError):
@@ -212,14 +214,18 @@ class Launcher:
                 delete_tiers(directory)
 
     def get_replica_tiers(self, slot: int) -> dict[int, BufferTier]:
-        """Return the memory tiers for replicas of another slot. Each has buffers for a complete and an incoming replica."""
+        """Return the memory tiers for replicas of another slot.
+
+        Each has buffers for a complete and an incoming replica.
+        """
         return {number: self._open_tier(self.memory_dir / REPLICAS, number) for number in self._list_ranks(slot)}
 
     def _open_tier(self, parent: Path, rank: int) -> BufferTier:
         return TrainerTier(parent / f"rank-{rank:05d}", rank, self)
 
     def find_snapshot_disk(self, shard_bytes: int) -> Path | None:
-        """Return the directory on disk if the trainer's snapshots are there, or if shards of this size cannot be in memory.
+        """Return the directory on disk if the trainer's snapshots are there, or if shards of this size cannot be in
+        memory.
 
         Raises MemoryTierFull if they fit nowhere.
         """
@@ -275,11 +281,13 @@ class Launcher:
                 continue
             return listener
         raise OSError(
-            f"no free rendezvous port: tried {MAX_PORT_TRIES} ports between {RENDEZVOUS_PORTS[0]} and {RENDEZVOUS_PORTS[-1]}"
+            "no free rendezvous port:"
+            f" tried {MAX_PORT_TRIES} ports between {RENDEZVOUS_PORTS[0]} and {RENDEZVOUS_PORTS[-1]}"
         )
 
     def get_listener_fd(self, rendezvous: str) -> int | None:
-        """Return the rendezvous socket's descriptor, or None if it is closed or, after an agent restart, on another port."""
+        """Return the rendezvous socket's descriptor, or None if it is closed or, after an agent restart, on another
+        port."""
         if self._listener is None or not rendezvous.endswith(f":{self._listener.getsockname()[1]}"):
             return None
         return self._listener.fileno()
@@ -291,7 +299,10 @@ class Launcher:
             self._listener = None
 
     def prepare_warm_up(self, directive: Directive) -> list[RankSpec]:
-        """Return the ranks with which a custom command runs before its attempt. They have placeholders for what is unknown."""
+        """Return the ranks with which a custom command runs before its attempt.
+
+        They have placeholders for what is unknown.
+        """
         slot = self.nodes - 1 if directive.slot == SPARE else directive.slot
         placeholder = Directive(attempt=WARM_UP_ATTEMPT, run=False, slot=slot, rendezvous=f"{self.address}:1")
         directory = self.get_attempt_dir(WARM_UP_ATTEMPT)
@@ -487,7 +498,8 @@ class Launcher:
         }
 
     def build_environ(self) -> dict[str, str]:
-        """Return the environment shared by all ranks: the container's, without agent-only variables and with defaults added."""
+        """Return the environment shared by all ranks: the container's, without agent-only variables and with defaults
+        added."""
         base = activate_packages(self._config, self.filter_environ())
         base["PYTHONPATH"] = build_python_path(base)
         base |= {variable.name: variable.value for variable in self.list_variables()}
@@ -511,7 +523,8 @@ _REFERENCE = re.compile(r"\$\$|\$\(([^)]*)\)")
 
 
 def expand_command(command: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Replace `$(NAME)` as Kubernetes does: `$$` becomes `$`, and a reference to an unset variable is left unchanged."""
+    """Replace `$(NAME)` as Kubernetes does: `$$` becomes `$`, and a reference to an unset variable is left
+    unchanged."""
 
     def replace(match: re.Match[str]) -> str:
         return "$" if match[1] is None else environ.get(match[1], match[0])

@@ -58,7 +58,10 @@ class LogWatcher:
     """Tracks when each log rule has matched. Lines may be submitted from any thread."""
 
     def __init__(self, clock: Callable[[], float], on_change: Callable[[], None]) -> None:
-        """Create the watcher. `on_change` is called from any thread when a rule's pattern or stop pattern first matches."""
+        """Create the watcher.
+
+        `on_change` is called from any thread when a rule's pattern or stop pattern first matches.
+        """
         self._clock = clock
         self._on_change = on_change
         self._errors = OnceLogger(logger)
@@ -108,7 +111,8 @@ class LogWatcher:
                 self._on_change()
 
     def _record_match(self, name: str, rank: int, line: str, *, matched: bool, stopped: bool) -> bool:
-        """Update the history of a rule, and return whether its pattern or its stop pattern has matched for the first time."""
+        """Update the history of a rule, and return whether its pattern or its stop pattern has matched for the first
+        time."""
         now = self._clock()
         with self._lock:
             state = self._states.get(name)

@@ -17,7 +17,8 @@ RECENT_LOSSES = 8
 """These are never thinned out, so a report has every loss unless the script prints more of them between two reports."""
 _NUMBER = r"[-+]?(?:\d+\.\d+(?:e[-+]?\d+)?|\d+e[-+]?\d+|nan|inf)"
 _LOSS = re.compile(
-    r"(?<![\w/.-])(?:(?P<other>best|lowest|min|max|target|aux|kl) |(?P<train>train(?:ing)?)[ _/-]|(?:total|avg|mean|running)_)?"
+    r"(?<![\w/.-])(?:(?P<other>best|lowest|min|max|target|aux|kl) |(?P<train>train(?:ing)?)[ _/-]|(?:total|avg|mean"
+    r"|running)_)?"
     rf"loss(?P<suffix>[_/]train)?['\"]? *[:=]? *(?:tensor\()?(?P<value>{_NUMBER})(?![\w%]|\.\w)"
 )
 _EVALUATION_WORD = r"(?<![a-z])(?:val|valid|validat\w+|eval|evaluat\w+|test|testing|dev)(?![a-z])"

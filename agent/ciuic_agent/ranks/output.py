@@ -1,7 +1,7 @@
 """Reading of the pipe that carries a rank's stdout and stderr.
 
-A rank's exit is reported only after its last lines have been read, because they explain it. Progress is tracked in bytes,
-since an orphaned child process can keep the pipe from ever reaching EOF.
+A rank's exit is reported only after its last lines have been read, because they explain it. Progress is tracked in
+bytes, since an orphaned child process can keep the pipe from ever reaching EOF.
 """
 
 import fcntl
@@ -49,8 +49,8 @@ class RankOutput:
     ) -> Iterator[bytes]:
         """Yield output lines until EOF.
 
-        `on_partial_line` receives each state of unterminated text, such as a progress bar. `on_lasting_line` receives the
-        latest state UNFINISHED_LINE_SECONDS after a change, unless the line has ended by then.
+        `on_partial_line` receives each state of unterminated text, such as a progress bar. `on_lasting_line` receives
+        the latest state UNFINISHED_LINE_SECONDS after a change, unless the line has ended by then.
         """
         rest = b""
         show_at: float | None = None
@@ -103,7 +103,10 @@ class RankOutput:
             return self._read_bytes + int.from_bytes(waiting, sys.byteorder)
 
     def has_processed(self, size_bytes: int) -> bool:
-        """Return whether the first `size_bytes` of output are processed. An incomplete line counts if nothing follows it."""
+        """Return whether the first `size_bytes` of output are processed.
+
+        An incomplete line counts if nothing follows it.
+        """
         with self._lock:
             if self.at_eof or self._complete_line_bytes >= size_bytes:
                 return True

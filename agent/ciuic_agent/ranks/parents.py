@@ -5,21 +5,24 @@ See docs/design/scripts.md.
 Lifecycle of a custom command
 -----------------------------
 1. A cold start runs the command. Each worker becomes a parent at its fork point, and its child does the rank's work.
-2. When the operator ends the attempt, `CommandParents.keep` decides whether the parents stay. If so, only their descendants are
-   killed, and the shells and launchers above them notice nothing.
+2. When the operator ends the attempt, `CommandParents.keep` decides whether the parents stay. If so, only their
+   descendants are killed, and the shells and launchers above them notice nothing.
 3. While the pod adopts the next attempt, `verify` compares the code that the parents have run.
-4. The operator starts warm only if every pod can, because launchers and shells in different pods depend on each other. Then
-   `fork_workers` continues the command. Otherwise `release` kills what was kept, and the command runs again.
+4. The operator starts warm only if every pod can, because launchers and shells in different pods depend on each other.
+   Then `fork_workers` continues the command. Otherwise `release` kills what was kept, and the command runs again.
 
-A command that can start alone (see `ciuic_api.launchers`) also stays warm when a pod is replaced. Its parents outlive a drain,
-and a spare or a new pod *warms up*: it runs the command in advance, and the parents wait at their fork points as in step 2.
+A command that can start alone (see `ciuic_api.launchers`) also stays warm when a pod is replaced. Its parents outlive a
+drain, and a spare or a new pod *warms up*: it runs the command in advance, and the parents wait at their fork points as
+in step 2.
 
-The built-in trainer has one `Standby` parent per pod. It starts with the agent, so that a spare pod has done its imports too.
+The built-in trainer has one `Standby` parent per pod. It starts with the agent, so that a spare pod has done its
+imports too.
 
 Invariants
 ----------
 - Any doubt leads to a cold start, and `obstacle` says why.
-- The command keeps the directory of its first attempt in its environment. That path is a link to the current attempt's directory.
+- The command keeps the directory of its first attempt in its environment. That path is a link to the current attempt's
+  directory.
 """
 
 import logging
@@ -61,7 +64,8 @@ from ciuic_store.redaction import redact
 logger = logging.getLogger(__name__)
 
 IMPORT_TIMEOUT_SECONDS = 300.0
-"""Parents that start in advance are killed if their imports take longer. The watchdog detects a hang in a cold start."""
+"""Parents that start in advance are killed if their imports take longer. The watchdog detects a hang in a cold
+start."""
 RESPONSE_TIMEOUT_SECONDS = 10.0
 OTHER_SIZE_OBSTACLE = "The command starts another number of workers than ranksPerNode."
 RELEASE_TIMEOUT_SECONDS = 60.0
@@ -157,7 +161,10 @@ class Standby:
 
 
 class ForkedRanks(RankProcesses):
-    """The ranks of the built-in trainer. They are children of the standby parent, or of the agent once that has died."""
+    """The ranks of the built-in trainer.
+
+    They are children of the standby parent, or of the agent once that has died.
+    """
 
     def __init__(self, survivors: Survivors, attempt_dir: Path, wake: Callable[[], None]) -> None:
         super().__init__(survivors=survivors)
@@ -241,7 +248,10 @@ class CommandParents:
     # --- A warm-up ---
 
     def should_warm_up(self, directive: Directive) -> bool:
-        """Return whether to start the command in advance. A warm-up that has failed is repeated once in each attempt."""
+        """Return whether to start the command in advance.
+
+        A warm-up that has failed is repeated once in each attempt.
+        """
         if self._has_run or self._kept_pids or self.obstacle is None or self._warm_up_attempt == directive.attempt:
             return False
         return directive.keeps_warm and not directive.run
@@ -287,7 +297,10 @@ class CommandParents:
     # --- While the workers run ---
 
     def prepare_cold_start(self, directive: Directive, specs: Sequence[RankSpec]) -> None:
-        """Begin to follow a command that starts with its attempt. Raises OSError if its instruction cannot be written."""
+        """Begin to follow a command that starts with its attempt.
+
+        Raises OSError if its instruction cannot be written.
+        """
         self._has_run, self._is_decided = True, not directive.may_fork
         self.obstacle = "The previous attempt ran without parents."
         self._prepare_command(directive, directive.attempt, specs)
@@ -320,7 +333,10 @@ class CommandParents:
     # --- Between attempts ---
 
     def keep(self, ranks: Sequence[RankProcess], *, has_stepped: bool) -> None:
-        """Let the parents survive the end of the attempt if a warm restart is possible. Call this before each signal."""
+        """Let the parents survive the end of the attempt if a warm restart is possible.
+
+        Call this before each signal.
+        """
         if not self._is_decided:
             self._is_decided = True
             workers = self._read_workers(len(ranks))
@@ -342,7 +358,10 @@ class CommandParents:
         for rank, record in zip(ranks, workers, strict=False):
             fork_point = record.fork_point
             if fork_point is None:
-                return f"Rank {rank.rank} has no fork point, because it trains outside the Python program that got LOCAL_RANK."
+                return (
+                    f"Rank {rank.rank} has no fork point, because it trains outside the Python program that got"
+                    " LOCAL_RANK."
+                )
             if fork_point.obstacle:
                 return f"Rank {rank.rank} has no fork point, because {redact(fork_point.obstacle)}."
             if rank.terminated or not procfs.is_running(fork_point.parent_pid):
@@ -359,7 +378,10 @@ class CommandParents:
         if self._config.resume_args and not resume_args:
             return "The command is a shell script or a wrapper, which has not seen checkpoint.resumeArgs yet."
         if not all(self._can_verify_resume(record.checkpoints) for record in workers):
-            return "The command is a shell script or a wrapper that may choose the checkpoint, and the resume cannot be verified."
+            return (
+                "The command is a shell script or a wrapper that may choose the checkpoint, and the resume cannot be"
+                " verified."
+            )
         return None
 
     def _can_verify_resume(self, seen: Observations) -> bool:
@@ -437,8 +459,8 @@ class CommandParents:
     def fork_workers(self, specs: Sequence[RankSpec]) -> None:
         """Start warm: ask each parent to fork a worker, with the variables and resume arguments of the new attempt.
 
-        This runs in the thread that starts ranks. Raises OSError if a parent does not respond, or if the restore has changed
-        the code.
+        This runs in the thread that starts ranks. Raises OSError if a parent does not respond, or if the restore has
+        changed the code.
         """
         origin, pids = self._origin, self._survivors.parents
         assert origin is not None

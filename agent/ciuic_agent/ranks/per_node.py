@@ -158,7 +158,10 @@ def _read_rank_environ(process: psutil.Process) -> dict[str, str]:
 
 
 def _has_python_ancestor(pid: int) -> bool:
-    """Return whether a Python program has started this process. It may be a training rank that launches an evaluation."""
+    """Return whether a Python program has started this process.
+
+    It may be a training rank that launches an evaluation.
+    """
     ancestors = takewhile(lambda ancestor: ancestor != os.getpid(), procfs.list_ancestors(pid))
     return any(procfs.read_executable_name(ancestor).startswith("python") for ancestor in ancestors)
 
@@ -229,7 +232,8 @@ class LauncherProcesses(RankProcesses):
         return [*self.members.values(), self._launcher]
 
     def reap(self, now: float) -> list[RankProcess]:
-        """Find the exits of the workers from their records, and fail the ranks if the command fails or hides a failure."""
+        """Find the exits of the workers from their records, and fail the ranks if the command fails or hides a
+        failure."""
         self._update_ranks(now)
         exited = super().reap(now)
         launcher = self._launcher
@@ -252,7 +256,10 @@ class LauncherProcesses(RankProcesses):
             os.close(self._pipe_writers.pop())
 
     def terminate(self) -> None:
-        """Send SIGTERM to the workers. The launcher gets it after they have exited, because it would kill them too early."""
+        """Send SIGTERM to the workers.
+
+        The launcher gets it after they have exited, because it would kill them too early.
+        """
         self._is_stopping = self.exits.is_stopping = True
         running = {rank.running_pid: rank for rank in self.members.values() if rank.running_pid is not None}
         if not running:
@@ -292,7 +299,10 @@ class LauncherProcesses(RankProcesses):
                 self._detect_exit(rank, worker, now)
 
     def _detect_exit(self, rank: RankProcess, worker: ProcessRecord, now: float) -> None:
-        """Record the exit of a worker. If only the worker knows its code, or the shell handles it, the command's applies."""
+        """Record the exit of a worker.
+
+        If only the worker knows its code, or the shell handles it, the command's applies.
+        """
         if rank.reaped_code is not None:
             return
         ended = find_exit(self._discovery.attempt_dir, worker.pid, now)

@@ -3,8 +3,8 @@
 The agent is PID 1 or a subreaper, so orphaned processes become its children and can always be found. Processes started
 by `kubectl exec` are left alone, because their parent is outside the pod.
 
-`RankProcesses.reap` gets the exit code of a child from the kernel. For a worker below a launcher or a parent, `find_exit` gets it
-from the best available witness.
+`RankProcesses.reap` gets the exit code of a child from the kernel. For a worker below a launcher or a parent,
+`find_exit` gets it from the best available witness.
 """
 
 import asyncio
@@ -45,7 +45,8 @@ PR_SET_THP_DISABLE = 41
 MAX_RECENT_LINES = 200
 CURSOR_MOVEMENT = re.compile(r"\x1b\[\d*[A-K]")
 EOF_TIMEOUT_SECONDS = 0.3
-"""The time to wait for EOF after a rank exits. A child such as `tee` may still forward output, or never close the pipe."""
+"""The time to wait for EOF after a rank exits. A child such as `tee` may still forward output, or never close the
+pipe."""
 ABORT_GRACE_SECONDS = 1.0
 """After announcing an abort, PyTorch waits 15 s before it exits. It gets only this long to dump its flight recorder."""
 LineCallback = Callable[[int, str, bool], None]
@@ -149,8 +150,8 @@ def start_rank(
 ) -> RankProcess:
     """Start a rank and forward its output to the pod's log, with the rank as a prefix on each line.
 
-    `on_line` and `on_eof` are called from another thread. A command that cannot be started is returned as a rank that has
-    already exited with code 126 or 127. The output uses `pipe` if one is given.
+    `on_line` and `on_eof` are called from another thread. A command that cannot be started is returned as a rank that
+    has already exited with code 126 or 127. The output uses `pipe` if one is given.
     """
     reader, writer = pipe or os.pipe()
     process = RankProcess(rank=rank, pid=None)
@@ -243,8 +244,8 @@ class Survivors:
 class RankProcesses:
     """The processes of one attempt in this pod, if each rank is a child of the agent.
 
-    Subclasses cover the other ways to start ranks: `ForkedRanks` for the built-in trainer's parent, `PerRankProcesses` and
-    `LauncherProcesses` for a custom command, and `RayCluster`.
+    Subclasses cover the other ways to start ranks: `ForkedRanks` for the built-in trainer's parent, `PerRankProcesses`
+    and `LauncherProcesses` for a custom command, and `RayCluster`.
     """
 
     members: dict[int, RankProcess] = field(default_factory=dict)
@@ -275,8 +276,8 @@ class RankProcesses:
     def reap(self, now: float) -> list[RankProcess]:
         """Reap all exited children, and return the ranks whose exit has just become ready to report.
 
-        An exit is ready once the rank's last lines have been read, because they explain it. Until then the rank has only a
-        `reaped_code`, and counts as alive.
+        An exit is ready once the rank's last lines have been read, because they explain it. Until then the rank has
+        only a `reaped_code`, and counts as alive.
         """
         by_pid = self._index_running()
         for pid, exit_code in _wait_for_children():
@@ -380,7 +381,10 @@ def _handles_sigterm(pid: int, processes: Mapping[int, procfs.Stat]) -> bool:
 
 
 def _has_trap(shell: int) -> bool:
-    """Return whether a shell traps SIGTERM. With only an EXIT trap, bash catches all fatal signals, including SIGILL."""
+    """Return whether a shell traps SIGTERM.
+
+    With only an EXIT trap, bash catches all fatal signals, including SIGILL.
+    """
     return _catches_signal(shell, signal.SIGTERM) and not _catches_signal(shell, signal.SIGILL)
 
 
@@ -443,14 +447,20 @@ def find_exit(attempt_dir: Path, pid: int, now: float) -> ProcessExit | None:
 
 
 class ExitNotifier:
-    """Calls `wake` as soon as a watched process exits. Before Linux 5.3 it does nothing, and the next poll finds the exit."""
+    """Calls `wake` as soon as a watched process exits.
+
+    Before Linux 5.3 it does nothing, and the next poll finds the exit.
+    """
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._watched: set[int] = set()
 
     def watch(self, pid: int) -> None:
-        """Watch a process unless it is already watched. Call this in the event loop, and not after the exit was found."""
+        """Watch a process unless it is already watched.
+
+        Call this in the event loop, and not after the exit was found.
+        """
         if pid in self._watched:
             return
         try:

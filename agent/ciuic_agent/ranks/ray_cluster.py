@@ -2,9 +2,12 @@
 
 Lifecycle
 ---------
-1. The pod's command runs once. With `launchMode: Ray` it is `ciuic.ray_node`, which starts Ray and then the user's command.
-2. Once Ray has a node in the pod, `RayCluster` takes the ranks over. It gives them back if the command starts real ones.
-3. In slot 0, the ranks end with the command, which runs the driver. The head keeps running, so that no other node fails.
+1. The pod's command runs once. With `launchMode: Ray` it is `ciuic.ray_node`, which starts Ray and then the user's
+   command.
+2. Once Ray has a node in the pod, `RayCluster` takes the ranks over. It gives them back if the command starts real
+   ones.
+3. In slot 0, the ranks end with the command, which runs the driver. The head keeps running, so that no other node
+   fails.
 4. In any other pod, they end when the node fails, or with success when the operator says that the driver has succeeded.
 
 Invariants
@@ -76,7 +79,8 @@ def build_node_spec(command: RankSpec, directive: Directive, address: str, attem
 
 
 def _find_python(program: str, path: str) -> str:
-    """Return the interpreter that should have Ray: the command's own, else the one beside `ray`, else the one on PATH."""
+    """Return the interpreter that should have Ray: the command's own, else the one beside `ray`, else the one on
+    PATH."""
     if is_python(program, path):
         return program
     ray = shutil.which("ray", path=path)
@@ -150,7 +154,10 @@ class ClusterProgress(ProgressReader):
         return Activity(sum(item.collectives for item in counters), sum(item.forward_passes for item in counters))
 
     def read_phase_durations(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
-        """Return the durations of real steps only. An actor's optimizer steps say nothing about the time between them."""
+        """Return the durations of real steps only.
+
+        An actor's optimizer steps say nothing about the time between them.
+        """
         return self._real_durations
 
 
@@ -226,7 +233,8 @@ class RayCluster(RankProcesses):
         return exit_code or None  # Without --block, `ray start` leaves the node running.
 
     def _find_driver_exit_code(self, now: float) -> int | None:
-        """Return the result of the command, which `| tee` or `ray job submit --no-wait` must not turn into a success."""
+        """Return the result of the command, which `| tee` or `ray job submit --no-wait` must not turn into a
+        success."""
         exit_code = self._command.exit_code
         if exit_code or self._is_stopping:
             if exit_code == 0 and self._list_running(Role.DRIVER):
@@ -259,7 +267,10 @@ class RayCluster(RankProcesses):
             rank.record_exit(exit_code, now)
 
     def terminate(self) -> None:
-        """Send SIGTERM to the drivers first. They need Ray and their actors, in every pod, to save a last checkpoint."""
+        """Send SIGTERM to the drivers first.
+
+        They need Ray and their actors, in every pod, to save a last checkpoint.
+        """
         self._is_stopping = True
         drivers = self._list_running(Role.DRIVER)
         for pid in drivers:

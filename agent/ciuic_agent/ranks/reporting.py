@@ -69,7 +69,10 @@ def read_rank_states(
 
 
 def _describe_rank(rank: RankProcess, progress: Progress | None, now: float) -> RankState:
-    """Return a rank's state. Its idle time counts from its last progress, or from its last output if it reports none."""
+    """Return a rank's state.
+
+    Its idle time counts from its last progress, or from its last output if it reports none.
+    """
     state = RankState(rank=rank.rank, exit_code=rank.exit_code)
     if progress is not None:
         state = replace(
@@ -141,7 +144,10 @@ def find_startup_state(readers: Iterable[ProgressReader], restored_step: int) ->
 def find_first_failure(
     ranks: Sequence[RankProcess], now: float, oom_kill: OomKill | None, idle_gpus: Sequence[GpuUsage] = ()
 ) -> AgentFailure | None:
-    """Describe the failure of the rank that failed first, which usually caused the others. Returns None if none failed."""
+    """Describe the failure of the rank that failed first, which usually caused the others.
+
+    Returns None if none failed.
+    """
     failed = [
         (rank.aborted_at or rank.exited_at or now, local_rank)
         for local_rank, rank in enumerate(ranks)
@@ -176,7 +182,10 @@ class MetricsTracker:
     def update(
         self, progress: Progress | None, values: Mapping[str, Measurement], captures: Mapping[str, Capture], now: float
     ) -> Metrics | None:
-        """Return the metrics, or None if there are none yet. A captured number replaces a reported one of the same name."""
+        """Return the metrics, or None if there are none yet.
+
+        A captured number replaces a reported one of the same name.
+        """
         if progress is not None and has_stepped(progress, self.restored_step):
             metrics = self._read_progress(progress, now)
         elif captures:

@@ -1,8 +1,9 @@
 """Run a command in the environment of a rank: `python -m ciuic_agent.ranks.shell RANK [COMMAND...]`.
 
 The agent records how each rank's environment differs from the container's, so the record holds none of the container's
-secrets and outlives a rank that has crashed. The command gets that environment without the variables through which a process
-takes part in the job: it does not register as a worker, send heartbeats, find the rendezvous or continue the run of a tracker.
+secrets and outlives a rank that has crashed. The command gets that environment without the variables through which a
+process takes part in the job: it does not register as a worker, send heartbeats, find the rendezvous or continue the
+run of a tracker.
 """
 
 import json
@@ -61,7 +62,8 @@ def record_environs(attempt_dir: Path, container: Mapping[str, str], ranks: Mapp
 
 
 def build_environ(rank: int, container: Mapping[str, str]) -> dict[str, str] | None:
-    """Return the environment for a command of a rank, or None if this pod's latest attempt has not started that rank."""
+    """Return the environment for a command of a rank, or None if this pod's latest attempt has not started that
+    rank."""
     attempt_dir = find_latest_attempt(container)
     if attempt_dir is None:
         return None

@@ -30,14 +30,16 @@ class Traceback:
     """The line with the class of the last exception."""
     error_type: str
     reaches_top: bool
-    """Whether it has the program's outermost frame. That of a handled error begins at the function that has caught it."""
+    """Whether it has the program's outermost frame. That of a handled error begins at the function that has caught
+    it."""
 
 
 def list_tracebacks(lines: Sequence[str]) -> list[Traceback]:
     found: list[Traceback] = []
     start: int | None = None
     for index, line in enumerate(lines):
-        # Another header belongs to a quoted traceback, such as a data loader's. A progress bar may precede the real one.
+        # Another header belongs to a quoted traceback, such as a data loader's. A progress bar may precede the real
+        # one.
         is_header = line.endswith(HEADER) and not line.endswith(f" {HEADER}")
         is_syntax_error = start is None and _FRAME.fullmatch(line)  # The main script's has no header.
         if is_header or is_syntax_error:

@@ -66,7 +66,10 @@ def list_ports() -> list[Port]:
 
 
 def describe_ports() -> list[dict[str, Any]]:
-    """Return the state and the nonzero error counters of each port. This can block while a driver queries its firmware."""
+    """Return the state and the nonzero error counters of each port.
+
+    This can block while a driver queries its firmware.
+    """
     return [
         {
             "name": f"{device}:{directory.name}",

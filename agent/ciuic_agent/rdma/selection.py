@@ -1,4 +1,5 @@
-"""Decides which RDMA ports NCCL can use, explains why it cannot use the others, and reports this as a preflight check."""
+"""Decides which RDMA ports NCCL can use, explains why it cannot use the others, and reports this as a preflight
+check."""
 
 import errno
 import os
@@ -103,7 +104,10 @@ def select_ports(inventory: Inventory, require: bool) -> Preflight:
 def _select_harmful(
     problems: Mapping[str, PreflightProblem], ports: Sequence[Port], *, is_users_choice: bool
 ) -> dict[str, PreflightProblem]:
-    """Return the problems that matter even if all pods have them. Most nodes have unconnected ports or ports for storage."""
+    """Return the problems that matter even if all pods have them.
+
+    Most nodes have unconnected ports or ports for storage.
+    """
     if is_users_choice:  # NCCL tries every active port that the user has selected.
         return {port.name: problems[port.name] for port in ports if port.state == "ACTIVE" and port.name in problems}
     connected = [port for port in ports if port.state != "DOWN"]
@@ -151,7 +155,10 @@ def _check_gids(port: Port, inventory: Inventory) -> PreflightProblem | None:
 
 
 def _check_gid_routing(ports: Sequence[Port], inventory: Inventory) -> list[PreflightProblem]:
-    """Warn if the user's GID is not routable although another one is. The port stays in use, since it works within a subnet."""
+    """Warn if the user's GID is not routable although another one is.
+
+    The port stays in use, since it works within a subnet.
+    """
     index = inventory.settings.get("NCCL_IB_GID_INDEX", "")
     if not index.isdecimal():
         return []
@@ -186,7 +193,10 @@ def _has_sparse_gids(port: Port) -> bool:
 
 
 def _choose_gid_index(ports: Sequence[Port], inventory: Inventory) -> Preflight:
-    """Set the GID index for an NCCL that cannot find it. Otherwise NCCL chooses, because an index can change with the link."""
+    """Set the GID index for an NCCL that cannot find it.
+
+    Otherwise NCCL chooses, because an index can change with the link.
+    """
     sparse, version = [port.name for port in ports if _has_sparse_gids(port)], inventory.nccl_version
     if not sparse or inventory.settings.get("NCCL_IB_GID_INDEX", "").isdecimal():
         return Preflight()
@@ -221,7 +231,10 @@ def _check_registration(port: Port, inventory: Inventory) -> PreflightProblem | 
 
 
 def _find_mismatches(ports: Sequence[Port]) -> dict[str, PreflightProblem]:
-    """Find management and storage ports. NCCL cannot connect different link layers, and a slow port delays all ranks."""
+    """Find management and storage ports.
+
+    NCCL cannot connect different link layers, and a slow port delays all ranks.
+    """
     if not ports:
         return {}
     # The kind of port with the highest total rate is for training. A single storage port may be the fastest.

@@ -22,8 +22,9 @@ _NETWORK_LINE = re.compile(r" NCCL INFO Using network (?:(?P<rdma>g?IB)|\w*Socke
 _GPU_DIRECT_LINE = re.compile(
     r" NCCL INFO (?:Channel .{0,80}\[receive\] via NET/(?P<path>\S+)|Connected all rings.{0,40} GDR 0)"
 )
-"""Matches the lines that show whether NCCL uses GPUDirect RDMA. `GDR 1` is no evidence, because NCCL also prints it for a group
-within one node. Sending connections are no evidence either, because NCCL avoids direct reads from some GPUs on purpose."""
+"""Matches the lines that show whether NCCL uses GPUDirect RDMA. `GDR 1` is no evidence, because NCCL also prints it for
+a group within one node. Sending connections are no evidence either, because NCCL avoids direct reads from some GPUs on
+purpose."""
 
 
 def has_detectable_transport(config: AgentConfig) -> bool:

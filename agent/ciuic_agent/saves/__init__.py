@@ -1,7 +1,7 @@
 """Protects what a script writes to its directories. docs/design/saves.md explains the rules on one page.
 
-A save is declared by an adapter, a marker or `checkpoint.pattern`. Otherwise the directory is mirrored. `source.py` is the
-entry point, and a save passes through the other modules in this order:
+A save is declared by an adapter, a marker or `checkpoint.pattern`. Otherwise the directory is mirrored. `source.py` is
+the entry point, and a save passes through the other modules in this order:
 
 1. In each pod, `watcher.py` lists the `disk.py`, reads what `processes.py` reports, and gives both to `tracker.py`.
 2. In slot 0, `coordinator.py` collects the views of all pods, and `rules.py` decides that a save is complete.

@@ -50,8 +50,8 @@ UNSHARED_VOLUME = Finding(
     "Set checkpoint.path, or put the directory on a volume that all pods mount.",
 )
 UNKNOWN_SHARING = Finding(
-    "A restart cannot undo an unfinished save, because the pods cannot find out whether they share their directory. Each pod"
-    " uploads all files that it sees.",
+    "A restart cannot undo an unfinished save, because the pods cannot find out whether they share their directory."
+    " Each pod uploads all files that it sees.",
     "Make the mount show the files of other nodes at once, and let the job create a directory beside its own.",
 )
 UNREACHABLE_PODS = Finding(
@@ -59,8 +59,8 @@ UNREACHABLE_PODS = Finding(
     "Allow connections on all ports between the pods of the job.",
 )
 UNDECLARED_SAVE = Finding(
-    f"A restart would leave {RESUME_ENV} empty and omit checkpoint.resumeArgs, because no save is declared. The directory"
-    " is mirrored.",
+    f"A restart would leave {RESUME_ENV} empty and omit checkpoint.resumeArgs, because no save is declared."
+    " The directory is mirrored.",
     "Set checkpoint.pattern to the name of the checkpoints, such as last.pt or step-*.",
 )
 
@@ -148,7 +148,8 @@ class Attempt:
         return self.update is not None and time.monotonic() - self._exited_at < SILENCE_SECONDS
 
     def start(self, directory: Path) -> dict[str, str]:
-        """Tell the startup hook what was restored, begin to watch, and return the environment variables of the ranks."""
+        """Tell the startup hook what was restored, begin to watch, and return the environment variables of the
+        ranks."""
         directory.mkdir(parents=True, exist_ok=True)
         write_instruction(directory, self._build_briefing())
         newest = self.use.newest or ScriptCheckpoint(path="")
@@ -281,7 +282,8 @@ class Attempt:
         is_busy = watcher.is_asked or watcher.candidate is not None or self._config.nodes == 1
         if self._measure_silence() > (SILENCE_SECONDS if is_busy else PEER_WAIT_SECONDS):
             return True
-        # While the ranks of another pod run, they may still save for a stop. The grace period or the next attempt ends that.
+        # While the ranks of another pod run, they may still save for a stop. The grace period or the next attempt ends
+        # that.
         return self._is_abandoned and time.monotonic() - self._exited_at > SILENCE_SECONDS
 
     def _coordinate(self) -> None:
@@ -408,7 +410,10 @@ class Attempt:
             )
             findings.append(Finding(cause, "Rename such files."))
         if (doubtful := sorted(self._disk.journal.doubtful)) and not watcher.activity.steps:
-            cause = f"{name_files(doubtful)} was left in place, but may be only a part of a save that a crash has interrupted."
+            cause = (
+                f"{name_files(doubtful)} was left in place, but may be only a part of a save that a crash has"
+                " interrupted."
+            )
             findings.append(
                 Finding(
                     cause, "If the script cannot load it, delete it. With checkpoint.pattern, the job moves it aside."

@@ -1,20 +1,24 @@
-"""Takes the automatic saves of one attempt from the ranks, and tells them where to write the next. See docs/design/scripts.md.
+"""Takes the automatic saves of one attempt from the ranks, and tells them where to write the next.
 
-An automatic save is a snapshot with one shard per pod. Replication, selection, the upload before a stop and the handoff to a spare
-therefore work as for the snapshots of the built-in trainer.
+See docs/design/scripts.md. An automatic save is a snapshot with one shard per pod. Replication, selection, the upload
+before a stop and the handoff to a spare therefore work as for the snapshots of the built-in trainer.
 
 Lifecycle of an automatic save:
 
-1. While `storage` has room, the orders name a directory. The ranks write to it, and report when all ranks have finished.
-2. A thread computes the checksums of this pod's files and renames them into its tier. Only then can the next save begin.
+1. While `storage` has room, the orders name a directory. The ranks write to it, and report when all ranks have
+   finished.
+2. A thread computes the checksums of this pod's files and renames them into its tier. Only then can the next save
+   begin.
 3. The next pod copies the files. The store gets them only if the operator asks, because pods are about to be deleted.
-4. While the ranks start, a restore gathers the files that they load in a directory of the agent, until training has continued. The
-   script's own directory is restored to the *base*, which is its newest own checkpoint before the automatic save.
+4. While the ranks start, a restore gathers the files that they load in a directory of the agent, until training has
+   continued. The script's own directory is restored to the *base*, which is its newest own checkpoint before the
+   automatic save.
 
 Invariants:
 
 - Nothing here writes to the script's directory, and no error of an automatic save stops the ranks.
-- No ID belongs to two saves. An own save of the same step gets the next number, and an automatic save with that number is dropped.
+- No ID belongs to two saves. An own save of the same step gets the next number, and an automatic save with that number
+  is dropped.
 """
 
 import logging
@@ -107,7 +111,8 @@ class Collector:
             self._requester.automatic_obstacle = place if isinstance(place, Finding) else self._error
 
     def discard_unneeded(self) -> None:
-        """Discard the automatic saves whose ID an own save has, and those that a finished loop's stored save has replaced.
+        """Discard the automatic saves whose ID an own save has, and those that a finished loop's stored save has
+        replaced.
 
         A script often needs the most memory after its loop, to merge or export its model.
         """
@@ -155,7 +160,10 @@ class Collector:
             shutil.rmtree(directory, ignore_errors=True)
 
     def _describe(self, save: AutomaticSave) -> Part:
-        """Return the signed record of this pod's part of a save. Raises ValueError if the save could not be restored."""
+        """Return the signed record of this pod's part of a save.
+
+        Raises ValueError if the save could not be restored.
+        """
         attempt_dir, directive = self._directory, self._preparation.directive
         root = Path(save.directory).resolve()
         name = Path(save.path).resolve().relative_to(root)
@@ -197,7 +205,10 @@ def _read_reported(attempt_dir: Path) -> list[AutomaticSave]:
 
 
 def _list_stages(known: Sequence[TrainingStage], save: AutomaticSave, path: str) -> tuple[TrainingStage, ...]:
-    """Return the stages up to that of a save. Only that one has a checkpoint, because the base has those of the others."""
+    """Return the stages up to that of a save.
+
+    Only that one has a checkpoint, because the base has those of the others.
+    """
     stages = {stage.identity: replace(stage, checkpoint=None, step=stage.offset, defect=None) for stage in known}
     if save.stage not in stages:
         raise ValueError("it belongs to no training stage")

@@ -1,9 +1,9 @@
 """Decides which of the paths in a stored checkpoint a restore may write to.
 
 A script without `checkpoint.directory` names its directory only while it runs, but the files must be in place before it
-starts. The directory therefore travels with the checkpoint, through a store that others may be able to write to. The agent
-signs each directory that the script reports, with a key of the namespace that is never stored. A later pod or job can thus
-tell what a script has reported from what only the store says.
+starts. The directory therefore travels with the checkpoint, through a store that others may be able to write to. The
+agent signs each directory that the script reports, with a key of the namespace that is never stored. A later pod or job
+can thus tell what a script has reported from what only the store says.
 
 Invariants:
 
@@ -72,8 +72,8 @@ def confine_plan(
         if not _is_trusted(directory, trusted):
             raise RestoreRefusedError(
                 f"checkpoint {plan.part.checkpoint} was not restored, because only the store says that its files belong"
-                f" in {directory!r:.200}. It comes from another namespace or cluster, or it was modified. If your script"
-                " saves there, create the job again with a checkpoint.directory that contains this directory"
+                f" in {directory!r:.200}. It comes from another namespace or cluster, or it was modified. If your"
+                " script saves there, create the job again with a checkpoint.directory that contains this directory"
             )
     roots = [plan.root] if is_automatic else directories
     for path in (plan.name or plan.root, *plan.files):

@@ -1,10 +1,12 @@
-"""Makes one checkpoint of the files in all pods. It runs in slot 0, and calls the other pods over the agents' connections.
+"""Makes one checkpoint of the files in all pods.
 
-Each `poll` sends the current `Orders` and gets each pod's `View` back. When `rules.py` finds a complete save:
+It runs in slot 0, and calls the other pods over the agents' connections. Each `poll` sends the current `Orders` and
+gets each pod's `View` back. When `rules.py` finds a complete save:
 
 1. Each pod lists its files again and *offers* them. The save must still be complete with these fresh views.
 2. The files of a shared volume are divided, and each pod *holds* its part.
-3. The orders *conclude* the proposal. Only then does a pod count the part as a checkpoint, and let the script save again.
+3. The orders *conclude* the proposal. Only then does a pod count the part as a checkpoint, and let the script save
+   again.
 
 A proposal that fails is simply made again. Orders are level-triggered, so a lost call changes nothing.
 """
@@ -31,7 +33,8 @@ logger = logging.getLogger(__name__)
 
 MIRROR_SECONDS = 5.0
 MIRROR_PAUSE_FACTOR = 10
-"""Undeclared changes make a checkpoint at most this often, and after this multiple of the time that the last one took."""
+"""Undeclared changes make a checkpoint at most this often, and after this multiple of the time that the last one
+took."""
 
 Result = TypeVar("Result")
 

@@ -1,7 +1,8 @@
 """The script's directories as one pod sees them.
 
-`checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered* directory may be a
-whole team's volume, so only the paths in it that the script's processes have written are ever listed.
+`checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered*
+directory may be a whole team's volume, so only the paths in it that the script's processes have written are ever
+listed.
 
 Beside each directory, the job has a hidden one:
 
@@ -10,8 +11,9 @@ Beside each directory, the job has a hidden one:
 <slot>/<id>.probe      an empty file by which the pods find out once whether they share the volume
 moved/<attempt>/       what a restart has moved aside
 
-Pods never communicate through these files, and none waits for one. Only the pod that takes over a slot reads its journal, because
-nothing else tells it how a lost pod has left the volume. If the files cannot be written, the script still runs.
+Pods never communicate through these files, and none waits for one. Only the pod that takes over a slot reads its
+journal, because nothing else tells it how a lost pod has left the volume. If the files cannot be written, the script
+still runs.
 """
 
 import fcntl
@@ -116,7 +118,10 @@ class Disk:
     # --- Directories ---
 
     def open(self, directory: str, *, is_stage: bool = False, since_ns: float = math.inf) -> None:
-        """Make the root that contains a directory the current one, or add it. Files since `since_ns` are the script's own."""
+        """Make the root that contains a directory the current one, or add it.
+
+        Files since `since_ns` are the script's own.
+        """
         directory = os.path.realpath(directory)
         if not self.home:
             self.home = directory

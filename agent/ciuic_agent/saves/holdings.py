@@ -1,8 +1,8 @@
 """This pod's parts of the script's newest checkpoints, until the store has them and the script has saved again.
 
-The script may delete or overwrite its files at any time. A hard link protects a file from deletion and costs nothing, so each new
-file gets one. A file that the script is likely to overwrite is copied instead. Both yield to the script before the volume fills,
-and a file that is not held is read from the original.
+The script may delete or overwrite its files at any time. A hard link protects a file from deletion and costs nothing,
+so each new file gets one. A file that the script is likely to overwrite is copied instead. Both yield to the script
+before the volume fills, and a file that is not held is read from the original.
 """
 
 import hashlib
@@ -30,7 +30,10 @@ MAX_SMALL_BYTES = 1024**2
 
 
 class Holdings:
-    """A `PartHolder`. Methods that change it need `Disk.access`. Its mappings are replaced as a whole, so reads need none."""
+    """A `PartHolder`.
+
+    Methods that change it need `Disk.access`. Its mappings are replaced as a whole, so reads need none.
+    """
 
     def __init__(self, disk: Disk, *, has_store: bool) -> None:
         self._disk, self._has_store = disk, has_store
@@ -104,7 +107,10 @@ class Holdings:
     # --- Adding ---
 
     def hold(self, part: Part, overwritten: Set[str]) -> bool:
-        """Protect the files of the next part, and return whether its save is still intact. `overwritten` names need a copy."""
+        """Protect the files of the next part, and return whether its save is still intact.
+
+        `overwritten` names need a copy.
+        """
         self._next, self.has_saved = part, True
         new, copied = {}, []
         for name, entry in part.files.items():

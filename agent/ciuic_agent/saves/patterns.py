@@ -10,7 +10,8 @@ DEFAULT_MARKER = ".complete"
 
 
 def find_match(relative_path: str, patterns: Iterable[str]) -> str | None:
-    """Return the outermost directory of a path, or the path itself, whose name or relative path matches a glob pattern."""
+    """Return the outermost directory of a path, or the path itself, whose name or relative path matches a glob
+    pattern."""
     components = relative_path.split("/")
     for pattern in patterns:
         for depth, component in enumerate(components, 1):

@@ -1,10 +1,10 @@
 """Works out which files of a checkpoint a pod needs and where they come from, and fetches them.
 
-With an unchanged topology, a pod skips the older saves of other pods and the files that only other ranks read. It fetches parts of
-those for which an adapter can tell what it needs.
+With an unchanged topology, a pod skips the older saves of other pods and the files that only other ranks read. It
+fetches parts of those for which an adapter can tell what it needs.
 
-A plan has the paths that the store has named. It must pass `confinement.confine_plan` before anything is written. `restore.py`
-then decides which of the files in the script's directories make way for it.
+A plan has the paths that the store has named. It must pass `confinement.confine_plan` before anything is written.
+`restore.py` then decides which of the files in the script's directories make way for it.
 """
 
 import os
@@ -115,7 +115,10 @@ class RestorePlan:
         return (Finding(cause, "Put that directory on a larger disk, or on a volume that all pods share."),)
 
     def skip_foreign_state(self) -> "RestorePlan":
-        """Return the plan for a checkpoint that is not going to be loaded. It lacks the large files that other pods have saved."""
+        """Return the plan for a checkpoint that is not going to be loaded.
+
+        It lacks the large files that other pods have saved.
+        """
         files = dict(self.files)
         for path, file in files.items():
             if not file.is_own and file.entry.role is Role.SAVE and file.entry.version.size_bytes > BLOCK_BYTES:
@@ -135,7 +138,8 @@ class RestorePlan:
         return self.files[path].entry.version.size_bytes > BLOCK_BYTES and path.startswith(directories)
 
     def build_on(self, base: "RestorePlan | None") -> "RestorePlan":
-        """Return an automatic save with the checkpoints of the earlier stages, which are part of the script's own checkpoint."""
+        """Return an automatic save with the checkpoints of the earlier stages, which are part of the script's own
+        checkpoint."""
         known = {stage.identity: stage for stage in base.stages} if base else {}
         *earlier, current = (known.get(stage.identity, stage) for stage in self.stages)
         current = replace(current, checkpoint=self.name, step=self.part.checkpoint.step, defect=None)
@@ -175,10 +179,10 @@ def build_plan(
     members: Sequence[int] = (),
     root: str | None = None,
 ) -> RestorePlan:
-    """Plan a restore for the pods that share a volume, or for one slot. Of several files with one name, their own is used.
+    """Plan a restore for the pods that share a volume, or for one slot.
 
-    Without `root`, the files return to the script's directory. After a change of the topology, every pod needs all files, and
-    slot 0 carries them into later checkpoints.
+    Of several files with one name, their own is used. Without `root`, the files return to the script's directory. After
+    a change of the topology, every pod needs all files, and slot 0 carries them into later checkpoints.
     """
     first, volume = parts[min(parts)], {slot, *members}
     has_same_topology = (first.nodes, first.world_size) == (config.nodes, config.nodes * config.ranks_per_node)
@@ -297,7 +301,8 @@ class RangeServer:
         self._fetched: dict[str, set[tuple[int, int]]] = {}
 
     def reuse(self, earlier: "RangeServer | None") -> None:
-        """Take over the ranges that an earlier attempt has fetched, or delete them if they are of another checkpoint."""
+        """Take over the ranges that an earlier attempt has fetched, or delete them if they are of another
+        checkpoint."""
         # The files of an automatic save are deleted once they have been loaded.
         if earlier is not None and earlier._part.token == self._part.token and not self._part.is_automatic:
             self._directory, self._fetched = earlier._directory, earlier._fetched

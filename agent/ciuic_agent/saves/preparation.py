@@ -3,12 +3,14 @@
 1. All pods are ready to serve their parts.
 2. Each reads the indexes, opens the directories, and tells the others how it was left.
 3. Each looks for the others' probes, and all learn who shares a volume.
-4. The first pod of each volume undoes saves. All pods on it then write their share of the files, and wait for each other.
+4. The first pod of each volume undoes saves. All pods on it then write their share of the files, and wait for each
+   other.
 
 If the pods cannot meet, each only adds the files that it lacks, and the script runs.
 
-Every file comes from the first place that has it: this pod, a peer or the store. An automatic save goes to a directory of the agent
-while the ranks start, and the script's directory gets its *base*, which is the newest own checkpoint before it.
+Every file comes from the first place that has it: this pod, a peer or the store. An automatic save goes to a directory
+of the agent while the ranks start, and the script's directory gets its *base*, which is the newest own checkpoint
+before it.
 """
 
 import dataclasses
@@ -122,8 +124,8 @@ class Preparation:
             if len(automatic.stages) > 1:  # The base has the earlier stages.
                 raise
             cause = (
-                f"The automatic save {wanted.checkpoint.step} was restored without the script's own last checkpoint, so a"
-                f" new pod lacks the older checkpoints, such as the best one: {error!s:.200}."
+                f"The automatic save {wanted.checkpoint.step} was restored without the script's own last checkpoint, so"
+                f" a new pod lacks the older checkpoints, such as the best one: {error!s:.200}."
             )
             logger.warning("%s", cause)
             self.findings = [Finding(cause, "If the script needs them, restart the job once they are available.")]
@@ -184,7 +186,8 @@ class Preparation:
             return self._group.gather(name, value, slots or range(self._config.nodes), self._is_needed, timeout_seconds)
 
     def _open(self, checkpoint: CheckpointId) -> _Places:
-        """Return the places of each part: this pod or the part's own, the next pod, which may have a replica, and the store."""
+        """Return the places of each part: this pod or the part's own, the next pod, which may have a replica, and the
+        store."""
         if self._listeners != self._group.listeners:  # A restarted operator learns the addresses one by one.
             self._listeners, self._places = self._group.listeners, {}
         if checkpoint not in self._places:
@@ -281,7 +284,10 @@ class Preparation:
             self.holdings.add(part, is_stored=True)
 
     def read_next_batches(self, part: Part) -> tuple[BatchDigest, ...]:
-        """Return the batches that followed a save in this slot. There are none if neither the disk nor the store has them."""
+        """Return the batches that followed a save in this slot.
+
+        There are none if neither the disk nor the store has them.
+        """
         batches = self.disk.journal.list_next_batches(part)
         if not batches and self._repository is not None:
             with suppress(StoreError, DamagedCheckpointError):
@@ -291,7 +297,10 @@ class Preparation:
     # --- The directory of an automatic save ---
 
     def plan_automatic_save(self, checkpoint: CheckpointId) -> RestorePlan:
-        """Read the indexes, and choose a directory with room for the files. Only this precedes the start of the ranks."""
+        """Read the indexes, and choose a directory with room for the files.
+
+        Only this precedes the start of the ranks.
+        """
         slot = self.directive.slot
         with closing(self._open(checkpoint)) as places:
             parts = places.fetcher.read_parts()
@@ -316,7 +325,10 @@ class Preparation:
         return self.automatic
 
     def fetch_automatic_save(self) -> None:
-        """Verify and link the files that this pod has, and fetch the others. A new pod keeps its part for the next failure."""
+        """Verify and link the files that this pod has, and fetch the others.
+
+        A new pod keeps its part for the next failure.
+        """
         plan, slot = self.automatic, self.directive.slot
         assert plan is not None
         checkpoint, files = plan.part.checkpoint, dict(plan.files)

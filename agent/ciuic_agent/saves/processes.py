@@ -1,11 +1,11 @@
 """Observes what this pod's processes do with checkpoints, through the startup hook's records and /proc.
 
-Each process keeps a record in the attempt's directory: the training stages that it has begun, the paths that it has written,
-and the saves that are open or finished. This module merges the records of a pod into the `Activity` that its
+Each process keeps a record in the attempt's directory: the training stages that it has begun, the paths that it has
+written, and the saves that are open or finished. This module merges the records of a pod into the `Activity` that its
 watcher needs. A process that must not overwrite a save before it is held waits until the agent acknowledges its record.
 
-The hook sees only Python, but most files are opened by C++ or Rust. The kernel therefore answers which files are open for
-writing.
+The hook sees only Python, but most files are opened by C++ or Rust. The kernel therefore answers which files are open
+for writing.
 """
 
 import os
@@ -53,7 +53,10 @@ class Activity:
 
 
 class ProcessObserver:
-    """Reads the records that the processes of one attempt keep in its directory. Call `refresh` before the other methods."""
+    """Reads the records that the processes of one attempt keep in its directory.
+
+    Call `refresh` before the other methods.
+    """
 
     def __init__(self, attempt_dir: Path, ranks_per_node: int, origin: int = 0) -> None:
         """`origin` is the job's step at which counted steps begin."""
@@ -120,7 +123,10 @@ class ProcessObserver:
         return sorted(stages.values(), key=lambda stage: (stage == latest, stage.offset))
 
     def list_directories(self) -> list[str]:
-        """Return the directories that adapters have named, the most recent one last. Those of stages take precedence."""
+        """Return the directories that adapters have named, the most recent one last.
+
+        Those of stages take precedence.
+        """
         directories = [stage.directory for stage in self.list_stages() if stage.directory]
         if not directories:
             for record in self.observations:

@@ -1,14 +1,14 @@
 """Prepares the script's directories for an attempt, while no rank is running.
 
-A new disk gets all files of the checkpoint. A disk that has survived is left alone, as in a plain Job, except that these saves are
-*undone*:
+A new disk gets all files of the checkpoint. A disk that has survived is left alone, as in a plain Job, except that
+these saves are *undone*:
 
 - One that was seen unfinished.
 - One that the operator has passed over, or a declared one that never became a checkpoint.
 - If the pods have several disks, any later save, because the other disks may lack their part of it.
 
-Undoing a save moves its files aside, and puts back the files of the checkpoint that it has replaced, including pointers. Nothing is
-undone unless the pods know which of them share the volume.
+Undoing a save moves its files aside, and puts back the files of the checkpoint that it has replaced, including
+pointers. Nothing is undone unless the pods know which of them share the volume.
 """
 
 import hashlib
@@ -108,7 +108,10 @@ class Preparer:
     # --- Deciding, in the first pod of a volume ---
 
     def undo(self, pods: Sequence[Leftovers], *, has_other_disks: bool) -> Outcome:
-        """Move aside the saves that must be undone, and return what must be written. `pods` are those on this volume."""
+        """Move aside the saves that must be undone, and return what must be written.
+
+        `pods` are those on this volume.
+        """
         self._delete_old_moves(max(pod.step for pod in pods))
         self._delete_copies()
         unfinished = self._move_saves((name for pod in pods for name in pod.unfinished), "it was seen unfinished")
@@ -210,7 +213,10 @@ class Preparer:
     # --- Moving aside ---
 
     def _move_aside(self, paths: Iterable[str], reason: str) -> None:
-        """Files from before the job go to a directory that is never deleted. A torn file is deleted if space is short."""
+        """Files from before the job go to a directory that is never deleted.
+
+        A torn file is deleted if space is short.
+        """
         files = {path: version for path in paths if (version := read_version(path))}
         if not files:
             return

@@ -1,8 +1,8 @@
 """Collects the evidence from which the operator decides whether a script has resumed. See `ResumeEvidence`.
 
-The startup hook reports the first step, the loads that it sees, their errors, and how the training state compares with that at the
-save. It also reports the first batch, which is compared here with the one that followed the save.
-Whether a program without PyTorch has loaded its files is unknown.
+The startup hook reports the first step, the loads that it sees, their errors, and how the training state compares with
+that at the save. It also reports the first batch, which is compared here with the one that followed the save. Whether a
+program without PyTorch has loaded its files is unknown.
 """
 
 from collections.abc import Iterable, Sequence
@@ -40,7 +40,8 @@ def list_batches(observations: Iterable[Observations]) -> tuple[BatchDigest, ...
 
 
 def compare_batches(saved: Iterable[BatchDigest], current: Iterable[BatchDigest]) -> bool | None:
-    """Return whether each rank has got the same batch again, or None if none has a digest of the same step and world size."""
+    """Return whether each rank has got the same batch again, or None if none has a digest of the same step and world
+    size."""
     checksums = {(batch.step, batch.rank, batch.world_size): batch.checksum for batch in saved}
     results = []
     for batch in current:
@@ -51,7 +52,10 @@ def compare_batches(saved: Iterable[BatchDigest], current: Iterable[BatchDigest]
 
 
 def find_worst_comparison(observations: Sequence[Observations]) -> Comparison | None:
-    """Return the worst verdict of all ranks. A process that found nothing to compare gives way to the rank's next one."""
+    """Return the worst verdict of all ranks.
+
+    A process that found nothing to compare gives way to the rank's next one.
+    """
     by_rank: dict[int, Comparison] = {}
     for record in observations:
         if record.comparison is None:
@@ -178,7 +182,10 @@ class ResumeObserver:
 
 
 def _judge_reads(worst: Comparison | None, *, has_loaded: bool) -> bool | None:
-    """Return whether the checkpoint was loaded. Only a comparison of the state shows that no load has gone unnoticed."""
+    """Return whether the checkpoint was loaded.
+
+    Only a comparison of the state shows that no load has gone unnoticed.
+    """
     if has_loaded:
         return True
     return None if worst is None else worst.verdict is StateVerdict.MATCH

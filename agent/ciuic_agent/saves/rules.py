@@ -9,8 +9,8 @@ The first row that applies decides:
 | Written through the hook, as by `torch.save` | All ranks have completed a later step. |
 | Matched by the pattern, or any other change | The same, and its files are closed and unchanged. |
 
-Without steps, a quiet period takes the place of the later step. A clean exit completes any save. After a kill, a save counts
-only if each of its files was seen to finish, and it lacks none that the previous saves had.
+Without steps, a quiet period takes the place of the later step. A clean exit completes any save. After a kill, a save
+counts only if each of its files was seen to finish, and it lacks none that the previous saves had.
 """
 
 import enum
@@ -70,7 +70,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     lowest_step: int | None = None
     has_explicit_steps: bool = False
     repeated_steps: int = 0
-    """The number by which counted steps are ahead, because the script has loaded an older save than the restored one."""
+    """The number by which counted steps are ahead, because the script has loaded an older save than the restored
+    one."""
     ending: Ending | None = None
     is_saving: bool = False
     """Whether a process is writing a reported save, or was killed in one."""
@@ -87,7 +88,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     deleted: dict[str, CheckpointId] = {}
     """The declared saves that the script has deleted."""
     written: tuple[str, ...] = ()
-    """The paths that the processes have written in a discovered directory. They are sent once the ranks have succeeded."""
+    """The paths that the processes have written in a discovered directory. They are sent once the ranks have
+    succeeded."""
 
 
 class Settings(NamedTuple):
@@ -95,7 +97,8 @@ class Settings(NamedTuple):
     """Whether there is a pattern, or a library or a marker has declared a save. An export is then no checkpoint."""
     has_marker: bool
     may_mirror: bool
-    """Whether undeclared changes make a checkpoint now. They do not once the hook has seen a save, or right after one."""
+    """Whether undeclared changes make a checkpoint now. They do not once the hook has seen a save, or right after
+    one."""
 
 
 class Completion(enum.Enum):
@@ -256,7 +259,10 @@ def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save |
 
 
 def _find_step(views: Sequence[View], report: Save | None, name: str) -> tuple[int | None, int | None]:
-    """Return the step of a save, and its `saved_step`. A number in its declared name counts if it fits the observed steps."""
+    """Return the step of a save, and its `saved_step`.
+
+    A number in its declared name counts if it fits the observed steps.
+    """
     changes = [view.changes for view in views if view.changes.exist]
     if report is not None and report.step is not None:
         return report.step, report.step

@@ -4,8 +4,8 @@ Lifecycle of an attempt:
 
 1. `verify` lets the previous attempt take its last save, and lists the parts that this pod holds.
 2. `prepare` restores the selected checkpoint; see `preparation.py`.
-3. While the ranks run, `attempt.py` takes checkpoints. The uploader stores each pod's part, and between two checkpoints an
-   *update* of it with the logs and results since. An update is no progress, and the operator never hears of it.
+3. While the ranks run, `attempt.py` takes checkpoints. The uploader stores each pod's part, and between two checkpoints
+   an *update* of it with the logs and results since. An update is no progress, and the operator never hears of it.
 4. The other files that the ranks have left are outputs; see `checkpoints/outputs.py`.
 
 The event loop only reads attributes, which are replaced as a whole. It never takes the lock, since a volume can block.
@@ -60,7 +60,8 @@ REPEATED_CHANGES = 3
 OWN_SAVE = -1
 """The number of the upload of a save that the script has made itself."""
 OWN_SAVE_WAIT_SECONDS = 5.0
-"""A pod that has a newer save waits this long for the operator to hear of it, before it uploads an older automatic one."""
+"""A pod that has a newer save waits this long for the operator to hear of it, before it uploads an older automatic
+one."""
 
 
 class ScriptSource(CheckpointSource):
@@ -81,7 +82,8 @@ class ScriptSource(CheckpointSource):
         on_saved: Callable[[], None],
         on_work: Callable[[], None],
     ) -> None:
-        """Worker threads call `on_saved` when there is a new part for the peer, and `on_work` when there is more to upload."""
+        """Worker threads call `on_saved` when there is a new part for the peer, and `on_work` when there is more to
+        upload."""
         super().__init__(self._find_tiers, get_replica_tiers)
         self._config, self._repository, self._group = config, repository, group
         self._storage, self._requester, self._get_slot, self._on_saved = storage, requester, get_slot, on_saved
@@ -124,7 +126,8 @@ class ScriptSource(CheckpointSource):
         return self.holdings if checkpoint in self.holdings.parts else None
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
-        """End the previous attempt, and return the checkpoints that this pod can offer the operator for the next one."""
+        """End the previous attempt, and return the checkpoints that this pod can offer the operator for the next
+        one."""
         self._finish_attempt()
         if directive.parent is None:
             return self.list_local()
@@ -231,7 +234,10 @@ class ScriptSource(CheckpointSource):
         return environ
 
     def handle_rank_failed(self) -> None:
-        """Note that a rank has died, possibly in the middle of a write, while others may run. This is called repeatedly."""
+        """Note that a rank has died, possibly in the middle of a write, while others may run.
+
+        This is called repeatedly.
+        """
         if (attempt := self.attempt) is not None:
             attempt.watcher.has_failed_rank = True
 
@@ -256,7 +262,10 @@ class ScriptSource(CheckpointSource):
             return CheckpointUse()
         findings = [*attempt.use.findings, *(self._room_findings or ())]
         if len(changed) == REPEATED_CHANGES and all(changed):
-            cause = f"The store lacks the newest {name_files(changed[-1])}, because files keep changing during their upload."
+            cause = (
+                f"The store lacks the newest {name_files(changed[-1])}, because files keep changing during their"
+                " upload."
+            )
             remedy = "Save less often or under new names, or give the volume room for a copy of the checkpoint."
             findings.append(Finding(cause, remedy))
         if unstored is not None and attempt.is_final:
@@ -272,7 +281,10 @@ class ScriptSource(CheckpointSource):
         return super().follow(context) | self.holdings.stored.keys()
 
     def list_pending(self) -> list[Upload]:
-        """Own saves come first, because a commit supersedes older checkpoints. While the ranks run, slot 0 names the next."""
+        """Own saves come first, because a commit supersedes older checkpoints.
+
+        While the ranks run, slot 0 names the next.
+        """
         pending, named = self.holdings.list_pending(), self.holdings.uploading
         if named in pending:
             pending.sort(key=lambda checkpoint: checkpoint != named)
@@ -375,7 +387,8 @@ class ScriptSource(CheckpointSource):
         return True
 
     def _upload_next_batches(self) -> None:
-        """Store the digests of the batches that followed the last uploaded save, which may be known only after its commit."""
+        """Store the digests of the batches that followed the last uploaded save, which may be known only after its
+        commit."""
         part = self._uploaded
         if part is None or self._repository is None:
             return
@@ -387,7 +400,8 @@ class ScriptSource(CheckpointSource):
     def _check_room(self, attempt: Attempt) -> None:
         """Plan a restore of the first committed checkpoint, and warn if the files of the other pods would not fit.
 
-        A plan needs the index of every pod, so only the first two make one. The other pods need what the second one does.
+        A plan needs the index of every pod, so only the first two make one. The other pods need what the second one
+        does.
         """
         watcher, stored = attempt.watcher, self.holdings.stored
         if self._room_findings is not None or not stored or watcher.slot > 1 or self._config.nodes == 1:

@@ -3,7 +3,8 @@
 Sizes and times only detect that a file has changed. What happens to it depends on how the script treats it:
 
 - A *log* grows by appending. It is stored up to its length, and never makes or delays a checkpoint.
-- A file that is *in use* stays open across steps and changes in place, as a database does. It delays nothing, and is not stored.
+- A file that is *in use* stays open across steps and changes in place, as a database does. It delays nothing, and is
+  not stored.
 - A *restless* file is rewritten in every step or quiet period. It delays nothing, and is stored as it is found.
 - Any other file is a *change*, which the next checkpoint waits for.
 
@@ -25,10 +26,12 @@ from ciuic_store.parts import NO_STEP, SAMPLE_BYTES, FileEntry, FileVersion, Rol
 
 RESTLESS_CHANGES = 3
 SURVIVAL_SECONDS = 0.5
-"""A kill closes files too, and is noticed a little later. A file counts as finished once the ranks have outlived it by this."""
+"""A kill closes files too, and is noticed a little later. A file counts as finished once the ranks have outlived it by
+this."""
 FAST_STEP_SECONDS = 1.0
 RESTLESS_SECONDS = 60.0
-"""A program without steps is restless if it has had no quiet period for this long, not counting the time with open files."""
+"""A program without steps is restless if it has had no quiet period for this long, not counting the time with open
+files."""
 
 Listing = Mapping[str, FileVersion]
 
@@ -88,7 +91,10 @@ class Tracker:
     def __init__(
         self, declarations: Declarations, listing: Listing, owned: Set[str], known: Mapping[str, FileEntry]
     ) -> None:
-        """`owned` are the files of the listing that the job has written. `known` are those of the restored checkpoint."""
+        """`owned` are the files of the listing that the job has written.
+
+        `known` are those of the restored checkpoint.
+        """
         self._declarations = declarations
         self.scan = Scan(now=-math.inf, listing=listing)
         self._foreign: dict[str, FileVersion] = {}
@@ -101,7 +107,8 @@ class Tracker:
         self._group: set[str] = set()
         self._is_group_closed, self._group_count = True, 0
         self._earlier_groups: dict[str, int] = {}
-        """The groups of the known files that were saved before the last group of their checkpoint. Each is a save of its own."""
+        """The groups of the known files that were saved before the last group of their checkpoint. Each is a save of
+        its own."""
         self._saves = [{path for path, entry in known.items() if entry.role is Role.SAVE}]
         """The files of the last two saves."""
         self._repeated: set[str] = set()
@@ -268,8 +275,8 @@ class Tracker:
     def list_declared(self, older: Set[str], newest: str) -> list[str]:
         """Return the saves that the pattern or a marker has declared, the newest first.
 
-        A file that is added to one of the `older` saves, such as the result of an evaluation, does not declare that again.
-        The `newest` declared save stays declared if the script overwrites it, unless it has a marker.
+        A file that is added to one of the `older` saves, such as the result of an evaluation, does not declare that
+        again. The `newest` declared save stays declared if the script overwrites it, unless it has a marker.
         """
         newest_first = sorted(self._changed, key=lambda path: (self.files[path].entry.version.modified_ns, path))[::-1]
         markers = list(filter(self._declarations.is_marker, newest_first))
@@ -288,7 +295,10 @@ class Tracker:
         return list(dict.fromkeys(names))
 
     def select_save(self, paths: Sequence[str]) -> set[str]:
-        """Return the files of the save with these declared or reported paths. Without any, all changes make the save."""
+        """Return the files of the save with these declared or reported paths.
+
+        Without any, all changes make the save.
+        """
         if not paths:
             return set() if self._declarations.pattern else self._drop_restless(self._changed)
         inner = [path for path in paths if path not in self._declarations.roots]
@@ -455,7 +465,8 @@ class Tracker:
         return overwritten
 
     def list_half_written(self, torn: Set[str]) -> set[str]:
-        """Return the directories in which the current step has begun to repeat the files of a save, and has torn one."""
+        """Return the directories in which the current step has begun to repeat the files of a save, and has torn
+        one."""
         new, directories = set(self._list_new_files_of_step()), set()
         for directory in {path.rpartition("/")[0] for path in torn & new}:
             inside = {path for path in self.scan.listing if is_within(path, directory)}
@@ -465,7 +476,10 @@ class Tracker:
         return directories
 
     def _list_new_files_of_step(self) -> list[str]:
-        """Return the files that the current step has created, newest first. A save may have both fixed and new names."""
+        """Return the files that the current step has created, newest first.
+
+        A save may have both fixed and new names.
+        """
         new = [
             path for path in self._group - self.known.keys() if self.files[path].begun_step == self.scan.highest_step
         ]

@@ -1,7 +1,7 @@
 """Watches the script's directories in one pod during one attempt, and answers the coordinator.
 
-Each pod lists the files through its own mount, because a caching mount shows the writes of other nodes late. Polling is used
-instead of inotify, which does not work on such mounts either.
+Each pod lists the files through its own mount, because a caching mount shows the writes of other nodes late. Polling is
+used instead of inotify, which does not work on such mounts either.
 
 Invariant: the script's files are never changed while it runs. Only `_mirror_deletions` removes any.
 """
@@ -133,7 +133,8 @@ class Watcher:
 
     @property
     def holds_next_save(self) -> bool:
-        """Whether a process that is about to save must wait, because the previous save may still become a checkpoint."""
+        """Whether a process that is about to save must wait, because the previous save may still become a
+        checkpoint."""
         awaits_marker = self._config.completion_marker is not None and not self.view.changes.has_marker
         return any(report.scope is not Scope.FILES or not awaits_marker for report in self._list_reports())
 
@@ -215,7 +216,10 @@ class Watcher:
         )
 
     def _open_directories(self, activity: Activity, more: Sequence[str] = ()) -> None:
-        """Watch the directories and paths that the processes have named. Files from before the attempt are not the job's."""
+        """Watch the directories and paths that the processes have named.
+
+        Files from before the attempt are not the job's.
+        """
         disk, roots = self._disk, set(self._disk.journal.roots)
         directories = activity.directories
         if not directories and self.orders.root and not self._config.checkpoint_directory:
@@ -367,7 +371,10 @@ class Watcher:
         return local.part if local else None
 
     def _drop_replaced_saves(self, files: dict[str, FileEntry], kept: Sequence[str]) -> dict[str, FileEntry]:
-        """Leave out the saves that their framework no longer needs. `checkpoint.keep` decides how long the store has them."""
+        """Leave out the saves that their framework no longer needs.
+
+        `checkpoint.keep` decides how long the store has them.
+        """
         saves = self._disk.journal.saves
         replaced = {path for path, save in saves.items() if save.kind is SaveKind.FRAMEWORK}
         remaining = {}
@@ -473,7 +480,10 @@ class Watcher:
     # --- The end ---
 
     def list_outputs(self) -> SourceOutputs:
-        """Return the job's files, other than declared directories that a checkpoint has. One pod lists a shared volume."""
+        """Return the job's files, other than declared directories that a checkpoint has.
+
+        One pod lists a shared volume.
+        """
         disk, workspace = self._disk, self._config.working_directory
         roots = frozenset(map(Path, disk.journal.roots))
         if not roots or self.members[0] != self.slot:

@@ -1,1 +1,4 @@
-"""Helpers that the operator and the agent share. Unlike the rest of `ciuic_api`, they use clocks, threads and logging."""
+"""Helpers that the operator and the agent share.
+
+Unlike the rest of `ciuic_api`, they use clocks, threads and logging.
+"""

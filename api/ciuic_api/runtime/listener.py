@@ -1,14 +1,14 @@
-"""The listener behind all ports of the operator and the agent. It limits what a client can cost before it is authenticated.
+"""The listener behind all ports of the operator and the agent.
 
-A connection starts as anonymous and belongs to its source address. It serves one request, within a deadline and a size limit.
-A handler that has authenticated the client calls `Connection.trust`. The connection then belongs to a tenant,
-and stays open for as long as it receives data.
+It limits what a client can cost before it is authenticated. A connection starts as anonymous and belongs to its source
+address. It serves one request, within a deadline and a size limit. A handler that has authenticated the client calls
+`Connection.trust`. The connection then belongs to a tenant, and stays open for as long as it receives data.
 
 Invariants:
 
 - The number of anonymous connections, their buffered bytes and their rate are limited, from before the TLS handshake.
-- When a shared limit is reached, the source that uses the most of it loses a connection. A flood from some addresses therefore
-  does not lock out the API server, the kubelet or pods at other addresses.
+- When a shared limit is reached, the source that uses the most of it loses a connection. A flood from some addresses
+  therefore does not lock out the API server, the kubelet or pods at other addresses.
 - If many sources have a few young connections each, as when all agents reconnect, new ones wait in the kernel's queue.
 - Anonymous clients never displace a trusted connection, and tenants never displace each other's.
 """
@@ -48,10 +48,12 @@ MAX_SOURCES = 4096
 ACCEPT_BATCH = 64
 ACCEPT_PAUSE_SECONDS = 0.02
 TRUSTED_CONNECTION_BYTES, TENANT_BYTES = 4 * 1024**2, 64 * 1024**2
-"""These limit the data that has been received but not handled. Reading pauses long before a connection reaches its limit."""
+"""These limit the data that has been received but not handled. Reading pauses long before a connection reaches its
+limit."""
 TENANT_CONNECTIONS = 16_384
 SILENCE_CHECK_SECONDS, MAX_SILENT_CHECKS = 5.0, 10
-"""A trusted connection is dead after 50 s without data. Counting checks keeps a pause of the operator from being counted."""
+"""A trusted connection is dead after 50 s without data. Counting checks keeps a pause of the operator from being
+counted."""
 _CLIENT_ERRORS = (ConnectionError, TimeoutError, ssl.SSLError, HttpProcessingError, web.RequestPayloadError)
 
 
@@ -84,7 +86,8 @@ def _is_server_error(record: logging.LogRecord) -> bool:
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
-    """Drop the traceback with which uvloop reports that a client has closed its socket in the middle of a TLS record."""
+    """Drop the traceback with which uvloop reports that a client has closed its socket in the middle of a TLS
+    record."""
     error = record.exc_info[1] if record.exc_info else None
     return not (isinstance(error, RuntimeError) and str(record.msg).startswith("Fatal error on SSL protocol"))
 
@@ -149,7 +152,8 @@ class Connection(web.RequestHandler):
 
 
 class Listener:
-    """Serves `routes`, which are keyed by method and path. `on_drop` receives the name of each limit that is enforced."""
+    """Serves `routes`, which are keyed by method and path. `on_drop` receives the name of each limit that is
+    enforced."""
 
     def __init__(
         self,
@@ -170,7 +174,10 @@ class Listener:
         self._tls: ssl.SSLContext | None = None
 
     def start(self, port: int, host: str | None = None, tls: ssl.SSLContext | None = None) -> int:
-        """Start to accept connections and return the port. Port 0 selects a free one. Raises OSError if it is in use."""
+        """Start to accept connections and return the port.
+
+        Port 0 selects a free one. Raises OSError if it is in use.
+        """
         is_dual = host is None and socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if is_dual or ":" in (host or "") else socket.AF_INET
         self._socket = socket.create_server((host or "", port), family=family, backlog=4096, dualstack_ipv6=is_dual)
@@ -319,7 +326,10 @@ class Listener:
         return True
 
     def _close_silent_connections(self) -> None:
-        """Close dead connections, and repeat that later. The timers of aiohttp's heartbeat would cost more for each message."""
+        """Close dead connections, and repeat that later.
+
+        The timers of aiohttp's heartbeat would cost more for each message.
+        """
         self._silence_check = asyncio.get_running_loop().call_later(
             SILENCE_CHECK_SECONDS, self._close_silent_connections
         )
@@ -354,8 +364,9 @@ class Listener:
 class ThreadedListener(Listener):
     """Serves each connection in a thread, for transfers that must not delay the event loop.
 
-    `serve` receives a blocking socket, and a function to call once the client is authenticated. That function returns False if
-    `max_trusted` clients are being served already. `serve` must set a timeout, and limit the size of what it reads.
+    `serve` receives a blocking socket, and a function to call once the client is authenticated. That function returns
+    False if `max_trusted` clients are being served already. `serve` must set a timeout, and limit the size of what it
+    reads.
     """
 
     def __init__(

@@ -17,8 +17,8 @@ class OnceLogger:
     ) -> None:
         """Log a message unless it has been logged already.
 
-        `key` identifies the problem if the text varies, for example by naming an object. Pass an unexpected exception as
-        `bug` to log an error with its traceback.
+        `key` identifies the problem if the text varies, for example by naming an object. Pass an unexpected exception
+        as `bug` to log an error with its traceback.
         """
         key = message if key is None else key
         is_repeat = key in self._logged
@@ -30,7 +30,10 @@ class OnceLogger:
             self._logger.log(level if bug is None else logging.ERROR, "%s", message, exc_info=bug)
 
     def reset(self, recovery_message: str | None = None) -> None:
-        """Note that the problem has ended, so that its return is logged. If anything was logged, also log the recovery."""
+        """Note that the problem has ended, so that its return is logged.
+
+        If anything was logged, also log the recovery.
+        """
         if self._logged and recovery_message is not None:
             self._logger.info("%s", recovery_message)
         self._logged.clear()

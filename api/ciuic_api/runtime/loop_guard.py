@@ -1,11 +1,12 @@
 """A test mode that reports code that blocks the event loop.
 
-A blocked loop sends no heartbeats, so a healthy pod can be declared lost. Wall time cannot detect this in tests, because
-an overloaded host delays a healthy loop just as much. The guard uses two signals that do not depend on the load:
+A blocked loop sends no heartbeats, so a healthy pod can be declared lost. Wall time cannot detect this in tests,
+because an overloaded host delays a healthy loop just as much. The guard uses two signals that do not depend on the
+load:
 
 - Computing: the CPU time that the loop's thread uses between two runs of a timer.
-- Waiting: the thread sleeps in the kernel and uses no CPU time at all, although the timer is due. A thread that waits for
-  a CPU is runnable, not sleeping, and one that waits for the interpreter lock wakes up every few milliseconds.
+- Waiting: the thread sleeps in the kernel and uses no CPU time at all, although the timer is due. A thread that waits
+  for a CPU is runnable, not sleeping, and one that waits for the interpreter lock wakes up every few milliseconds.
 
 A sampling thread captures the stack of the offending code. It needs Linux.
 """

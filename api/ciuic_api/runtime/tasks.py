@@ -4,8 +4,8 @@ asyncio keeps only a weak reference to a task, and says nothing about its except
 A loop that dies of a bug therefore leaves a process that looks healthy and no longer does its work. Ruff forbids
 `asyncio.create_task` for that reason. Use one of these instead:
 
-- `spawn` for work that outlives the caller. It is kept alive, its exception is logged with the traceback, and the process
-  counts as broken from then on. The process must act on that, through `describe_failure` or `wait_for_failure`.
+- `spawn` for work that outlives the caller. It is kept alive, its exception is logged with the traceback, and the
+  process counts as broken from then on. The process must act on that, through `describe_failure` or `wait_for_failure`.
 - `race`, `asyncio.gather` or `asyncio.TaskGroup` for work that ends with the caller, who gets the exception.
 """
 

@@ -48,7 +48,10 @@ def find_topology(request: Request, scheduler: AnyScheduler) -> Topology | None:
 
 
 def encode_fixed_settings(request: Request, scheduler: AnyScheduler) -> str:
-    """Encode the settings that cannot change while a job's group exists. Unset ones are omitted, so more can be added."""
+    """Encode the settings that cannot change while a job's group exists.
+
+    Unset ones are omitted, so more can be added.
+    """
     topology = find_topology(request, scheduler)
     settings = scheduler.get_fixed_settings(request) | {"topology": topology and [topology.key, topology.mode]}
     return json.dumps({name: value for name, value in settings.items() if value is not None}, sort_keys=True)

@@ -48,7 +48,8 @@ class Request:
 
     labels: Mapping[str, str]
     annotations: Mapping[str, str]
-    """The job's annotations. Only those that begin with an adapter's `annotation_prefixes` are certain to be included."""
+    """The job's annotations. Only those that begin with an adapter's `annotation_prefixes` are certain to be
+    included."""
     gang_scheduler: str | None
     queue: str | None
     topology: Topology | None
@@ -87,7 +88,8 @@ class Group:
 
     name: str
     settings: str
-    """The job's settings when the group was created, from `encode_fixed_settings`. Webhooks may change the group itself."""
+    """The job's settings when the group was created, from `encode_fixed_settings`. Webhooks may change the group
+    itself."""
     demand: Json = field(default_factory=dict)
     """The resources that the group's spec reserves, in the form of `Scheduler.describe_demand`."""
     deleting: bool = False
@@ -130,7 +132,8 @@ class Context:
     topology: Topology | None
     """The topology that this scheduler must apply."""
     pod: Json
-    """The manifest of the pod that joins the group, or of a typical rank pod for CREATE and RESIZE. Otherwise it is empty."""
+    """The manifest of the pod that joins the group, or of a typical rank pod for CREATE and RESIZE. Otherwise it is
+    empty."""
     has_succeeded: bool
     job_message: str
     now: datetime
@@ -201,7 +204,10 @@ class Scheduler(ABC, Generic[GroupType]):
         return 1
 
     def find_errors(self, request: Request, topology: Topology | None) -> Iterator[str]:
-        """Yield an error for each setting that would have no effect. This is also called for jobs of other schedulers."""
+        """Yield an error for each setting that would have no effect.
+
+        This is also called for jobs of other schedulers.
+        """
         yield from ()
 
     def get_fixed_settings(self, request: Request) -> Json:
@@ -227,7 +233,8 @@ class Scheduler(ABC, Generic[GroupType]):
     ) -> GroupOperation | None:
         """Return the next change to a group that is not outdated.
 
-        `is_idle` tells whether all pods have stopped, and `is_ready` whether all are running, or None if that is unknown.
+        `is_idle` tells whether all pods have stopped, and `is_ready` whether all are running, or None if that is
+        unknown.
         """
         return GroupOperation.RESIZE if group.size != request.nodes else None
 
@@ -251,7 +258,10 @@ class Scheduler(ABC, Generic[GroupType]):
 
     @abstractmethod
     async def build_membership(self, context: Context, group: GroupType, quota_index: int | None) -> Json:
-        """Build the fields that make `context.pod` a member of an admitted group. They are merged like a pod template."""
+        """Build the fields that make `context.pod` a member of an admitted group.
+
+        They are merged like a pod template.
+        """
 
 
 AnyScheduler = Scheduler[Any]
@@ -300,7 +310,8 @@ def _normalize(value: Any, key: str = "") -> Any:
 
 
 def normalize_amounts(amounts: Mapping[str, Any]) -> dict[str, str]:
-    """Round resources up to the units in which schedulers count: millicores for CPUs, and whole numbers for the others."""
+    """Round resources up to the units in which schedulers count: millicores for CPUs, and whole numbers for the
+    others."""
     normalized = {}
     for name, amount in amounts.items():
         try:

@@ -1,7 +1,7 @@
 """The adapter for the KAI Scheduler. Spares are members of the PodGroup, but the gang does not wait for them.
 
-KAI's own pod grouper gives a job kind that it does not know a gang of one pod. The pods therefore opt out of it and join the
-job's PodGroup, and this module reads the labels that the pod grouper would read.
+KAI's own pod grouper gives a job kind that it does not know a gang of one pod. The pods therefore opt out of it and
+join the job's PodGroup, and this module reads the labels that the pod grouper would read.
 """
 
 from collections.abc import Iterator

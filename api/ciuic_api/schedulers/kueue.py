@@ -1,7 +1,8 @@
 """The adapter for Kueue. A job with a queue label gets one Workload, which covers its rank pods and spares.
 
 Kueue has no controller for DeepSeekJobs, so this module does what Kueue 0.17 does for the job types that it supports
-itself: it applies the assigned flavors to pods, reports readiness, and gives back the quota. See docs/design/placement.md.
+itself: it applies the assigned flavors to pods, reports readiness, and gives back the quota. See
+docs/design/placement.md.
 """
 
 import enum
@@ -130,7 +131,10 @@ class Kueue(Scheduler[Workload]):
             yield f'label {LABEL_MAX_SECONDS} is "{max_seconds}"; use a number of seconds, such as "86400"'
         for key in request.pod_metadata.get("labels") or ():
             if key.startswith(PREFIX):
-                yield f"spec.podTemplate has the label {key}, but Kueue admits the job as a whole; move it to the job's labels"
+                yield (
+                    f"spec.podTemplate has the label {key}, but Kueue admits the job as a whole;"
+                    " move it to the job's labels"
+                )
         annotations = [key for key in _get_pod_annotations(request) if key not in SLICE_ANNOTATIONS]
         for key in annotations:
             if key not in TOPOLOGY_ANNOTATIONS.values():
@@ -159,8 +163,8 @@ class Kueue(Scheduler[Workload]):
             )
         if request.spares % slices:
             return (
-                f"watchdog.spares is {request.spares}, but the job has {slices} slices and a spare can replace only a pod"
-                f" of its own slice; use 0 or a multiple of {slices}"
+                f"watchdog.spares is {request.spares}, but the job has {slices} slices and a spare can replace only a"
+                f" pod of its own slice; use 0 or a multiple of {slices}"
             )
         return None
 
@@ -232,8 +236,8 @@ class Kueue(Scheduler[Workload]):
             return None
         return (
             "Kueue admitted the job, but is also queuing each of its pods. Ask an administrator to add"
-            " DeepSeekJob.v1alpha1.ciuic.io to Kueue's integrations.externalFrameworks (see docs/jobs/scheduling.md), then"
-            " suspend and resume the job."
+            " DeepSeekJob.v1alpha1.ciuic.io to Kueue's integrations.externalFrameworks (see docs/jobs/scheduling.md),"
+            " then suspend and resume the job."
         )
 
     # ---- Manifests

@@ -52,12 +52,13 @@ class AutomaticSaveMode(enum.StrEnum):
 
 
 class AutomaticSaves(Schema):
-    """Automatic saves between those of a `command`, which limit the work that a crash loses. They stay in the memory or on the
-    disk of the pods, and need a supported framework."""
+    """Automatic saves between those of a `command`, which limit the work that a crash loses. They stay in the memory or
+    on the disk of the pods, and need a supported framework."""
 
     mode: AutomaticSaveMode = AutomaticSaveMode.AUTO
-    """`Auto` makes them only if they call no save hook from your own code, such as `on_save_checkpoint` or an override of
-    `_save_checkpoint`. `Always` calls those hooks too. With `Disabled`, a drain or a suspension still saves the last step."""
+    """`Auto` makes them only if they call no save hook from your own code, such as `on_save_checkpoint` or an override
+    of `_save_checkpoint`. `Always` calls those hooks too. With `Disabled`, a drain or a suspension still saves the last
+    step."""
     overhead_percent: Annotated[int, bounded(1, 50)] = 2
     """The largest share of the training time that automatic saves may take. They take less if the job rarely fails."""
 
@@ -66,9 +67,9 @@ class RetentionPolicy(Schema):
     """The retention policy for checkpoints in the store."""
 
     last: Annotated[int, bounded(2, 1000)] = 3
-    """The number of most recent checkpoints to keep in the store. Of the checkpoints saved right after an evaluation, the one
-    with the lowest evaluation loss is also kept, and so are pinned ones. A versioned bucket needs a lifecycle rule to free the
-    space of deleted checkpoints."""
+    """The number of most recent checkpoints to keep in the store. Of the checkpoints saved right after an evaluation,
+    the one with the lowest evaluation loss is also kept, and so are pinned ones. A versioned bucket needs a lifecycle
+    rule to free the space of deleted checkpoints."""
     every_steps: Annotated[int, bounded(0, 10**9)] = 0
     """Permanently keeps the first checkpoint at or after each multiple of this number of steps. 0 disables this."""
 
@@ -109,8 +110,8 @@ class Checkpoint(Schema):
     ] = None
     """The name of the training run that owns the checkpoints. A run outlives the job, so a new job can resume it.
     Defaults to `<namespace>/<name>`. A new job that sets this field continues the run. Without it, a new job with a
-    `command` starts a new run and leaves the earlier one in the store. The built-in trainer then continues an unfinished
-    run, or stops if that was trained with other settings."""
+    `command` starts a new run and leaves the earlier one in the store. The built-in trainer then continues an
+    unfinished run, or stops if that was trained with other settings."""
     directory: Annotated[
         str | None,
         checked(
@@ -119,16 +120,17 @@ class Checkpoint(Schema):
             max_length=1024,
         ),
     ] = None
-    """The directory in which a `command` saves its checkpoints, on each pod's own disk or on a shared volume. What the job
-    writes there is mirrored to `path`, and a new pod gets it back before the command starts. Any layout works.
+    """The directory in which a `command` saves its checkpoints, on each pod's own disk or on a shared volume. What the
+    job writes there is mirrored to `path`, and a new pod gets it back before the command starts. Any layout works.
     Defaults to the directory that a supported training framework saves to."""
     pattern: _PathPattern | None = None
-    """The files or directories in `directory` that are checkpoints: a glob pattern for a name, such as `last.pt`, or for a
-    relative path, such as `*/step-*`. Other files then never make a checkpoint. The match that was written last
+    """The files or directories in `directory` that are checkpoints: a glob pattern for a name, such as `last.pt`, or
+    for a relative path, such as `*/step-*`. Other files then never make a checkpoint. The match that was written last
     becomes `CIUIC_RESUME_FROM`. Saves that a supported framework reports always count."""
     exclude: Annotated[tuple[_PathPattern, ...] | None, Field(min_length=1, max_length=32)] = None
-    """Glob patterns for files and directories that are never uploaded, restored or moved, such as `cache` or `data/*.bin`. A
-    pattern with a slash is matched against the path relative to the checkpoint directory, and any other against each name."""
+    """Glob patterns for files and directories that are never uploaded, restored or moved, such as `cache` or
+    `data/*.bin`. A pattern with a slash is matched against the path relative to the checkpoint directory, and any other
+    against each name."""
     completion_marker: Annotated[
         str | None,
         checked(
@@ -139,20 +141,20 @@ class Checkpoint(Schema):
             max_length=256,
         ),
     ] = None
-    """The file that the script writes last in each save: a name or a glob pattern, such as `DONE` or `step-*/meta.json`. It is
-    matched against the file's name and against its path relative to `directory`. Without `pattern`, the marker's directory
-    becomes `CIUIC_RESUME_FROM`. A file named `.complete` is a marker by default."""
+    """The file that the script writes last in each save: a name or a glob pattern, such as `DONE` or
+    `step-*/meta.json`. It is matched against the file's name and against its path relative to `directory`. Without
+    `pattern`, the marker's directory becomes `CIUIC_RESUME_FROM`. A file named `.complete` is a marker by default."""
     resume_args: Annotated[
         tuple[Annotated[str, Field(max_length=4096)], ...] | None, Field(min_length=1, max_length=64)
     ] = None
     """Arguments that are appended to the command only when a checkpoint was restored, such as
-    `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. Both need a supported framework, `pattern`
-    or `completionMarker`. A script given
-    to `sh -c` receives them as `"$@"`."""
+    `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. Both need a supported framework,
+    `pattern` or `completionMarker`. A script given to `sh -c` receives them as `"$@"`."""
     automatic_resume: AutomaticResume = AutomaticResume.ENABLED
-    """Whether a supported framework is made to load the restored checkpoint. With ExactOnly, a save that is known to lose
-    the data position or other state is not taken as a checkpoint. With Disabled, checkpoints are still uploaded and restored,
-    but only the script or `resumeArgs` load them, and there are no automatic saves. A change applies from the next restart."""
+    """Whether a supported framework is made to load the restored checkpoint. With ExactOnly, a save that is known to
+    lose the data position or other state is not taken as a checkpoint. With Disabled, checkpoints are still uploaded
+    and restored, but only the script or `resumeArgs` load them, and there are no automatic saves. A change applies from
+    the next restart."""
     automatic_saves: AutomaticSaves | None = None
     secret_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """The name of a Secret in the job's namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally
@@ -161,7 +163,8 @@ class Checkpoint(Schema):
     that this job needs."""
     s3: S3 = S3()
     transfer_concurrency: Annotated[int, bounded(1, 512)] = TRANSFER_CONCURRENCY
-    """The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little free memory uses fewer."""
+    """The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little free memory uses
+    fewer."""
     keep: RetentionPolicy = RetentionPolicy()
 
     @property

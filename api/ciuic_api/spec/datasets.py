@@ -1,7 +1,7 @@
 """The entries of `spec.datasets`, and the volumes that they need.
 
-A pod may run without root and with a read-only image, so a dataset is always written to an emptyDir: the working directory, one
-from the pod template, or one that the operator mounts for it.
+A pod may run without root and with a read-only image, so a dataset is always written to an emptyDir: the working
+directory, one from the pod template, or one that the operator mounts for it.
 """
 
 import re

@@ -29,16 +29,16 @@ ELASTIC_RULES = (
 
 
 class Elastic(Schema):
-    """Lets the job train on fewer than `nodes` pods while capacity is missing. The global batch size and the order of the
-    samples do not change. Requires the built-in trainer and the watchdog."""
+    """Lets the job train on fewer than `nodes` pods while capacity is missing. The global batch size and the order of
+    the samples do not change. Requires the built-in trainer and the watchdog."""
 
     min_nodes: Annotated[int, bounded(1, 4095)]
     """The smallest number of pods to train on. The model must fit in their memory."""
     shrink_after_seconds: Annotated[int, bounded(1, 10**7)] = 120
     """How long the job waits for a missing pod before it continues without it."""
     grow_after_seconds: Annotated[int, bounded(1, 10**7)] = 300
-    """How long the job trains at a smaller size before it may grow. Growing stops training for one checkpoint upload and
-    one restart."""
+    """How long the job trains at a smaller size before it may grow. Growing stops training for one checkpoint upload
+    and one restart."""
 
 
 def find_partition_error(training: Training, ranks_per_node: int) -> str | None:

@@ -1,7 +1,8 @@
 """Derives a run's fingerprint from a spec. `ciuic_api.wire.fingerprint` defines the format and the comparison.
 
-Only the built-in trainer has one, because a script's settings can be in any file. The fingerprint is written to the store and
-quoted in the status, so text that may be a secret, such as the value of a variable, becomes a short hash such as `#1a2b3c4d`.
+Only the built-in trainer has one, because a script's settings can be in any file. The fingerprint is written to the
+store and quoted in the status, so text that may be a secret, such as the value of a variable, becomes a short hash such
+as `#1a2b3c4d`.
 
 The size of the job and the length of training are left out, because changing them continues the same experiment.
 """
@@ -20,7 +21,8 @@ from .masking import hash_text
 from .pod.validation import find_trainer_container
 
 MAX_FIELD_CHARACTERS = 6000
-"""The rest of a longer field becomes one hash, because the agent's configuration must fit in an environment variable."""
+"""The rest of a longer field becomes one hash, because the agent's configuration must fit in an environment
+variable."""
 OMITTED_TRAINING_FIELDS = frozenset(
     {
         "activationCheckpointing",
@@ -40,7 +42,10 @@ OMITTED_TRAINING_FIELDS = frozenset(
 
 
 def build_fingerprint(spec: JobSpec, image: str | None) -> Fingerprint:
-    """Return the fingerprint of a valid spec, which is empty for a script. `image` is None unless the user has chosen it."""
+    """Return the fingerprint of a valid spec, which is empty for a script.
+
+    `image` is None unless the user has chosen it.
+    """
     if spec.training is None:
         return {}
     variables = find_trainer_container(spec.effective_template).get("env") or ()

@@ -7,8 +7,8 @@ A spec is checked at up to three points, and each rule belongs at the earliest o
 2. `kubectl deepseek run -f` runs the checks of `validation`, which need Python, before it sends the job.
 3. The operator runs the same checks and reports errors in the status, because jobs also arrive through other tools.
 
-The docstrings of models and fields are published as their documentation. Most defaults are written into the CRD, so a stored
-spec does not show whether the user set a field to its default value.
+The docstrings of models and fields are published as their documentation. Most defaults are written into the CRD, so a
+stored spec does not show whether the user set a field to its default value.
 """
 
 import enum
@@ -129,13 +129,15 @@ class RunPolicy(Schema):
     startup_deadline_seconds: Annotated[int | None, bounded(1, 10**8)] = None
     """The job fails if its first pods are not ready within this many seconds. By default, there is no limit."""
     active_deadline_seconds: Annotated[int | None, bounded(1, 10**8)] = None
-    """The time limit, counted from when all pods have nodes. When it is reached, the job saves a final checkpoint and fails.
-    A job that is resumed, updated, retried or requeued gets the full time again. By default, there is no limit."""
+    """The time limit, counted from when all pods have nodes. When it is reached, the job saves a final checkpoint and
+    fails. A job that is resumed, updated, retried or requeued gets the full time again. By default, there is no
+    limit."""
     ttl_seconds_after_finished: Annotated[int | None, bounded(0, 10**8)] = None
-    """The job is deleted this many seconds after it finishes, and its run stays in the store. By default, it is kept."""
+    """The job is deleted this many seconds after it finishes, and its run stays in the store. By default, it is
+    kept."""
     clean_pod_policy: CleanPodPolicy = CleanPodPolicy.RUNNING
-    """Selects the pods to delete when the job finishes: those that are still running, all, or none. With `Running`, a pod
-    in which only a sidecar is running is stopped but not deleted, so that its logs are kept, unless the sidecar
+    """Selects the pods to delete when the job finishes: those that are still running, all, or none. With `Running`, a
+    pod in which only a sidecar is running is stopped but not deleted, so that its logs are kept, unless the sidecar
     ignores SIGTERM."""
 
 
@@ -148,7 +150,8 @@ class JobSpec(Schema):
         ),
         cel(
             "has(self.command) || !has(self.args) && !(self.launchMode in ['PerNode', 'Ray'])",
-            "args and launchMode: PerNode or Ray require command; set it (the image's ENTRYPOINT is not used), or remove them",
+            "args and launchMode: PerNode or Ray require command;"
+            " set it (the image's ENTRYPOINT is not used), or remove them",
         ),
         cel(
             "!has(self.checkpoint) || !has(self.checkpoint.directory) || !has(self.training)",
@@ -205,7 +208,8 @@ class JobSpec(Schema):
         ),
         cel(
             "!has(self.hook.disabledAdapters) || has(self.command) && self.hook.mode != 'Disabled'",
-            "hook.disabledAdapters has no effect with training or hook.mode: Disabled, which load no adapter; remove it",
+            "hook.disabledAdapters has no effect with training or hook.mode: Disabled, which load no adapter;"
+            " remove it",
         ),
         CUSTOM_ACCELERATOR_RULE,
         cel(
@@ -216,8 +220,9 @@ class JobSpec(Schema):
     )
 
     class_name: Annotated[str | None, Field(max_length=253)] = None
-    """The DeepSeekJobClass that provides the settings which the job leaves out. Defaults to the default class of the namespace.
-    An empty string selects no class. The job keeps the settings that the class had when the job was created."""
+    """The DeepSeekJobClass that provides the settings which the job leaves out. Defaults to the default class of the
+    namespace. An empty string selects no class. The job keeps the settings that the class had when the job was
+    created."""
     nodes: Annotated[int, bounded(1, 4096)]
     """The number of training pods. Several pods can be scheduled on the same Kubernetes node."""
     ranks_per_node: Annotated[int, bounded(1, 64)] = 1
@@ -228,7 +233,8 @@ class JobSpec(Schema):
     custom_accelerator: CustomAccelerator | None = None
     image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
     """The image of the rank pods. A `command` can use any image, because the agent is injected. `training` needs the
-    trainer image. Defaults to the image of the job's class for a `command`, and then to the chart value `trainerImage`."""
+    trainer image. Defaults to the image of the job's class for a `command`, and then to the chart value
+    `trainerImage`."""
     training: Training | None = None
     command: Annotated[tuple[Argument, ...] | None, Field(min_length=1, max_length=MAX_ARGUMENTS)] = None
     """A custom training command: a script, or a launcher such as torchrun. `$(NAME)` is replaced with an environment
@@ -246,10 +252,10 @@ class JobSpec(Schema):
     """The `requests` and `limits` of each pod's training container, written as in a pod. Accelerators follow from
     `ranksPerNode`, and the memory tier is added to the memory."""
     launch_mode: LaunchMode = LaunchMode.AUTO
-    """`PerRank` runs `command` once per rank. `PerNode` runs it once per pod, for launchers that start their own workers.
-    `Ray` starts a Ray cluster in the pods and runs `command` once, as its driver.
-    `Auto` starts a Python program as PerRank and any other command as PerNode. It switches once, before the first step,
-    if the command turns out to need the other mode."""
+    """`PerRank` runs `command` once per rank. `PerNode` runs it once per pod, for launchers that start their own
+    workers. `Ray` starts a Ray cluster in the pods and runs `command` once, as its driver. `Auto` starts a Python
+    program as PerRank and any other command as PerNode. It switches once, before the first step, if the command turns
+    out to need the other mode."""
     hook: Hook = Hook()
     checkpoint: Checkpoint | None = None
     watchdog: Watchdog | None = None
@@ -261,13 +267,16 @@ class JobSpec(Schema):
     scheduling: Scheduling = Scheduling()
     run_policy: RunPolicy = RunPolicy()
     alerts: Annotated[tuple[AlertRoute, ...] | None, Field(max_length=8)] = None
-    """The receivers that get alerts about this job. With the watchdog, it defaults to all receivers that the namespace may
-    use. An empty list turns alerts off."""
+    """The receivers that get alerts about this job. With the watchdog, it defaults to all receivers that the namespace
+    may use. An empty list turns alerts off."""
     pod_template: Annotated[dict[str, Any] | None, Field(json_schema_extra=POD_TEMPLATE_SCHEMA)] = None
 
     @property
     def effective_template(self) -> dict[str, Any]:
-        """The pod template including `env` and `resources`. Read this instead of those three fields, after validating them."""
+        """The pod template including `env` and `resources`.
+
+        Read this instead of those three fields, after validating them.
+        """
         return build_effective_template(
             {"podTemplate": self.pod_template, "env": self.env, "resources": self.resources}
         )
@@ -313,11 +322,15 @@ class JobSpec(Schema):
 
     @property
     def serialized_accelerator(self) -> str:
-        """The accelerator as it is passed to agents and ranks: a built-in vendor name, or JSON for a custom accelerator."""
+        """The accelerator as it is passed to agents and ranks: a built-in vendor name, or JSON for a custom
+        accelerator."""
         return serialize_vendor(self.vendor) if self.custom_accelerator else str(self.accelerator)
 
     def build_scheduler_request(self, labels: Mapping[str, str], annotations: Mapping[str, str]) -> Request:
-        """Return what a job with this spec and metadata asks of schedulers at its full size. The pod template must be valid."""
+        """Return what a job with this spec and metadata asks of schedulers at its full size.
+
+        The pod template must be valid.
+        """
         scheduling = self.scheduling
         has_custom_release = scheduling.release_after_seconds not in (0, DEFAULT_RELEASE_AFTER_SECONDS)
         return Request(

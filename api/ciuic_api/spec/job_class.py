@@ -1,12 +1,14 @@
 """The model of `DeepSeekJobClass`, in which an administrator describes the cluster, and how a class applies to a job.
 
 1. `select_class` finds the class that a new job names, or the default class of its namespace.
-2. `pin_class` copies the settings of that class into the job's status. The operator writes this before the job has any pod, so a
-   later change of the class cannot move the job's checkpoints or replace its pods.
-3. `apply_class` puts the pinned settings below the job's own. The operator and the plugin call it whenever they read a job.
+2. `pin_class` copies the settings of that class into the job's status. The operator writes this before the job has any
+   pod, so a later change of the class cannot move the job's checkpoints or replace its pods.
+3. `apply_class` puts the pinned settings below the job's own. The operator and the plugin call it whenever they read a
+   job.
 
-The user's spec is never written. The result of step 3 passes the same checks, and the same admission of its pods, as a spec
-that a tenant has written by hand, so a class grants nothing. All functions take and return objects in their JSON form.
+The user's spec is never written. The result of step 3 passes the same checks, and the same admission of its pods, as a
+spec that a tenant has written by hand, so a class grants nothing. All functions take and return objects in their JSON
+form.
 """
 
 import copy
@@ -58,7 +60,8 @@ class ClassStore(Schema):
     model_config = with_rules(
         cel(
             f"self.path.matches('^{CHECKPOINT_URI_PATTERN}$')",
-            "checkpoint.path must name a bucket or a volume; for example, use s3://my-bucket/runs or pvc://my-claim/runs",
+            "checkpoint.path must name a bucket or a volume;"
+            " for example, use s3://my-bucket/runs or pvc://my-claim/runs",
         ),
         cel(
             f"!self.path.startsWith('{PVC_SCHEME}') || !has(self.secretName) && !has(self.s3)",
@@ -81,12 +84,13 @@ class ClassRunPolicy(Schema):
 
 
 class ClassSpec(Schema):
-    """A class lists the namespaces that may use it, and default settings for their jobs. These mean the same as in a job."""
+    """A class lists the namespaces that may use it, and defaults for their jobs. These mean the same as in a job."""
 
     model_config = with_rules(CUSTOM_ACCELERATOR_RULE)
 
     namespaces: NamespacePatterns = ()
-    """The namespaces whose jobs may name this class, besides those in `defaultFor`. `*` matches any text, as in `team-*`."""
+    """The namespaces whose jobs may name this class, besides those in `defaultFor`. `*` matches any text, as in
+    `team-*`."""
     default_for: NamespacePatterns = ()
     """The namespaces whose jobs get this class if they name none. An exact name takes precedence over a pattern."""
     labels: Annotated[dict[str, str] | None, Field(max_length=32)] = None
@@ -196,7 +200,10 @@ def _find_pod_error(spec: Json) -> str | None:
 
 
 def pin_class(job: Json, job_class: JobClass) -> Json:
-    """Return the job with a status that records the class. A job that has another store never gets that of the class."""
+    """Return the job with a status that records the class.
+
+    A job that has another store never gets that of the class.
+    """
     settings = dict(job_class.settings)
     own_path = find_store_path(job)
     if own_path and own_path.rstrip("/") != job_class.store.get("path", "").rstrip("/"):
@@ -273,7 +280,10 @@ def apply_class(job: Mapping[str, Any]) -> Json:
 
 
 def _merge_pod_settings(class_template: Json, spec: Json) -> Json:
-    """Merge the job's template, variables and resources over the class's. Where amounts conflict, the job's one holds."""
+    """Merge the job's template, variables and resources over the class's.
+
+    Where amounts conflict, the job's one holds.
+    """
     own = build_effective_template(spec)
     own_resources = find_trainer_container(own).get("resources", {})
     merged = merge_template(class_template, own)

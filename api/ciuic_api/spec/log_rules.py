@@ -31,8 +31,8 @@ def _pattern_field() -> Any:
 
 
 class LogRule(Schema):
-    """A rule that triggers when a log line matches a pattern. With expectWithinSeconds or recurEverySeconds, it triggers
-    when no matching line appears in time."""
+    """A rule that triggers when a log line matches a pattern. With expectWithinSeconds or recurEverySeconds, it
+    triggers when no matching line appears in time."""
 
     model_config = with_rules(
         cel(
@@ -45,8 +45,9 @@ class LogRule(Schema):
     name: Annotated[str, Field(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]
     """The name that identifies the log rule in status messages and alerts."""
     pattern: Annotated[str, _pattern_field()]
-    """A regular expression in RE2 syntax, searched for in every line of every rank. RE2 has no lookaround or backreferences.
-    Each named group, such as `(?P<accuracy>[0-9.]+)`, records the number that it matches in the first pod as a metric."""
+    """A regular expression in RE2 syntax, searched for in every line of every rank. RE2 has no lookaround or
+    backreferences. Each named group, such as `(?P<accuracy>[0-9.]+)`, records the number that it matches in the first
+    pod as a metric."""
     action: LogAction = LogAction.RESTART
     """The action to take when the rule triggers. `Restart` restarts the ranks. `Fail` fails the job; use it for errors
     that a restart cannot fix. `Notify` only raises the warning LogRuleTriggered. `Record` only records the
@@ -56,7 +57,8 @@ class LogRule(Schema):
     recur_every_seconds: Annotated[int | None, bounded(1, 10**7)] = None
     """After each matching line, any rank must print another one within this many seconds."""
     stop_pattern: Annotated[str | None, _pattern_field()] = None
-    """A line that matches this pattern disables the rule's timeouts, for example when training ends and an export begins."""
+    """A line that matches this pattern disables the rule's timeouts, for example when training ends and an export
+    begins."""
 
     @property
     def expects_line(self) -> bool:

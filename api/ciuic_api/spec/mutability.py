@@ -98,8 +98,8 @@ COMPATIBILITY_FIELDS = (
 SIZE_FIELDS = ("nodes", "ranksPerNode", "accelerator", "customAccelerator")
 LOCATION_FIELDS = tuple(f"checkpoint.{name}" for name in ("path", "run", "directory", "s3"))
 RUN_FIELDS = (*SIZE_FIELDS, *LOCATION_FIELDS, *COMPATIBILITY_FIELDS, "training.data.path", SOURCES_FIELD)
-"""The fields that checkpoints depend on, except for the weights of the sources. Until the job has a checkpoint, changing one
-starts the job over in new pods."""
+"""The fields that checkpoints depend on, except for the weights of the sources. Until the job has a checkpoint,
+changing one starts the job over in new pods."""
 
 REPLACES_PODS = (
     "elastic.minNodes",

@@ -32,7 +32,10 @@ def compile_pattern(pattern: str) -> Matcher:
 
 
 def compile_groups(pattern: str) -> Extractor:
-    """Compile an RE2 pattern for reading its named groups, which is slower than matching. Raises ValueError likewise."""
+    """Compile an RE2 pattern for reading its named groups, which is slower than matching.
+
+    Raises ValueError likewise.
+    """
     compiled = _compile(pattern, MATCHING_MEMORY_BYTES, captures=True)
 
     def extract(line: str) -> dict[str, str]:

@@ -20,8 +20,8 @@ IndexUrl = Annotated[
 
 
 class Code(Schema):
-    """A snapshot of a project directory in the run's store, as `kubectl deepseek run` uploads it. The command starts in a copy
-    of it at /workspace, and every attempt uses the same files. It requires `command` and `checkpoint.path`."""
+    """A snapshot of a project directory in the run's store, as `kubectl deepseek run` uploads it. The command starts in
+    a copy of it at /workspace, and every attempt uses the same files. It requires `command` and `checkpoint.path`."""
 
     digest: Annotated[
         str,
@@ -41,20 +41,22 @@ class Code(Schema):
             max_length=1024,
         ),
     ] = None
-    """The file in the snapshot that is installed once in each pod: a pip requirements file, pyproject.toml with its uv.lock, or
-    setup.py. Extras and dependency groups follow in brackets, as in `pyproject.toml[train]`. By default, nothing is installed."""
+    """The file in the snapshot that is installed once in each pod: a pip requirements file, pyproject.toml with its
+    uv.lock, or setup.py. Extras and dependency groups follow in brackets, as in `pyproject.toml[train]`. By default,
+    nothing is installed."""
 
 
 class PackageIndex(Schema):
-    """The Python package index for `code.requirements` and for pip in a `command`. It is passed as pip's `PIP_*` variables,
-    which `env` can override. Defaults to pip's settings in the image."""
+    """The Python package index for `code.requirements` and for pip in a `command`. It is passed as pip's `PIP_*`
+    variables, which `env` can override. Defaults to pip's settings in the image."""
 
     url: IndexUrl
     """The URL of the index, which replaces PyPI."""
     extra_urls: Annotated[tuple[IndexUrl, ...] | None, Field(max_length=8)] = None
     """More indexes to search."""
     trusted_hosts: Annotated[tuple[Name, ...] | None, Field(max_length=8)] = None
-    """The hosts that pip may use without a valid HTTPS certificate. An index with an http:// URL must be listed here."""
+    """The hosts that pip may use without a valid HTTPS certificate. An index with an http:// URL must be listed
+    here."""
     secret_name: Name | None = None
     """The name of a Secret in the job's namespace with the keys `username` and `password` for `url`. Write special
     characters in them as in a URL, such as %2F for a slash."""

@@ -33,14 +33,15 @@ from .resume_args import find_resume_args_error
 MAX_SPEC_BYTES = 96 * 1024
 """Most of a spec is passed to the agent in one environment variable, which Linux limits to 128 KiB."""
 MAX_SPEC_VALUES = 8192
-"""The maximum number of values in a spec, which allows for 4,096 rank weights. A decoded value can take 25 times as much
-memory as its JSON text."""
+"""The maximum number of values in a spec, which allows for 4,096 rank weights. A decoded value can take 25 times as
+much memory as its JSON text."""
 MAX_SPEC_DEPTH = 32
 MAX_TOTAL_POD_BYTES = 128 * 1024**2
 """The limit for the size of a spec times its number of nodes."""
 MAX_METADATA_BYTES = 32 * 1024
 MAX_METADATA_ENTRIES = 256
-"""The limits for a job's labels together with the annotations that the operator reads. Both are copied to pods or groups."""
+"""The limits for a job's labels together with the annotations that the operator reads. Both are copied to pods or
+groups."""
 MAX_REPORTED_ERRORS = 4
 
 _SIZE_REMEDY = "move large content to a ConfigMap or into the image"
@@ -74,7 +75,10 @@ def find_size_error(raw_spec: Any) -> str | None:
         pending.extend((field, child, depth + 1) for child in children)
     if bytes_by_field.total() > MAX_SPEC_BYTES:
         largest, size = bytes_by_field.most_common(1)[0]
-        return f"{largest} has {size // 1024} KiB, and the whole spec can have at most {MAX_SPEC_BYTES // 1024} KiB; {_SIZE_REMEDY}"
+        return (
+            f"{largest} has {size // 1024} KiB, and the whole spec can have at most {MAX_SPEC_BYTES // 1024} KiB;"
+            f" {_SIZE_REMEDY}"
+        )
     return None
 
 
@@ -119,9 +123,9 @@ def limit_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, str], dict[st
             kept[key] = text
             free_bytes -= entry_bytes
     error = (
-        f"metadata.labels and the annotations for the operator have {count} entries and {size // 1024} KiB, but a job can"
-        f" have at most {MAX_METADATA_ENTRIES} entries and {MAX_METADATA_BYTES // 1024} KiB; remove some, because they are"
-        " copied to every pod"
+        f"metadata.labels and the annotations for the operator have {count} entries and {size // 1024} KiB, but a job"
+        f" can have at most {MAX_METADATA_ENTRIES} entries and {MAX_METADATA_BYTES // 1024} KiB;"
+        " remove some, because they are copied to every pod"
     )
     return kept_labels, kept_annotations, error
 
@@ -141,7 +145,8 @@ def find_pod_errors(spec: JobSpec) -> list[str]:
     template_image = find_trainer_container(template).get("image")
     if spec.image and template_image not in (None, spec.image):
         errors.append(
-            f"spec.image is {spec.image}, but spec.podTemplate sets the trainer's image to {template_image}; remove one of them"
+            f"spec.image is {spec.image}, but spec.podTemplate sets the trainer's image to {template_image};"
+            " remove one of them"
         )
     errors += find_rdma_errors(spec.network.rdma, template, spec.vendor.backend)
     # Settings that can change at any time are not copied into pods, and must not block replacing a pod.
@@ -185,8 +190,8 @@ def _find_training_errors(spec: JobSpec, training: Training) -> Iterator[str]:
         )
     if training.export and training.export.path and not outlives_pod(spec, training.export.path):
         yield (
-            f"training.export.path is {training.export.path}, which is not on a persistent volume, so the model would be"
-            " lost with the pod; mount a volume there with podTemplate, use an S3 URI, or remove the path"
+            f"training.export.path is {training.export.path}, which is not on a persistent volume, so the model would"
+            " be lost with the pod; mount a volume there with podTemplate, use an S3 URI, or remove the path"
         )
     if spec.elastic and (error := find_partition_error(training, spec.ranks_per_node)):
         yield error
@@ -214,7 +219,10 @@ def find_missing_store_error(spec: JobSpec) -> str | None:
 
 
 def outlives_pod(spec: JobSpec, path: str) -> bool:
-    """Return whether a path is in S3 or on a volume other than an emptyDir. An invalid pod template has its own error."""
+    """Return whether a path is in S3 or on a volume other than an emptyDir.
+
+    An invalid pod template has its own error.
+    """
     template = without_nulls(spec.pod_template or {})
     if path.startswith("s3://") or any(find_template_errors(template)):
         return True

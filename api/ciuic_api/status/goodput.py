@@ -53,7 +53,8 @@ class Goodput(Schema):
     attempt: int = 0
     """The attempt that completed the latest step. The time between its steps counts as productive."""
     step_offset: int = 0
-    """The number added to the job's step in `marks`, if a script counts from zero again and had no checkpoint restored."""
+    """The number added to the job's step in `marks`, if a script counts from zero again and had no checkpoint
+    restored."""
     marks: Annotated[tuple[ProgressMark, ...], Field(min_length=1, max_length=24)]
     """Progress samples: the first two, two per 10 minutes of the last hour, and the latest ones. Values between samples
     are interpolated linearly.

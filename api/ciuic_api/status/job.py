@@ -82,7 +82,8 @@ class StoreUsage(Schema):
 
 
 class PendingRollback(Schema):
-    """A return to an older checkpoint, after training diverged or on a user's request. The next attempt carries it out."""
+    """A return to an older checkpoint, after training diverged or on a user's request. The next attempt carries it
+    out."""
 
     to_step: int
     """The newest step that may be restored."""
@@ -131,7 +132,8 @@ class Failure(Problem):
     output: Annotated[str, Truncated(MESSAGE_MAX), OMIT_IF_EMPTY] = ""
     """The whole error and the lines before it, as the rank has printed them. Only the newest failure has it."""
     signature: str | None = None
-    """The name of the known error, which docs/jobs/troubleshooting.md explains. Absent if the error is not a known one."""
+    """The name of the known error, which docs/jobs/troubleshooting.md explains. Absent if the error is not a known
+    one."""
     is_verified: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the GPU driver or the GPU probe has confirmed the error. Otherwise it is known only from the ranks."""
     counts_toward_limit: bool = True
@@ -153,8 +155,8 @@ class Failure(Problem):
     restored: CheckpointId | None = None
     """The checkpoint restored after the failure. If it is absent and `tier` is none, the job restarted at step 0."""
     tier: Tier | None = None
-    """The source of the restored checkpoint: memory, directory, peer (a replica in another pod), store or none. Absent until the
-    ranks restart.
+    """The source of the restored checkpoint: memory, directory, peer (a replica in another pod), store or none. Absent
+    until the ranks restart.
     """
     lost_steps: int | None = None
     """Number of completed steps that had to be repeated. Absent unless it is known where training continued."""
@@ -191,13 +193,15 @@ class ExcludedNode(Schema):
     node: str
     """The name of the excluded node."""
     reason: ExclusionReason
-    """Why the node is excluded. A Terminating or Flagged node stays excluded for as long as it has the signal or cordon."""
+    """Why the node is excluded. A Terminating or Flagged node stays excluded for as long as it has the signal or
+    cordon."""
     message: Annotated[str, Truncated(128)]
     """A human-readable explanation of the node exclusion."""
     until: str
     """When the node exclusion expires, in RFC 3339 format."""
     required: bool = True
-    """Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other node can run the pod."""
+    """Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other node can run the
+    pod."""
 
     @property
     def pod_lost(self) -> bool:
@@ -209,7 +213,8 @@ class ExcludedNode(Schema):
 
     @property
     def signaled(self) -> bool:
-        """Return whether the exclusion follows what the cluster reports about the node, and not a failure of the job."""
+        """Return whether the exclusion follows what the cluster reports about the node, and not a failure of the
+        job."""
         return self.reason in (ExclusionReason.TERMINATING, ExclusionReason.FLAGGED, ExclusionReason.UNHEALTHY_DEVICE)
 
 
@@ -283,7 +288,8 @@ CONDITION_STATES = {
     ConditionType.RECONCILING: (State.PENDING, State.STARTING, State.RESTARTING, State.SUSPENDING),
     ConditionType.STALLED: (State.FAILED,),
 }
-"""Each condition is True in these states. It is absent until it first becomes True, and False in other states afterward."""
+"""Each condition is True in these states. It is absent until it first becomes True, and False in other states
+afterward."""
 
 
 class Condition(Schema):
@@ -305,13 +311,14 @@ class NamedMetric(Schema):
 
 
 class AdapterStatus(Schema):
-    """An adapter of the startup hook whose framework the command has imported, or that `hook.disabledAdapters` names."""
+    """An adapter of the startup hook whose framework the command has imported, or that `hook.disabledAdapters`
+    names."""
 
     name: Annotated[str, Truncated(MAX_ADAPTER_NAME_CHARACTERS)]
     """The name of the framework's module."""
     state: AdapterState
-    """An Unsupported adapter is not attached, because its framework is too old. A Failed one has raised an error, and the
-    program continues without it. Unknown means that no adapter has this name."""
+    """An Unsupported adapter is not attached, because its framework is too old. A Failed one has raised an error, and
+    the program continues without it. Unknown means that no adapter has this name."""
     message: Annotated[str, Truncated(MAX_SENTENCE_CHARACTERS), OMIT_IF_EMPTY] = ""
     """The versions or the error."""
 
@@ -324,7 +331,8 @@ class TrainingProgress(Schema):
     total_steps: int | None = None
     """The step at which training ends. A custom script has one only if its training framework reports it."""
     records_per_epoch: int | None = None
-    """The number of records on which the built-in trainer trains, without held-out and skipped ones. Absent for plain text."""
+    """The number of records on which the built-in trainer trains, without held-out and skipped ones. Absent for plain
+    text."""
     steps_per_epoch: int | None = None
     """The built-in trainer's steps in one pass over the data, at the batch size with which the attempt began."""
     loss: str | None = None
@@ -362,15 +370,18 @@ class CheckpointStatus(Schema):
     last_checkpoint: ObservedCheckpoint | None = None
     """The latest complete checkpoint, either in the memory of all pods or in the store."""
     last_committed: ObservedCheckpoint | None = None
-    """The latest checkpoint in the store that the job can resume from. While it is set, the job never restarts at step 0."""
+    """The latest checkpoint in the store that the job can resume from. While it is set, the job never restarts at step
+    0."""
     run_start: int | None = None
     """The first attempt of the job's run. Absent unless an earlier run has the same name.
     The checkpoints and outputs of lower attempts are kept."""
     stored: StoreUsage | None = None
     restored: CheckpointId | None = None
-    """The checkpoint that was restored for the current attempt. `resume` says whether training has continued from it."""
+    """The checkpoint that was restored for the current attempt. `resume` says whether training has continued from
+    it."""
     unsaved_steps: int | None = None
-    """The number of completed steps that a crash would lose now. Absent unless the job is running and shows its step."""
+    """The number of completed steps that a crash would lose now. Absent unless the job is running and shows its
+    step."""
     saves: SaveStatus | None = None
     on_restart: RestartPreview | None = None
     store_limitation: Annotated[str | None, Truncated(MESSAGE_MAX)] = None
@@ -428,7 +439,8 @@ class Success(Schema):
     uploaded_slots: Annotated[tuple[int, ...], Truncated(MAX_UPLOADED_SLOTS)] = ()
     """The pods that have nothing left to upload, so that their loss does no harm."""
     uploaded_at: str | None = None
-    """When all results were in the store, in RFC 3339 format. The first pod then records there that the run has completed."""
+    """When all results were in the store, in RFC 3339 format. The first pod then records there that the run has
+    completed."""
 
 
 class InternalState(Schema):
@@ -455,7 +467,8 @@ class InternalState(Schema):
     failed_starts: int = 0
     """The counted failures of init containers and agents since the ranks were last started."""
     recreate_below: int = 0
-    """The pods with a lower serial number are recreated. It is 0 unless that was ordered since the last newer checkpoint."""
+    """The pods with a lower serial number are recreated. It is 0 unless that was ordered since the last newer
+    checkpoint."""
     has_trained: bool = False
     """Whether this job has ever completed a step or a save."""
     capacity_wait: CapacityWait | None = None
@@ -473,7 +486,8 @@ class InternalState(Schema):
     counts_saves: bool | None = None
     """If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no step."""
     wait_series_since: str | None = None
-    """When the first of the consecutive waits without an alert began, in RFC 3339 format. Their total is limited too."""
+    """When the first of the consecutive waits without an alert began, in RFC 3339 format. Their total is limited
+    too."""
     quarantined: Annotated[tuple[Quarantined, ...], Truncated(MAX_QUARANTINED)] = ()
     """Checkpoints that could not be restored or loaded. They are pinned, and not used again."""
     abandoned_attempt: int = 0
@@ -492,11 +506,13 @@ class InternalState(Schema):
     known_script: KnownScript | None = None
     drain_deadline: DrainDeadline | None = None
     unused_attempts: int = 0
-    """The number of attempts just before the current one that were superseded by a change of size before they started."""
+    """The number of attempts just before the current one that were superseded by a change of size before they
+    started."""
     schedulers: Annotated[tuple[SchedulerName, ...], Truncated(len(SCHEDULERS))] = ()
     """The schedulers in which the job may have a Workload or PodGroup. An entry is persisted before one is created."""
     min_uptime_reached: bool = False
-    """Whether the ranks have run for 10 minutes without interruption. This shows that the job can work, but is no progress."""
+    """Whether the ranks have run for 10 minutes without interruption. This shows that the job can work, but is no
+    progress."""
     announces_restart: bool = False
     """True while `reason` and `message` describe the failure that caused a restart, not something the job waits for."""
     failures_without_progress: int = 0
@@ -522,7 +538,8 @@ STATUS_GROUPS: dict[str, type[Schema]] = {
     "checkpoints": CheckpointStatus,
     "internal": InternalState,
 }
-"""The fields that JobStatus inherits from each of these classes are nested under the given key in the Kubernetes API."""
+"""The fields that JobStatus inherits from each of these classes are nested under the given key in the Kubernetes
+API."""
 _GROUP_BY_KEY = {to_camel(name): group for group, model in STATUS_GROUPS.items() for name in model.model_fields}
 
 
@@ -563,11 +580,13 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     attempt: int = 0
     """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
     launch_mode: LaunchMode | None = None
-    """Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until it first starts."""
+    """Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until it first
+    starts."""
     adapters: Annotated[tuple[AdapterStatus, ...], Truncated(MAX_ADAPTERS), OMIT_IF_EMPTY] = ()
     """The framework adapters of the latest attempt that has reported any."""
     transport: Transport | None = None
-    """How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown or with one pod."""
+    """How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown or with one
+    pod."""
     gpu_direct_rdma: bool | None = None
     """Whether NCCL uses GPUDirect RDMA in all pods. Absent unless the transport is RDMA and NCCL's log shows it."""
     nodes: int | None = None
@@ -583,7 +602,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     last are shortened."""
     resume: ResumeStatus | None = None
     excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_SIGNALED_NODES)] = ()
-    """Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes."""
+    """Nodes that the operator has excluded for this job, in addition to those in the annotation
+    ciuic.io/avoid-nodes."""
     class_name: Annotated[str | None, Truncated(253)] = None
     """The DeepSeekJobClass from which the job has its settings. Absent if it has none."""
     image: Annotated[str | None, Truncated(1024)] = None

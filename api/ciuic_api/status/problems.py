@@ -39,7 +39,10 @@ class Problem(Schema):
 
     @property
     def location(self) -> str | None:
-        """The known parts of the location, such as `rank 3, pod tiny-1-1, node gpu-07`. A pod without a name has its index."""
+        """The known parts of the location, such as `rank 3, pod tiny-1-1, node gpu-07`.
+
+        A pod without a name has its index.
+        """
         parts = {"rank": self.rank, "pod": self.pod or self.slot, "node": self.node}
         return ", ".join(f"{name} {value}" for name, value in parts.items() if value is not None) or None
 
@@ -50,7 +53,8 @@ class Problem(Schema):
 
 
 RETRY_NOT_REQUESTED = "RetryNotRequested"
-"""This finding of SpecIgnored means that the edit of a failed job is valid, and applies once the user asks for a retry."""
+"""This finding of SpecIgnored means that the edit of a failed job is valid, and applies once the user asks for a
+retry."""
 
 
 class JobWarning(Problem):

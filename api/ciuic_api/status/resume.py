@@ -24,7 +24,8 @@ class Start(Schema):
     attempt: int
     """The attempt that was started."""
     kind: StartKind
-    """Warm if the ranks were forked from parents that had done their imports, and Cold if they started from the beginning."""
+    """Warm if the ranks were forked from parents that had done their imports, and Cold if they started from the
+    beginning."""
     cause: Annotated[str | None, Truncated(START_CAUSE_MAX)] = None
     """The reason for a cold start, or for the delay of a warm one."""
 
@@ -49,8 +50,8 @@ class ResumeResult(Schema):
     """The attempt that resumed."""
     outcome: ResumeOutcome = ResumeOutcome.PENDING
     """Pending until training continues. Then Verified if the training state equals the saved one, Mismatch if it is
-    provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared or its data differs. Failed if
-    the script started at another step, and Unverified otherwise."""
+    provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared or its data differs. Failed
+    if the script started at another step, and Unverified otherwise."""
     cause: Annotated[str | None, Truncated(CAUSE_MAX)] = None
     """The observation that the outcome is based on. The failure history omits it for Verified and Loaded."""
     step: int | None = None
@@ -73,11 +74,14 @@ class ResumeStatus(ResumeResult):
 
 
 class RestartPreview(Schema):
-    """The command and the checkpoint that a restart of a custom script would use now. Absent until it has a checkpoint."""
+    """The command and the checkpoint that a restart of a custom script would use now. Absent until it has a
+    checkpoint."""
 
     command: Annotated[str, Truncated(COMMAND_MAX)]
-    """The command with `checkpoint.resumeArgs`. Long words are shortened, and only the checkpoint's variables are replaced."""
+    """The command with `checkpoint.resumeArgs`. Long words are shortened, and only the checkpoint's variables are
+    replaced."""
     path: Annotated[str | None, Truncated(COMMAND_MAX)] = None
-    """The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. Absent if an automatic save is loaded."""
+    """The value of CIUIC_RESUME_FROM, which is the script's newest own checkpoint. Absent if an automatic save is
+    loaded."""
     adapter: Annotated[str | None, Truncated(COMMAND_MAX)] = None
     """The framework whose adapter passes the checkpoint to it. Absent if the script must load the checkpoint itself."""

@@ -29,8 +29,8 @@ class AutomaticSaveStatus(Schema):
     overhead_percent: str | None = None
     """The measured share of this attempt's training time that they have taken, such as `1.7`."""
     long_pauses: bool | None = None
-    """True if training waits for an ordinary `torch.save`, and not only for a copy of the tensors. Short pauses need PyTorch 2.6
-    or later, and objects that do not call `torch.save` themselves."""
+    """True if training waits for an ordinary `torch.save`, and not only for a copy of the tensors. Short pauses need
+    PyTorch 2.6 or later, and objects that do not call `torch.save` themselves."""
     limitation: SaveLimitation | None = None
 
 

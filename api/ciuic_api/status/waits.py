@@ -92,11 +92,13 @@ class Stop(Schema):
     """A planned interruption, for which the job is saving its progress. Absent if there is none."""
 
     cause: StopCause
-    """Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle pod must be deleted. Preemption:
-    a scheduler has withdrawn the admission. Growth: an elastic job gets more pods. Shortage: the job lacks pods, and
-    shrinks or releases the others. Restart: a user has requested one. Deadline: the job has reached its time limit."""
+    """Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle pod must be deleted.
+    Preemption: a scheduler has withdrawn the admission. Growth: an elastic job gets more pods. Shortage: the job lacks
+    pods, and shrinks or releases the others. Restart: a user has requested one. Deadline: the job has reached its time
+    limit."""
     since: str
     """When the stop began, in RFC 3339 format."""
     deadline: str
-    """When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended while uploads are active."""
+    """When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended while uploads are
+    active."""
     pod: DrainedPod | None = None

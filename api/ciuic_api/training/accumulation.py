@@ -42,7 +42,8 @@ Query = Annotated[str, Field(min_length=1, max_length=1024)]
 
 
 class LoadQueries(Schema):
-    """Prometheus queries for the GPU load, which rank 0 runs every few seconds. Each query must return a single number."""
+    """Prometheus queries for the GPU load, which rank 0 runs every few seconds. Each query must return a single
+    number."""
 
     url: Annotated[
         str,
@@ -82,8 +83,8 @@ class Accumulation(Schema):
     """The number of micro-steps per optimizer step. Defaults to 1, or to 8 in the mode ByStep."""
     mode: AccumulationMode = AccumulationMode.FIXED
     """`Fixed` always uses accumulation.steps micro-steps. `ByStep` multiplies that number according to `stages`.
-    `Dynamic` doubles it, up to 4 times the base, when GPU utilization is below 60% for 3 consecutive steps and 20% of GPU
-    memory is free. It halves the number when less than 5% is free, but never below accumulation.steps."""
+    `Dynamic` doubles it, up to 4 times the base, when GPU utilization is below 60% for 3 consecutive steps and 20% of
+    GPU memory is free. It halves the number when less than 5% is free, but never below accumulation.steps."""
     stages: Annotated[tuple[Stage, ...], Field(max_length=16)] = _DEFAULT_STAGES
     """The gradient accumulation schedule for the ByStep mode."""
     prometheus: LoadQueries | None = None

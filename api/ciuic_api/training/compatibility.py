@@ -1,8 +1,8 @@
 """The compatibility key: the settings that must be equal for a job to resume from a checkpoint, as one line of JSON.
 
 The key is a storage format. Its names follow Hugging Face's config.json, like the attributes of `Architecture`. Write a
-new setting into the key only if it differs from its default, so that existing checkpoints stay valid. The data is not part of the
-key: the trainer compares it by digest.
+new setting into the key only if it differs from its default, so that existing checkpoints stay valid. The data is not
+part of the key: the trainer compares it by digest.
 """
 
 import json
@@ -86,7 +86,8 @@ def parse_key(key: str) -> dict[str, Any]:
         raise ValueError(f"the compatibility key {_format_value(key)} is malformed") from None
     if version != KEY_VERSION:
         raise ValueError(
-            f"the compatibility key has version {_format_value(version)}, but this release supports version {KEY_VERSION}"
+            f"the compatibility key has version {_format_value(version)}, but this release supports version"
+            f" {KEY_VERSION}"
         )
     return parsed
 

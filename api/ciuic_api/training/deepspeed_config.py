@@ -135,7 +135,10 @@ class Scheduler(Block):
     params: SchedulerParams = SchedulerParams()
 
     def compute_learning_rate(self, peak: float, step: int, steps: int, warmup: float) -> float:
-        """Return the rate that DeepSpeed's scheduler uses for `step`, which counts from 1. `peak` is the rate after warmup."""
+        """Return the rate that DeepSpeed's scheduler uses for `step`, which counts from 1.
+
+        `peak` is the rate after warmup.
+        """
         params, is_cosine = self.params, self.type is SchedulerType.WARMUP_COSINE
         iteration = step - 2  # DeepSpeed starts at -1, and advances the scheduler after each update.
         warmup = max(2.0, warmup)
@@ -184,7 +187,8 @@ class ParsedConfig:
     """Sentences that name the keys which have no effect or which replace a field of the job."""
 
     def resolve_zero(self, hidden_size: int) -> ZeroOptimization:
-        """Return the ZeRO settings, with the sizes that transformers derives from the model's hidden size for "auto"."""
+        """Return the ZeRO settings, with the sizes that transformers derives from the model's hidden size for
+        "auto"."""
         sizes = {
             "reduce_bucket_size": hidden_size**2,
             "stage3_prefetch_bucket_size": int(0.9 * hidden_size**2),

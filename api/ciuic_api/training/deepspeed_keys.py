@@ -20,7 +20,8 @@ AUTO_KEYS = frozenset(
 """The keys for which transformers defines the value "auto"."""
 
 MODELED_KEYS = frozenset(f"{block}.{key}" for block, spellings in SPELLINGS.items() for key in spellings.values())
-"""The documented spellings of the keys in DeepSpeed's own models. DeepSpeed replaces "auto" in these with the default."""
+"""The documented spellings of the keys in DeepSpeed's own models. DeepSpeed replaces "auto" in these with the
+default."""
 
 REPLACED_FIELDS = {
     "train_micro_batch_size_per_gpu": "microBatchSize",
@@ -136,5 +137,5 @@ IGNORED_KEYS = {
     **dict.fromkeys(sorted(MODELED_KEYS - UNSUPPORTED_KEYS.keys()), _SELECTED_BY_TRAINER),
     **{key: reason for reason, keys in _IGNORED_BY_REASON.items() for key in keys},
 }
-"""The keys that affect at most speed, memory use, rounding or logging, each with the reason why it is not needed. A key that
-is one of the trainer's settings is applied instead."""
+"""The keys that affect at most speed, memory use, rounding or logging, each with the reason why it is not needed. A key
+that is one of the trainer's settings is applied instead."""

@@ -64,7 +64,10 @@ def find_deepspeed_error(training: "Training", world_size: int) -> str | None:
 
 
 def _resolve_batch(training: "Training", config: ParsedConfig, world_size: int) -> tuple[int | str, int | None]:
-    """Return the micro-batch size and the number of micro-steps. Like DeepSpeed, derive a missing one from the total."""
+    """Return the micro-batch size and the number of micro-steps.
+
+    Like DeepSpeed, derive a missing one from the total.
+    """
     settings = config.settings
     size = settings.train_micro_batch_size_per_gpu or training.micro_batch_size
     micro_steps = settings.gradient_accumulation_steps or training.accumulation.steps
@@ -105,7 +108,9 @@ def _find_batch_conflicts(training: "Training", world_size: int) -> Iterator[str
         yield "training.rankWeights requires a microBatchSize above 1 (raise it, or remove rankWeights)"
     has_one_micro_step = micro_steps == 1 and training.accumulation.mode is AccumulationMode.FIXED
     if training.micro_batch_size == "auto" and has_one_micro_step:
-        yield "training.microBatchSize auto requires accumulation.steps above 1 (set it to the samples per rank and step)"
+        yield (
+            "training.microBatchSize auto requires accumulation.steps above 1 (set it to the samples per rank and step)"
+        )
 
 
 def _find_precision_conflicts(training: "Training") -> Iterator[str]:

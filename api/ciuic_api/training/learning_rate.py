@@ -11,8 +11,8 @@ from pydantic import Field
 from ciuic_api.schema import Schema, bounded, cel, with_rules
 
 MAX_LAYER_GROUPS = 16
-"""The maximum number of layer groups with their own learning rate. Each needs 2 parameter groups (with and without weight
-decay), and 60 parameter groups double the optimizer step time."""
+"""The maximum number of layer groups with their own learning rate. Each needs 2 parameter groups (with and without
+weight decay), and 60 parameter groups double the optimizer step time."""
 
 
 class Schedule(enum.StrEnum):
@@ -50,7 +50,8 @@ class ReduceOnPlateau(Schema):
 
 
 class MultiStep(Schema):
-    """Configures the MultiStep schedule. The defaults are those of DeepSeek LLM. DeepSeek-V2 used milestones [0.6, 0.9]."""
+    """Configures the MultiStep schedule. The defaults are those of DeepSeek LLM. DeepSeek-V2 used milestones [0.6,
+    0.9]."""
 
     milestones: Annotated[
         tuple[
@@ -99,14 +100,14 @@ class LearningRate(Schema):
     warmup_ratio: Annotated[float | None, bounded(0, 1)] = None
     """The length of the warmup as a fraction of all steps, rounded up. It is an alternative to warmupSteps."""
     warmup: Warmup = Warmup.UNIFORM
-    """`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted from 1) for warmupSteps * i /
-    layers steps, so early layers reach the peak first. Each layer's schedule starts when its own warmup ends."""
+    """`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted from 1) for warmupSteps * i
+    / layers steps, so early layers reach the peak first. Each layer's schedule starts when its own warmup ends."""
     schedule: Schedule = Schedule.COSINE
     """The learning rate after warmup as a fraction of peak, where p goes from 0 at the end of warmup to 1 at the last
     step. `Cosine` is (1 + cos(pi p)) / 2. `QuarterCosine` is cos(pi p / 2), which stays high for longer. `RisingCosine`
     is cos(pi (1 - p) / 2), the annealing formula as it is often printed: it stays at minRatio during warmup, then rises
-    to the peak at the last step. `Constant` stays at the peak. `Linear` falls evenly to minRatio. `MultiStep` drops at the
-    milestones in `multiStep`. `WarmupStableDecay` stays at the peak, then falls to minRatio as set in `decay`."""
+    to the peak at the last step. `Constant` stays at the peak. `Linear` falls evenly to minRatio. `MultiStep` drops at
+    the milestones in `multiStep`. `WarmupStableDecay` stays at the peak, then falls to minRatio as set in `decay`."""
     multi_step: MultiStep | None = None
     decay: Decay | None = None
     min_ratio: Annotated[float, bounded(0, 1)] = 0.1

@@ -31,14 +31,17 @@ MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM = 30e9
 """The largest MoE parameter count allowed without expert parallelism. Above it, gathering a layer takes longer than
 computing it."""
 PROCESS_BYTES = 2 * 2**30
-"""The assumed host memory of a rank's process with the libraries of an accelerator. It has not been measured on GPUs."""
+"""The assumed host memory of a rank's process with the libraries of an accelerator. It has not been measured on
+GPUs."""
 LOADING_BYTES = 12
-"""The host memory per element of the weight partition that is being loaded. FP8 values are scaled in three fp32 tensors."""
+"""The host memory per element of the weight partition that is being loaded. FP8 values are scaled in three fp32
+tensors."""
 GRADIENT_BYTES = 4
 MAX_LOGITS_PER_CHUNK = 2**28
 """A micro-batch with more logits than this computes its loss in chunks. A chunk takes 3.5 GiB at its peak in bf16."""
 AUTO_MEMORY_FRACTION = 0.8
-"""The fraction of device memory that `auto` sizes can use. The rest is reserved for library buffers and fragmentation."""
+"""The fraction of device memory that `auto` sizes can use. The rest is reserved for library buffers and
+fragmentation."""
 MIN_AUTO_SEQUENCE_LENGTH = 512
 """The shortest sequence length that is suggested, or selected by `auto`, to save memory."""
 HOST, DISK = {"device": "cpu"}, {"device": "nvme", "nvme_path": "/cache"}
@@ -64,14 +67,16 @@ class Estimate:
     """The estimated peak memory of one rank, in bytes."""
 
     weights: int
-    """The bytes for this rank's weight partition, plus a full copy below ZeRO stage 3 or the second partition of hpZ."""
+    """The bytes for this rank's weight partition, plus a full copy below ZeRO stage 3 or the second partition of
+    hpZ."""
     gradients: int
     """The bytes for this rank's gradient partition, plus a full copy if stage 1 accumulates gradients."""
     optimizer: int
     buckets: int
     """The bytes for the two buffers in which gradients are collected and reduced."""
     gathered: int
-    """The bytes for the unreduced gradients of the largest layer or the embedding, plus its gathered weights in stage 3."""
+    """The bytes for the unreduced gradients of the largest layer or the embedding, plus its gathered weights in stage
+    3."""
     activations: int
     """The bytes for the saved inputs of all layers, plus the activations of one layer or of the loss. Without
     activation checkpointing, this includes everything that the layers keep for the backward pass."""
@@ -228,7 +233,10 @@ def estimate_file_bytes(training: "Training", world_size: int) -> int:
 
 
 def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:
-    """Return `Estimate.gathered` and `Estimate.activations`. The backward pass peaks in the largest layer or in the loss."""
+    """Return `Estimate.gathered` and `Estimate.activations`.
+
+    The backward pass peaks in the largest layer or in the loss.
+    """
     model = training.model.dimensions(training.expert_parallel)
     tokens = count_micro_batch_tokens(training)
     embedding = model.vocabulary_size * model.hidden_size
@@ -282,8 +290,8 @@ def estimate_mask_bytes(training: "Training", element_bytes: int) -> int:
 
 
 def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
-    """Split samples across ranks in proportion to their weights, by the largest remainder method. Each rank gets at least
-    one."""
+    """Split samples across ranks in proportion to their weights, by the largest remainder method. Each rank gets at
+    least one."""
     clamped: set[int] = set()
     """The ranks whose proportional share is less than one sample."""
     while True:
@@ -303,8 +311,8 @@ def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
 def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudget, longest: int) -> "Training":
     """Replace `auto` sequence length and micro-batch size with the largest values that fit in memory.
 
-    Then resolve `auto` activation checkpointing. It comes last, so that it cannot change the sizes and thus the results.
-    `longest` is the longest sequence, in tokens, that the data can provide.
+    Then resolve `auto` activation checkpointing. It comes last, so that it cannot change the sizes and thus the
+    results. `longest` is the longest sequence, in tokens, that the data can provide.
     """
     # Larger sizes must not push the snapshots out of memory, so these are placed next to the smallest sizes first.
     layout = budget.place_snapshots(budget.estimate(training, world_size))

@@ -222,8 +222,8 @@ _DENSE_ACTIVATION_FACTOR = 17
 
 class TransformersConfig(Schema):
     """The config.json of a Hugging Face causal language model. Fields that are not listed here are passed through, and
-    unset fields use the transformers defaults. With `pretrained`, list only the fields that you want to change. A model is
-    rejected if the trainer cannot isolate packed documents in it or cannot initialize its weights."""
+    unset fields use the transformers defaults. With `pretrained`, list only the fields that you want to change. A model
+    is rejected if the trainer cannot isolate packed documents in it or cannot initialize its weights."""
 
     model_config = ConfigDict(
         alias_generator=None, extra="allow", json_schema_extra={"x-kubernetes-preserve-unknown-fields": True}
@@ -249,7 +249,10 @@ class TransformersConfig(Schema):
         return experts * 3 * (self.hidden_size or 0) * self.get_size("moe_intermediate_size", "intermediate_size")
 
     def count_parameters(self) -> int | None:
-        """Count the parameters of a Llama, Mistral or Qwen model. Returns None for other models, or if a size is not stated."""
+        """Count the parameters of a Llama, Mistral or Qwen model.
+
+        Returns None for other models, or if a size is not stated.
+        """
         fields, width = self.model_extra or {}, self.hidden_size
         heads, shared_heads = self.get_size("num_attention_heads"), self.get_size("num_key_value_heads")
         if not (self.vocab_size and width and self.num_hidden_layers and heads and shared_heads):
@@ -335,7 +338,8 @@ _RULES = (
     cel(
         f"{size_in_cel('num_experts_per_tok')} * {size_in_cel('n_group')}"
         f" <= {size_in_cel('n_routed_experts')} * {size_in_cel('topk_group')}",
-        "training.model.numExpertsPerTok must not exceed the number of experts in topkGroup groups; lower numExpertsPerTok",
+        "training.model.numExpertsPerTok must not exceed the number of experts in topkGroup groups;"
+        " lower numExpertsPerTok",
     ),
     cel(
         f"{size_in_cel('n_routed_experts')} >= 2 * {size_in_cel('n_group')}",
@@ -361,9 +365,9 @@ def _extend_schema(schema: dict[str, Any]) -> None:
 
 
 class Model(Schema):
-    """The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose a DeepSeek preset and
-    optionally override individual sizes, which are named as in config.json but in camelCase. For any other causal language
-    model, set `config` instead."""
+    """The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose a DeepSeek preset
+    and optionally override individual sizes, which are named as in config.json but in camelCase. For any other causal
+    language model, set `config` instead."""
 
     model_config = ConfigDict(json_schema_extra=_extend_schema)
 
@@ -410,9 +414,9 @@ class Model(Schema):
     routed_scaling_factor: Annotated[float | None, bounded(0.01, 1000)] = None
     """The factor by which the output of the routed experts is scaled."""
     bias_update_rate: Annotated[float | None, bounded(0, 1)] = None
-    """The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free load balancing). It
-    applies to routers that have such a bias, as in DeepSeek-V3 and later. Defaults to 0.001 when training from scratch. A
-    pretrained model keeps its published bias by default."""
+    """The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free load balancing).
+    It applies to routers that have such a bias, as in DeepSeek-V3 and later. Defaults to 0.001 when training from
+    scratch. A pretrained model keeps its published bias by default."""
     config: TransformersConfig | None = None
     pretrained: Annotated[
         str | None,
@@ -428,12 +432,12 @@ class Model(Schema):
     ] = None
     """The model to start from: a Hugging Face model ID, `modelscope://owner/name`, a directory that is mounted with
     podTemplate, or `s3://bucket/prefix`.
-    The architecture comes from its config.json; fields in `config`, such as rope_theta, override it. The weights must be
-    safetensors files in BF16, FP16, FP32, or block-scaled FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from the container's
-    environment. S3 is read with the endpoint, region and credentials of `checkpoint`."""
+    The architecture comes from its config.json; fields in `config`, such as rope_theta, override it. The weights must
+    be safetensors files in BF16, FP16, FP32, or block-scaled FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from
+    the container's environment. S3 is read with the endpoint, region and credentials of `checkpoint`."""
     revision: Annotated[str | None, Field(min_length=1, max_length=256)] = None
-    """The branch, tag or commit of a model ID. Defaults to main, or to master on ModelScope. The commit is stored in each
-    checkpoint, so restarts and exports use the same files even if the branch moves."""
+    """The branch, tag or commit of a model ID. Defaults to main, or to master on ModelScope. The commit is stored in
+    each checkpoint, so restarts and exports use the same files even if the branch moves."""
     trust_remote_code: bool = False
     """If true, Python files that come with the pretrained model may run in the training pods. They are needed only if
     transformers does not implement the model or its tokenizer. Review the code and set `revision` first."""
@@ -442,7 +446,10 @@ class Model(Schema):
     _trainable_parameters: int | None = None
 
     def with_counts(self, parameters: int, trainable: int | None = None) -> Self:
-        """Return a copy with the numbers of parameters that were counted in the built model. They are not part of the spec."""
+        """Return a copy with the numbers of parameters that were counted in the built model.
+
+        They are not part of the spec.
+        """
         counted = self.model_copy()
         counted._parameters, counted._trainable_parameters = parameters, trainable
         return counted
@@ -452,7 +459,10 @@ class Model(Schema):
         return self._trainable_parameters
 
     def with_stored_config(self, stored: dict[str, Any]) -> "Model":
-        """Return a model with the sizes in a config.json, for estimates. Raises ValueError if they are missing or invalid."""
+        """Return a model with the sizes in a config.json, for estimates.
+
+        Raises ValueError if they are missing or invalid.
+        """
         fields: dict[str, Any] = {"config": stored}
         for scoring, model_type in MODEL_TYPES.items():
             if stored.get("model_type") == model_type:
@@ -482,8 +492,8 @@ class Model(Schema):
         return bool(self._parameters or self.config.count_parameters())
 
     def architecture(self) -> Architecture:
-        """Return the preset's architecture with the user's overrides applied. This is only meaningful if `config` is not
-        set."""
+        """Return the preset's architecture with the user's overrides applied. This is only meaningful if `config` is
+        not set."""
         configured = {name: value for name in SIZES if (value := getattr(self, name)) is not None}
         return replace(PRESETS[self.preset or Preset.TINY], **configured)
 

@@ -1,8 +1,8 @@
 """Chooses how many snapshot buffers each rank of the built-in trainer has, and whether they are in memory or on disk.
 
-The first layout that fits is used: three buffers in memory, two in memory, three on disk, or two on disk. One buffer is never
-enough, because a rank that dies while it overwrites its only snapshot would lose it. If none fits, there are no buffers, and
-the ranks write their checkpoints to the store themselves.
+The first layout that fits is used: three buffers in memory, two in memory, three on disk, or two on disk. One buffer is
+never enough, because a rank that dies while it overwrites its only snapshot would lose it. If none fits, there are no
+buffers, and the ranks write their checkpoints to the store themselves.
 
 The agent knows the size of a shard that it downloads. The trainer
 knows everything, and decides before it builds the model. All sizes are bytes per rank.
@@ -20,7 +20,8 @@ REPLICA_BUFFERS = 2
 STATE_BYTES = 12
 """The optimizer state per trained parameter in bytes: an fp32 master weight and two moments."""
 SHARD_OVERHEAD_BYTES = 2 * 1024**2
-"""Each checkpoint shard reserves this much for model buffers, step counters, RNG states and headers (tiny model: under 1 MiB)."""
+"""Each checkpoint shard reserves this much for model buffers, step counters, RNG states and headers (tiny model: under
+1 MiB)."""
 
 
 def estimate_shard_bytes(trainable_parameters: int, world_size: int) -> int:
@@ -74,7 +75,8 @@ def choose_snapshot_layout(shard_bytes: int, free_bytes: int | None, space: Snap
 
 
 def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: SnapshotSpace) -> str | None:
-    """Explain why snapshots get less than three buffers in memory and what to do, or return None if they get all three."""
+    """Explain why snapshots get less than three buffers in memory and what to do, or return None if they get all
+    three."""
     layout = choose_snapshot_layout(shard_bytes, free_bytes, space)
     if layout.buffers == BUFFERS and not layout.is_on_disk:
         return None
@@ -98,8 +100,8 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
     remedy = f"{', '.join(remedies)}, or use more pods"
     if not layout.buffers:
         return (
-            f"Snapshots need at least {cause}. The job takes {layout}: training pauses while each checkpoint is uploaded, and"
-            f" a restart resumes from the store. To avoid this, {remedy}."
+            f"Snapshots need at least {cause}. The job takes {layout}: training pauses while each checkpoint is"
+            f" uploaded, and a restart resumes from the store. To avoid this, {remedy}."
         )
     effects = []
     if layout.is_on_disk:

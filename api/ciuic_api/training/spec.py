@@ -46,8 +46,9 @@ def data_path_field(field: str) -> Any:
         "(self.startsWith('/') || self.startsWith('s3://')) || self.contains('/')"
         f" && self.matches('^({MODELSCOPE_SCHEME})?{HUB_ID_PATTERN}$')"
         " && !self.matches('[.](jsonl?|parquet|csv|txt|gz|zst)$')",
-        f"{field} must be a directory in the pod, such as /data/x, an S3 URI, such as s3://bucket/x, or a dataset ID, such as"
-        " owner/name or modelscope://owner/name; for a local file, start the job with `kubectl deepseek run -f`",
+        f"{field} must be a directory in the pod, such as /data/x, an S3 URI, such as s3://bucket/x, or a dataset ID,"
+        " such as owner/name or modelscope://owner/name;"
+        " for a local file, start the job with `kubectl deepseek run -f`",
         min_length=1,
         max_length=1024,
     )
@@ -62,8 +63,8 @@ def _build_hub_rule(field: str) -> dict[str, str]:
 
 
 class Columns(Schema):
-    """Names the columns of raw records, as `columns` does in LLaMA-Factory. The common names are recognized without it. Set
-    `text`, or `messages`, or `prompt` and `response`."""
+    """Names the columns of raw records, as `columns` does in LLaMA-Factory. The common names are recognized without it.
+    Set `text`, or `messages`, or `prompt` and `response`."""
 
     model_config = with_rules(
         cel(
@@ -124,12 +125,12 @@ MAX_SAMPLE_MODEL_PARAMETERS = 10_000_000
 """A resized Tiny preset with more parameters than this needs its own data."""
 TEST_SEQUENCE_LENGTH = 64
 SEQUENCE_LENGTH_REQUIRED = (
-    f"training.sequenceLength is required for this model: the default of {TEST_SEQUENCE_LENGTH} tokens is only for the Tiny"
-    " test model; set it to a number such as 4096, or to auto"
+    f"training.sequenceLength is required for this model: the default of {TEST_SEQUENCE_LENGTH} tokens is only for the"
+    " Tiny test model; set it to a number such as 4096, or to auto"
 )
 DATA_REQUIRED = (
-    "training.data is required for this model: the bundled sample text is only for the Tiny test model; set training.data.path"
-    f" to your data, or for a smoke test set training.data.sources to [{{path: {SAMPLE_DATA_PATH}}}]"
+    "training.data is required for this model: the bundled sample text is only for the Tiny test model; set"
+    f" training.data.path to your data, or for a smoke test set training.data.sources to [{{path: {SAMPLE_DATA_PATH}}}]"
 )
 
 
@@ -163,8 +164,8 @@ class Data(Schema):
     """The training data: raw files that the job tokenizes, or a dataset created by the `ciuic-tokenize` command in the
     trainer image.
 
-    Documents and conversations that are packed into one sequence are isolated: position IDs restart at each of them, and
-    attention does not cross between them.
+    Documents and conversations that are packed into one sequence are isolated: position IDs restart at each of them,
+    and attention does not cross between them.
     """
 
     model_config = with_rules(
@@ -187,15 +188,16 @@ class Data(Schema):
     """A path in the pod, an S3 URI, or the ID of a dataset: `owner/name` on the Hugging Face Hub, or
     `modelscope://owner/name`. A path or URI names the output directory of `ciuic-tokenize`, or raw data: a file, a
     directory or a pattern such as `/data/train-*.parquet`. S3 data uses the endpoint, region and credentials of
-    `checkpoint`, and needs `cache`. `kubectl deepseek run -f` also accepts a path relative to the job file, and uploads it.
-    The default is sample text for the Tiny model only."""
+    `checkpoint`, and needs `cache`. `kubectl deepseek run -f` also accepts a path relative to the job file, and uploads
+    it. The default is sample text for the Tiny model only."""
     subset: HubName = None
-    """The subset of a dataset ID, which is also called its configuration. It is required if there are several and none is
-    the default."""
+    """The subset of a dataset ID, which is also called its configuration. It is required if there are several and none
+    is the default."""
     split: HubName = None
     """The split of a dataset ID. Defaults to train."""
     revision: HubName = None
-    """The branch, tag or commit of a dataset ID. A run keeps the data that it started with, even if the branch moves."""
+    """The branch, tag or commit of a dataset ID. A run keeps the data that it started with, even if the branch
+    moves."""
     sources: Annotated[tuple[Source, ...] | None, Field(min_length=1, max_length=32)] = None
     """Several datasets that are mixed by weight, as an alternative to `path`. You can change the weights of an existing
     job; each dataset then resumes from its previous position."""
@@ -206,8 +208,8 @@ class Data(Schema):
     """A Jinja chat template for raw data. It replaces the template of the tokenizer."""
     columns: Columns | None = None
     on_invalid: OnInvalid | None = None
-    """The policy for a raw record that cannot be used. `Fail`, the default, stops the job at the first one. `Skip` leaves
-    such records out, and the job reports how many there are."""
+    """The policy for a raw record that cannot be used. `Fail`, the default, stops the job at the first one. `Skip`
+    leaves such records out, and the job reports how many there are."""
     prompt_format: PromptFormat = PromptFormat.CHAT
     """How raw records with a string `prompt` and `completion` are rendered. `Chat` applies the chat template, and
     fails without one. `Plain` joins the two strings and appends the end token, as TRL does."""
@@ -273,8 +275,8 @@ class Evaluation(Schema):
     full: bool | None = None
     """If true, each evaluation uses every held-out or validation sample once, instead of a number of batches."""
     save_best: bool | None = None
-    """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. It is skipped if
-    an earlier upload is still running. Defaults to false, unless the best checkpoint is exported."""
+    """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. It is skipped
+    if an earlier upload is still running. Defaults to false, unless the best checkpoint is exported."""
     every_steps: Annotated[int, bounded(0, 10**9)] = 20
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
     batches: Annotated[int, bounded(1, 10**6)] = 4
@@ -324,16 +326,16 @@ class Export(Schema):
     """Writes the model in Hugging Face format after the last step. The job completes only if the export succeeds."""
 
     path: Annotated[str | None, directory_field("training.export.path")] = None
-    """Defaults to the directory `export` of the run, from which `kubectl deepseek download` fetches the model. Otherwise, a
-    directory on a volume that is mounted with podTemplate, or `s3://bucket/prefix`, which is written with the
-    endpoint, region and credentials of `checkpoint`. It must be empty or hold an earlier export of this job, which is
-    replaced."""
+    """Defaults to the directory `export` of the run, from which `kubectl deepseek download` fetches the model.
+    Otherwise, a directory on a volume that is mounted with podTemplate, or `s3://bucket/prefix`, which is written with
+    the endpoint, region and credentials of `checkpoint`. It must be empty or hold an earlier export of this job, which
+    is replaced."""
     format: ExportFormat | None = None
-    """The output of a job with `lora`. `Merged`, the default, is a complete model with the adapters added to its weights.
-    `Adapter` is only the adapters, in the format of the peft library."""
+    """The output of a job with `lora`. `Merged`, the default, is a complete model with the adapters added to its
+    weights. `Adapter` is only the adapters, in the format of the peft library."""
     checkpoint: ExportCheckpoint | None = None
-    """The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint with the lowest evaluation loss.
-    With `Best`, training waits for a running upload instead of skipping a better checkpoint."""
+    """The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint with the lowest evaluation
+    loss. With `Best`, training waits for a running upload instead of skipping a better checkpoint."""
     dtype: ExportDtype | None = None
     """The data type of the exported weights. Defaults to that of the pretrained model, or to bf16. `fp8` keeps the
     block format of a pretrained FP8 model, such as DeepSeek-R1."""
@@ -344,7 +346,8 @@ class Export(Schema):
 
 
 class Snapshots(Schema):
-    """Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts in the same pods."""
+    """Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts in the same
+    pods."""
 
     every_steps: Annotated[int, bounded(1, 10**9)] = 10
     """The number of optimizer steps between in-memory snapshots. Each checkpoint also takes one."""
@@ -352,25 +355,26 @@ class Snapshots(Schema):
     """Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses no more steps than a rank
     crash."""
     size_limit: Quantity | None = None
-    """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or 5
-    with `peers`. With less, the built-in trainer keeps 2 snapshots, uses the disk, or takes none."""
+    """The size of each pod's memory-backed snapshot volume. Defaults to the estimated size of 3 snapshots per rank, or
+    5 with `peers`. With less, the built-in trainer keeps 2 snapshots, uses the disk, or takes none."""
 
 
 class Guards(Schema):
-    """Skips and reports optimizer steps with a loss or gradient spike. Steps with a NaN or infinite loss or gradient are
-    always skipped."""
+    """Skips and reports optimizer steps with a loss or gradient spike. Steps with a NaN or infinite loss or gradient
+    are always skipped."""
 
     spike_sigma: Annotated[float, bounded(0, 1000)] = 6.0
     """A step is skipped if its loss or log gradient norm is this many standard deviations above the recent mean. 0
     disables spike detection. At the default of 6, a norm below 4.5 times the typical norm is never a spike."""
     spike_window_steps: Annotated[int, bounded(8, 512)] = 128
-    """The number of recent steps used as the baseline for spike detection. Detection starts when the window is half full."""
+    """The number of recent steps used as the baseline for spike detection. Detection starts when the window is half
+    full."""
 
 
 class LinearPrecision(Schema):
     """Overrides the precision of linear layers by name, such as `model.layers.3.self_attn.o_proj`, `*.shared_experts.*`
-    or `lm_head`. `*` is a wildcard, and a module name selects all linear layers in it. If a pattern matches nothing, the
-    job fails and lists the available names. Normalization layers and DeepSeek routers always compute in fp32."""
+    or `lm_head`. `*` is a wildcard, and a module name selects all linear layers in it. If a pattern matches nothing,
+    the job fails and lists the available names. Normalization layers and DeepSeek routers always compute in fp32."""
 
     fp32: Patterns = ()
     """The linear layers that compute in fp32, from their 16-bit weights."""
@@ -379,8 +383,8 @@ class LinearPrecision(Schema):
 
 
 class Lora(Schema):
-    """Freezes the pretrained model and trains low-rank adapters (LoRA) on its linear layers. Checkpoints contain only the
-    adapters, so `model.pretrained` must stay available."""
+    """Freezes the pretrained model and trains low-rank adapters (LoRA) on its linear layers. Checkpoints contain only
+    the adapters, so `model.pretrained` must stay available."""
 
     rank: Annotated[int, bounded(1, 1024)] = 16
     """The inner dimension of each adapter."""
@@ -406,8 +410,8 @@ RankWeight = Annotated[int, bounded(1, 1000)]
 
 class RankWeights(Schema):
     """The relative speed of each rank, for jobs with mixed device types. The samples of a micro-step are split in this
-    proportion, so a fast rank gets more than microBatchSize samples and needs more memory. The sample order and the mean
-    loss do not change."""
+    proportion, so a fast rank gets more than microBatchSize samples and needs more memory. The sample order and the
+    mean loss do not change."""
 
     model_config = with_rules(
         cel(
@@ -424,7 +428,10 @@ class RankWeights(Schema):
 
 
 def _number_or_auto(value: Any) -> Any:
-    """Check that a value is an integer or `auto`. This gives one error, where pydantic would give one per union member."""
+    """Check that a value is an integer or `auto`.
+
+    This gives one error, where pydantic would give one per union member.
+    """
     if value not in ("auto", None) and not isinstance(value, int):
         raise ValueError("write a number, or auto")
     return value
@@ -452,7 +459,8 @@ class Training(Schema):
         cel("has(self.steps) != has(self.epochs)", LENGTH_REQUIRED),
         cel(
             "has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)",
-            "training.lora and training.freeze need a model to start from; set training.model.pretrained, or remove them",
+            "training.lora and training.freeze need a model to start from;"
+            " set training.model.pretrained, or remove them",
         ),
         cel(
             f"!{_EXPORTS_ADAPTER} || !has(self.export.dtype) || self.export.dtype != 'fp8'",
@@ -483,8 +491,8 @@ class Training(Schema):
         ),
         cel(
             "type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'",
-            "training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to a number, or"
-            " remove accumulation.mode",
+            "training.microBatchSize auto requires a fixed number of samples per step;"
+            " set microBatchSize to a number, or remove accumulation.mode",
         ),
         cel(
             "type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
@@ -524,22 +532,22 @@ class Training(Schema):
             "self.expertParallel <= 1 || (has(self.model.pretrained) && !has(self.model.preset))"
             " || (!has(self.model.config) &&"
             f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
-            "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with model.config;"
-            " lower it",
+            "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with"
+            " model.config; lower it",
         ),
     )
 
     steps: Annotated[int | None, bounded(1, 10**9)] = None
     """The total number of optimizer steps to train for. Set either this or `epochs`."""
     epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
-    """The number of passes over the training data, which may be a fraction. The trainer converts it to steps when it has
-    read the data, and reports them in `status.progress.totalSteps`."""
+    """The number of passes over the training data, which may be a fraction. The trainer converts it to steps when it
+    has read the data, and reports them in `status.progress.totalSteps`."""
     model: Model = Model()
     lora: Lora | None = None
     freeze: Annotated[Patterns | None, Field(min_length=1)] = None
-    """The parts of the pretrained model that are not trained, such as `embed_tokens`, `layers.0` or `mlp.experts`. A pattern
-    matches whole components anywhere in the name of a parameter, and `*` is a wildcard. With `lora`, these parts get no
-    adapter. If a pattern matches nothing, the job fails and lists the available names."""
+    """The parts of the pretrained model that are not trained, such as `embed_tokens`, `layers.0` or `mlp.experts`. A
+    pattern matches whole components anywhere in the name of a parameter, and `*` is a wildcard. With `lora`, these
+    parts get no adapter. If a pattern matches nothing, the job fails and lists the available names."""
     data: Data = Data()
     sequence_length: Annotated[
         int | Literal["auto"] | None,
@@ -556,23 +564,23 @@ class Training(Schema):
         _bounded_or_auto("training.microBatchSize", 1, 65536, "smaller values use less memory"),
     ] = 4
     """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
-    accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory. For conversations and
-    prompts, a sample is one record, as in TRL and LLaMA-Factory."""
+    accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory. For conversations
+    and prompts, a sample is one record, as in TRL and LLaMA-Factory."""
     activation_checkpointing: ActivationCheckpointing | None = None
     """Whether each layer is computed again in the backward pass, which saves memory and adds about a third to the
-    computation. With `Disabled`, a rank keeps the activations and gathered weights of all layers. `Auto` selects `Disabled` at
-    each start if the memory estimate allows it. If omitted, it is `Always`. The setting does not affect the results or the
-    checkpoints."""
+    computation. With `Disabled`, a rank keeps the activations and gathered weights of all layers. `Auto` selects
+    `Disabled` at each start if the memory estimate allows it. If omitted, it is `Always`. The setting does not affect
+    the results or the checkpoints."""
     document_masking: bool = True
-    """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each sample
-    is one sequence, as in DeepSeek-V3's pretraining. Records are then not packed."""
+    """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each
+    sample is one sequence, as in DeepSeek-V3's pretraining. Records are then not packed."""
     rank_weights: RankWeights | None = None
     accumulation: Accumulation = Accumulation()
     precision: Precision = Precision.AUTO
-    """The precision of the forward and backward passes. `auto` selects bf16 on accelerators and fp32 on CPUs. `fp16` uses
-    dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere, on NVIDIA Ada, Hopper or later; other
-    devices fall back to bf16 and raise the warning PrecisionUnavailable. Master weights and optimizer state are always
-    fp32."""
+    """The precision of the forward and backward passes. `auto` selects bf16 on accelerators and fp32 on CPUs. `fp16`
+    uses dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere, on NVIDIA Ada, Hopper or later;
+    other devices fall back to bf16 and raise the warning PrecisionUnavailable. Master weights and optimizer state are
+    always fp32."""
     linear_precision: LinearPrecision = LinearPrecision()
     learning_rate: LearningRate = LearningRate()
     weight_decay: Annotated[float, bounded(0, 1)] = 0.1
@@ -584,21 +592,21 @@ class Training(Schema):
         float | None,
         bounded(0, 1),
         Field(
-            description="The coefficient of the sequence-level auxiliary loss that balances the load of the experts. The reported"
-            " loss does not include it. Defaults to the value that the preset was trained with:"
+            description="The coefficient of the sequence-level auxiliary loss that balances the load of the experts."
+            " The reported loss does not include it. Defaults to the value that the preset was trained with:"
             f" {', '.join(f'{preset} {factor}' for preset, factor in AUX_LOSS_COEFFICIENTS.items())}. 0 turns it off."
         ),
     ] = None
     expert_parallel: Annotated[int, bounded(1, 4096)] = 1
-    """The expert-parallel size: the experts of each layer are split across this many ranks, and tokens are sent to their
-    experts. With 1, every rank gathers all experts of a layer, which is faster for small models. Checkpoints are
+    """The expert-parallel size: the experts of each layer are split across this many ranks, and tokens are sent to
+    their experts. With 1, every rank gathers all experts of a layer, which is faster for small models. Checkpoints are
     compatible with any value."""
     guards: Guards = Guards()
     seed: Annotated[int, bounded(0, 2**31 - 1)] = 42
     """The random seed for weight initialization and data order."""
     deterministic: bool = False
-    """If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic cuBLAS, cuDNN
-    and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always deterministic."""
+    """If true, results are bitwise reproducible with the same ranks and devices. This selects deterministic cuBLAS,
+    cuDNN and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always deterministic."""
     eval: Evaluation = Evaluation()
     snapshots: Snapshots = Snapshots()
     checkpoint_every_steps: Annotated[int, bounded(1, 10**9)] = 100
@@ -609,14 +617,17 @@ class Training(Schema):
     export: Export | None = None
     profile: Profile | None = None
     trackers: Annotated[tuple[TrackerKind, ...], Field(max_length=5)] = ()
-    """The formats in which metrics are written and uploaded to `logs/attempt-<n>/` under the run's S3 prefix. `JsonLines`
-    records every step of every rank. `JsonStdout` prints rank 0's records to the pod log instead, for log collectors.
-    The others record the metrics of rank 0, by default offline. `WandB` and `MLflow` require the wandb or mlflow Python
-    package in the image."""
+    """The formats in which metrics are written and uploaded to `logs/attempt-<n>/` under the run's S3 prefix.
+    `JsonLines` records every step of every rank. `JsonStdout` prints rank 0's records to the pod log instead, for log
+    collectors. The others record the metrics of rank 0, by default offline. `WandB` and `MLflow` require the wandb or
+    mlflow Python package in the image."""
     deepspeed: DeepSpeed | None = None
 
     def get_steps(self) -> int:
-        """Return the total number of optimizer steps. Raises ValueError if `epochs` has not been converted to steps yet."""
+        """Return the total number of optimizer steps.
+
+        Raises ValueError if `epochs` has not been converted to steps yet.
+        """
         if self.steps is None:
             raise ValueError("training.steps is not known before the trainer has read the data")
         return self.steps
@@ -638,8 +649,8 @@ class Training(Schema):
         """Return an error if a setting needs evaluations, or checkpoints in the store, that the job does not have."""
         if self.exports_best() and not (self.eval.every_steps and self.saves_best()):
             return (
-                "training.export.checkpoint is Best, but the job saves no evaluated checkpoints; provide held-out data or"
-                " eval.path, and do not set eval.everySteps to 0 or eval.saveBest to false"
+                "training.export.checkpoint is Best, but the job saves no evaluated checkpoints;"
+                " provide held-out data or eval.path, and do not set eval.everySteps to 0 or eval.saveBest to false"
             )
         settings = {
             "export.checkpoint": self.exports_best(),
@@ -656,7 +667,8 @@ class Training(Schema):
         return self.micro_batch_size if isinstance(self.micro_batch_size, int) else 1
 
     def get_sequence_length(self) -> int:
-        """Return the sequence length in tokens, or the shortest automatic length if `auto` has not been resolved yet."""
+        """Return the sequence length in tokens, or the shortest automatic length if `auto` has not been resolved
+        yet."""
         if self.sequence_length == "auto":
             return MIN_AUTO_SEQUENCE_LENGTH
         return self.sequence_length or TEST_SEQUENCE_LENGTH
@@ -667,8 +679,8 @@ class Training(Schema):
             return self.model.trainable_parameters
         if self.lora is None:
             return parameters
-        # Adapters have less than 3 * rank / hidden size of a model's parameters, and the hidden size of published models
-        # is about the cube root of their parameters, or more.
+        # Adapters have less than 3 * rank / hidden size of a model's parameters, and the hidden size of published
+        # models is about the cube root of their parameters, or more.
         return round(3 * self.lora.rank * float(max(0, parameters) ** (2 / 3)))
 
     def get_rank_weights(self) -> tuple[int, ...] | None:

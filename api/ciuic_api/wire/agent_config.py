@@ -141,9 +141,11 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     disk_limit_bytes: int = 0
     """The trainer's ephemeral-storage limit, or 0 if there is none."""
     volume_limits: dict[str, int] = {}
-    """The size in bytes above which the kubelet evicts the pod, for each mount point on the node's disk except DISK_PATH."""
+    """The size in bytes above which the kubelet evicts the pod, for each mount point on the node's disk except
+    DISK_PATH."""
     private_shm_directory: str | None = None
-    """The path of /dev/shm if it is the operator's volume and no sidecar mounts it. Only then does a restart clean it."""
+    """The path of /dev/shm if it is the operator's volume and no sidecar mounts it. Only then does a restart clean
+    it."""
     cache_bytes: int = 0
     """The size limit of the cache volume. With 0, only the disk size limits it."""
     has_cache_disk: bool = False
@@ -185,7 +187,8 @@ def get_datasets_prefix(store_path: str, namespace: str) -> str:
 
 
 def encode(config: AgentConfig) -> str:
-    """Encode the configuration so that the kubelet finds no `$(NAME)` or `$$` to expand, which could corrupt the JSON."""
+    """Encode the configuration so that the kubelet finds no `$(NAME)` or `$$` to expand, which could corrupt the
+    JSON."""
     return msgspec.json.encode(config).decode().replace("$(", r"$\u0028").replace("$$", r"\u0024\u0024")
 
 

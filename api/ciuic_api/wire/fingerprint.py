@@ -1,7 +1,8 @@
 """The fingerprint of a run: the settings that make it one experiment, field by field.
 
-It is a storage format. Each field is a list of items, such as variables. A field that either side lacks counts as equal, so
-a later version can add or drop fields without stopping existing runs. An unset field is therefore present and empty.
+It is a storage format. Each field is a list of items, such as variables. A field that either side lacks counts as
+equal, so a later version can add or drop fields without stopping existing runs. An unset field is therefore present and
+empty.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,8 +1,9 @@
 """The limits of the strings and lists in messages, and the decoder that applies them.
 
-Every string, list and dictionary in a report declares its limit on its type. A value that exceeds its limit is truncated,
-never refused: the agent does that before it sends a report, and the operator does it again because agents are not trusted.
-A newer peer can therefore have higher limits. It can also have more fields, enum values and message types.
+Every string, list and dictionary in a report declares its limit on its type. A value that exceeds its limit is
+truncated, never refused: the agent does that before it sends a report, and the operator does it again because agents
+are not trusted. A newer peer can therefore have higher limits. It can also have more fields, enum values and message
+types.
 """
 
 from collections.abc import Callable
@@ -22,7 +23,8 @@ MAX_RANKS = 64
 def limit(length: int, *, keeps_end: bool = False, is_detail: bool = False) -> msgspec.Meta:
     """Declare the maximum length of a string, tuple or dictionary.
 
-    Truncation keeps the start, unless `keeps_end` is set. Details are shortened further if the whole message is too large.
+    Truncation keeps the start, unless `keeps_end` is set. Details are shortened further if the whole message is too
+    large.
     """
     return msgspec.Meta(max_length=length, extra={"keeps_end": keeps_end, "is_detail": is_detail})
 
@@ -40,8 +42,8 @@ class UnknownMessageError(msgspec.DecodeError):
 class Codec(Generic[Value]):
     """Converts one message type to and from JSON, within the limits that the type declares.
 
-    An unknown enum value counts as absent. If its field is required and `drops_unknown_parts` is set, so does the object
-    that has the field. Otherwise the whole message is unknown.
+    An unknown enum value counts as absent. If its field is required and `drops_unknown_parts` is set, so does the
+    object that has the field. Otherwise the whole message is unknown.
     """
 
     def __init__(self, message_type: type[Value], *, drops_unknown_parts: bool) -> None:
@@ -64,7 +66,10 @@ class Codec(Generic[Value]):
         return self._decoder.decode(msgspec.json.encode(self._fit(document, self._type, 1)))
 
     def encode(self, message: Value, max_bytes: int) -> bytes:
-        """Return the truncated message as JSON. The limits of its details are halved until it has at most `max_bytes`."""
+        """Return the truncated message as JSON.
+
+        The limits of its details are halved until it has at most `max_bytes`.
+        """
         document = msgspec.json.decode(msgspec.json.encode(message))
         for halvings in range(13):
             data = msgspec.json.encode(self._fit(document, self._type, 2**halvings))
@@ -73,7 +78,10 @@ class Codec(Generic[Value]):
         return data
 
     def _fit(self, value: Any, kind: inspect.Type, divisor: int) -> Any:
-        """Return JSON data without what exceeds the limits or is unknown. Values of a wrong type are left for the decoder."""
+        """Return JSON data without what exceeds the limits or is unknown.
+
+        Values of a wrong type are left for the decoder.
+        """
         match kind:
             case inspect.Metadata():
                 return self._fit(_truncate(value, kind, divisor), kind.type, divisor)

@@ -40,7 +40,8 @@ class Attempt:
     )
     """The sample ranges that the attempt must skip in addition to those recorded in its restored checkpoint."""
     run_id: Annotated[str, limit_length(RUN_ID_CHARACTERS)] | None = None
-    """Identifies the training to experiment trackers. An attempt inherits it with a checkpoint, also from an earlier job."""
+    """Identifies the training to experiment trackers. An attempt inherits it with a checkpoint, also from an earlier
+    job."""
 
 
 def derive_run_id(job_uid: str) -> str:

@@ -37,8 +37,8 @@ rereading its token each time.
 """
 HEADER_ATTEMPT = "X-Ciuic-Attempt"
 HEADER_REPLACED = "X-Ciuic-Replaced"
-"""The agent sends the attempt of its latest directive. If the job has begun a later one without this pod, the rejection has the
-second header, and the agent kills its ranks. No other rejection affects them."""
+"""The agent sends the attempt of its latest directive. If the job has begun a later one without this pod, the rejection
+has the second header, and the agent kills its ranks. No other rejection affects them."""
 REPORT_INTERVAL_SECONDS = 1.0
 MAX_REPORT_INTERVAL_SECONDS = 3.0
 """Unless it may be quiet (see `pacing`), an agent reports at least this often, however busy the operator is."""
@@ -68,7 +68,8 @@ CONFIGURATION_EXIT_CODE = 78
 USAGE_ERROR, MISSING_COMMAND = "UsageError", "CommandNotFound"
 """The values of `AgentFailure.error_type` for the two errors that are not exceptions."""
 UNKNOWN_SIGNAL_EXIT_CODE = -128
-"""A rank has this code if its worker ended without exiting by itself, and a shell has discarded the number of the signal."""
+"""A rank has this code if its worker ended without exiting by itself, and a shell has discarded the number of the
+signal."""
 TERMINATED_EXIT_CODE = 143
 """The agent exits with this code on SIGTERM. With 0, the kubelet would mark an evicted pod as succeeded and drop the
 eviction reason.
@@ -83,7 +84,8 @@ OutputLine = Annotated[str, limit(MAX_OUTPUT_LINE_CHARACTERS, is_detail=True)]
 class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The base class of all messages between agents and the operator. Fields that have their default are not sent.
 
-    Subclasses inherit `omit_defaults`. They repeat `kw_only`, which msgspec does not inherit, and `frozen` for type checkers.
+    Subclasses inherit `omit_defaults`. They repeat `kw_only`, which msgspec does not inherit, and `frozen` for type
+    checkers.
     """
 
 
@@ -239,8 +241,8 @@ class AgentFailure(Message, frozen=True, kw_only=True):
     source_line: Text = ""
     """The innermost frame of the user's code in the traceback, as `path:line`."""
     error_type: Name = ""
-    """The class of the exception that has ended the rank, as a traceback prints it, or USAGE_ERROR or MISSING_COMMAND. It never
-    depends on the exception's message, and is empty if it is unknown."""
+    """The class of the exception that has ended the rank, as a traceback prints it, or USAGE_ERROR or MISSING_COMMAND.
+    It never depends on the exception's message, and is empty if it is unknown."""
     output: Text = ""
     """The whole error and the lines before it, as the rank has printed them."""
 
@@ -286,13 +288,14 @@ class RunState(Message, frozen=True, kw_only=True):
     changed_settings: Annotated[tuple[Text, ...], limit(16)] = ()
     """The first few differences between the run's stored fingerprint and this job's."""
     scanned_attempt: Int64 = 0
-    """The attempt for which the store was scanned, even if the scan failed. The scan starts after the previous attempt's ranks
-    have exited in this pod, because an earlier result could miss checkpoints.
+    """The attempt for which the store was scanned, even if the scan failed. The scan starts after the previous
+    attempt's ranks have exited in this pod, because an earlier result could miss checkpoints.
     """
     claimed_attempt: Int64 = 0
     """The latest attempt for which this agent claimed the run."""
     highest_attempt: Int64 = 0
-    """The highest attempt that has uploaded anything to the run. It is only looked up before the job's first attempt."""
+    """The highest attempt that has uploaded anything to the run. It is only looked up before the job's first
+    attempt."""
 
 
 class RestoreWait(Message, frozen=True, kw_only=True):
@@ -392,7 +395,8 @@ class UploadState(Message, frozen=True, kw_only=True):
     failing_seconds: Seconds = 0.0
     """How long checkpoint uploads have been failing continuously or standing still on a blocked volume, or else 0."""
     progressing: bool = False
-    """Whether the store has accepted part of a shard since the last failure. A large shard can take an hour to complete."""
+    """Whether the store has accepted part of a shard since the last failure. A large shard can take an hour to
+    complete."""
     waiting_seconds: Seconds = 0.0
     """How long uploads have been pending without one completing."""
     size_bytes: Int64 = 0
@@ -410,7 +414,8 @@ class UploadState(Message, frozen=True, kw_only=True):
 
 
 class LoadFailure(Message, frozen=True, kw_only=True):
-    """An exception inside the load of the restored checkpoint. Its type means no I/O, network, device or memory trouble."""
+    """An exception inside the load of the restored checkpoint. Its type means no I/O, network, device or memory
+    trouble."""
 
     error: Sentence
     is_injected: bool
@@ -424,7 +429,8 @@ class ResumeEvidence(Message, frozen=True, kw_only=True):
     is_confirmed: bool = False
     """Whether the save was seen to finish. Otherwise its files had merely stopped changing."""
     was_read: bool | None = None
-    """Whether the hook has seen a process in this pod load the checkpoint, or None if a load may have gone unnoticed."""
+    """Whether the hook has seen a process in this pod load the checkpoint, or None if a load may have gone
+    unnoticed."""
     unloaded_ranks: Annotated[tuple[Int64, ...], limit(MAX_RANKS)] = ()
     """The ranks of this pod that were not seen to load the checkpoint, although another one was."""
     saved_step: Int64 | None = None
@@ -432,18 +438,21 @@ class ResumeEvidence(Message, frozen=True, kw_only=True):
     first_steps: Annotated[dict[Int64, Int64], limit(4 * MAX_RANKS)] = {}
     """The real step at which each rank began to train in the checkpoint's stage. Counted steps are not included."""
     is_stage_known: bool = True
-    """False if a library has reported `first_steps` without a stage. Step 0 may then be that of the script's next stage."""
+    """False if a library has reported `first_steps` without a stage. Step 0 may then be that of the script's next
+    stage."""
     has_continued: bool = False
     """Whether the script has completed a step or a save since it started, so that it is no longer loading."""
     is_other_stage: bool = False
     """Whether the script is training in a stage other than the checkpoint's, and has not yet reached that one."""
     load_failure: LoadFailure | None = None
-    """The error or the wrong weights of an injected load, or the error of the script's own load if it has ended the process."""
+    """The error or the wrong weights of an injected load, or the error of the script's own load if it has ended the
+    process."""
     state: StateVerdict | None = None
     """How the training state compares with the saved one, or None if no rank of this pod has compared it."""
     state_cause: Sentence = ""
     defect: Finding | None = None
-    """The part of the training that the script has lost by continuing from this checkpoint, as its adapter knew at the save."""
+    """The part of the training that the script has lost by continuing from this checkpoint, as its adapter knew at the
+    save."""
     is_batch_equal: bool | None = None
     """Whether each rank's first batch equals the one that followed the save, or None if none was compared."""
 
@@ -474,9 +483,11 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     newest: ScriptCheckpoint | None = None
     """The last one that this attempt has saved, or else the restored one."""
     directory: Text = ""
-    """The first directory that the script has named. The pod's successor looks there for the checkpoints on its volume."""
+    """The first directory that the script has named. The pod's successor looks there for the checkpoints on its
+    volume."""
     excess_steps: Int64 = 0
-    """How far the newest checkpoint's number is ahead of its real step. Numbers rise even if a script repeats its saves."""
+    """How far the newest checkpoint's number is ahead of its real step. Numbers rise even if a script repeats its
+    saves."""
     step_is_known: bool = True
     """False if the newest checkpoint's number only counts saves, because neither the script nor a name shows a step."""
     stage: Int64 = 0
@@ -610,7 +621,8 @@ class LogObservation(Message, frozen=True, kw_only=True):
     signature: Name = ""
     peer: Name = ""
     adapter: Name = ""
-    """These have the same meaning as in `AgentFailure`, and are taken from the first matching line before truncation."""
+    """These have the same meaning as in `AgentFailure`, and are taken from the first matching line before
+    truncation."""
     first_seconds_ago: Seconds = 0.0
     stopped: bool = False
     """A line matched the rule's stop pattern."""
@@ -710,7 +722,8 @@ class RayState(Message, frozen=True, kw_only=True):
     """The state of a pod whose work is done by Ray. Each of its ranks then shows the state of the whole pod."""
 
     dead_actors: Annotated[tuple[Actor, ...], limit(16)] = ()
-    """The actors that have recently died in this pod. That alone is no failure, because the program may replace them."""
+    """The actors that have recently died in this pod. That alone is no failure, because the program may replace
+    them."""
     failed_actor: Actor | None = None
     """The actor that the error of the failed driver names."""
 
@@ -734,7 +747,8 @@ class Report(Message, frozen=True, kw_only=True):
     """Whether a worker has loaded PyTorch without the startup hook."""
     adapters: Annotated[tuple[AdapterUse, ...], limit(MAX_ADAPTERS)] = ()
     command_idle_seconds: Seconds | None = None
-    """Time since the pod's command last wrote output or did I/O, if it still runs after all of its workers succeeded."""
+    """Time since the pod's command last wrote output or did I/O, if it still runs after all of its workers
+    succeeded."""
     transport: TransportUse | None = None
     local_checkpoints: Annotated[tuple[CheckpointId, ...], limit(MAX_CHECKPOINTS)] = ()
     """The snapshots in this pod's memory tier that are complete and verified for all of its ranks."""
@@ -806,7 +820,10 @@ class Report(Message, frozen=True, kw_only=True):
 
     @property
     def is_routine(self) -> bool:
-        """Return whether the ranks are training and nothing points to a fault. Only routine reports may be slowed down."""
+        """Return whether the ranks are training and nothing points to a fault.
+
+        Only routine reports may be slowed down.
+        """
         if self.state is not AgentState.RUNNING or self.terminating or self.failure or self.gpu_faults or self.rollback:
             return False
         for rank in self.ranks:
@@ -822,7 +839,8 @@ class Tier(enum.StrEnum):
     DIRECTORY = "directory"
     """The checkpoint directory of a custom script. Only the status distinguishes it from the memory tier."""
     AUTOMATIC = "automatic"
-    """An automatic save of a custom script, in the memory or on the disk of the pods. Only the status uses this value."""
+    """An automatic save of a custom script, in the memory or on the disk of the pods. Only the status uses this
+    value."""
     PEER = "peer"
     STORE = "store"
     NONE = "none"
@@ -832,8 +850,8 @@ class Tier(enum.StrEnum):
 class Restore(Message, frozen=True, kw_only=True):
     checkpoint: CheckpointId
     tier: Tier
-    """The source of this pod's shards: its own memory, a peer's replica, or the store. The agent falls back to the store if a
-    snapshot fails its checksum.
+    """The source of this pod's shards: its own memory, a peer's replica, or the store. The agent falls back to the
+    store if a snapshot fails its checksum.
     """
     is_automatic: bool = False
     base: CheckpointId | None = None
@@ -882,7 +900,8 @@ class Directive(Message, frozen=True, kw_only=True):
     attempt: int
     run: bool
     slot: int
-    """The pod's index in the job, or names.SPARE for a spare pod. An assigned slot changes only together with `nodes`."""
+    """The pod's index in the job, or names.SPARE for a spare pod. An assigned slot changes only together with
+    `nodes`."""
     nodes: int = 0
     """The number of rank pods in this attempt of an elastic job, or 0 if the job is not elastic."""
     parent: int | None = None
@@ -894,7 +913,8 @@ class Directive(Message, frozen=True, kw_only=True):
     is_warm: bool = False
     """Whether a custom command continues from its fork points. Otherwise it is killed and run again."""
     keeps_warm: bool = False
-    """Whether a pod that has not run the custom command starts it up to its fork points, and a stop keeps the parents."""
+    """Whether a pod that has not run the custom command starts it up to its fork points, and a stop keeps the
+    parents."""
     may_fork: bool = True
     """Whether the workers of a custom command may leave parents at their fork points."""
     keeps_mode: bool = False
@@ -916,7 +936,8 @@ class Directive(Message, frozen=True, kw_only=True):
     directory: str = ""
     """The last `CheckpointUse.directory` of slot 0."""
     token: str = ""
-    """The token with which the agents of an attempt authenticate to each other, and from which Ray's token is derived."""
+    """The token with which the agents of an attempt authenticate to each other, and from which Ray's token is
+    derived."""
     path_key: str = ""
     """The key with which agents sign the checkpoint directories that a script reports. All jobs of a namespace have the
     same one. It is empty if the job saves to no directory."""
@@ -931,7 +952,8 @@ class Directive(Message, frozen=True, kw_only=True):
     grace_seconds: int = 30
     save_seconds: int = 0
     """The time that a script has for a requested save before a stop sends SIGTERM. The save must begin within
-    `grace_seconds`. This is 0 unless the job could make one now, so a terminating pod also knows it without the operator."""
+    `grace_seconds`. This is 0 unless the job could make one now, so a terminating pod also knows it without the
+    operator."""
     prefers_automatic: bool = False
     """Whether that save should be an automatic one, because a peer can take it sooner than the store."""
     failure_interval_seconds: int = 0
@@ -941,7 +963,8 @@ class Directive(Message, frozen=True, kw_only=True):
     save_request: str = ""
     """Identifies a user's request for a save, until it has been answered."""
     wait_for_peers: bool = False
-    """Whether a terminating agent must keep running, because other pods may complete a checkpoint that needs its part."""
+    """Whether a terminating agent must keep running, because other pods may complete a checkpoint that needs its
+    part."""
     save: CheckpointId | None = None
     """An in-memory snapshot that must be uploaded to the store because pods that hold it are about to be deleted."""
     save_replicas: bool = False
@@ -960,7 +983,8 @@ class Directive(Message, frozen=True, kw_only=True):
     routine_interval_seconds: float = REPORT_INTERVAL_SECONDS
     """The time between routine reports. It grows with the number of agents."""
     idle_limit_seconds: float = 0.0
-    """The agent may be quiet until a rank has been inactive for this long. This is 0 unless the job is plainly healthy."""
+    """The agent may be quiet until a rank has been inactive for this long. This is 0 unless the job is plainly
+    healthy."""
     quiet_seconds: float = 0.0
     """The time between the keepalives of a quiet agent. It grows with the number of agents."""
     restart_boot: str = ""
@@ -970,7 +994,8 @@ class Directive(Message, frozen=True, kw_only=True):
     outcome: FinalState | None = None
     """The result that slot 0 writes to the run's archive."""
     failed_pods: tuple[tuple[int, int], ...] = ()
-    """The attempt and the slot of each recent failure. Only slot 0 gets them, and keeps these logs when it trims the archive."""
+    """The attempt and the slot of each recent failure. Only slot 0 gets them, and keeps these logs when it trims the
+    archive."""
     step_origin: int = 0
     """The job's step at which the counted steps of this attempt begin."""
 
@@ -983,5 +1008,8 @@ decode_directive = Codec(Directive, drops_unknown_parts=False).decode
 
 
 def encode_report(report: Report) -> bytes:
-    """Return a report as JSON, truncated to its limits. Redact it first, because a part of a secret is not recognized."""
+    """Return a report as JSON, truncated to its limits.
+
+    Redact it first, because a part of a secret is not recognized.
+    """
     return _REPORTS.encode(report, MAX_REPORT_BYTES - 1)

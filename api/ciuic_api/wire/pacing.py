@@ -1,8 +1,9 @@
 """Decides which reports an agent sends, and which of them make the operator plan.
 
-While a job is plainly healthy, its directives allow the agents to be quiet. A quiet agent still builds a report every second,
-but sends it only if something has changed, or as a keepalive. An agent whose report is not calm sends every one. The operator
-then withdraws the permission for the whole job, and all agents report at once. See docs/design/control-loop.md.
+While a job is plainly healthy, its directives allow the agents to be quiet. A quiet agent still builds a report every
+second, but sends it only if something has changed, or as a keepalive. An agent whose report is not calm sends every
+one. The operator then withdraws the permission for the whole job, and all agents report at once. See
+docs/design/control-loop.md.
 """
 
 import math
@@ -76,7 +77,8 @@ def has_speed_changed(before: Report, after: Report) -> bool:
 
 
 def is_calm(report: Report, idle_limit_seconds: float) -> bool:
-    """Return whether all ranks have been active within the limit, and the report has nothing that a timeout is measured from."""
+    """Return whether all ranks have been active within the limit, and the report has nothing that a timeout is measured
+    from."""
     if report.state is not AgentState.RUNNING or report.terminating or not report.ranks:
         return False
     if report.failure or report.gpu_faults or report.rollback or (report.divergence and report.divergence.cause):

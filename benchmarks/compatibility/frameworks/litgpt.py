@@ -1,4 +1,7 @@
-"""LitGPT's full fine-tuning, which has its own loop on Lightning Fabric. With several pods it uses FSDP, which needs GPUs."""
+"""LitGPT's full fine-tuning, which has its own loop on Lightning Fabric.
+
+With several pods it uses FSDP, which needs GPUs.
+"""
 
 import json
 import re

@@ -72,7 +72,10 @@ FRAMEWORKS = (
         name="verl-v1",
         title="[verl](../guides/ray.md#verl-and-openrlhf), the default `PPOTrainerSync`",
         packages=("verl", "transferqueue", "ray"),
-        imitated="The workers, their setup and the inference servers. The GRPO loop, queue, data loader, saves and loads are real.",
+        imitated=(
+            "The workers, their setup and the inference servers."
+            " The GRPO loop, queue, data loader, saves and loads are real."
+        ),
         prepare=partial(prepare_verl, ()),
         stepping_node=0,
     ),

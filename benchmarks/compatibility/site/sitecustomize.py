@@ -1,7 +1,8 @@
 """Pauses or kills a training process at an exact step, and records the losses that it reports.
 
-Tiny models take milliseconds per step, so a fault from outside could not hit a chosen step or a save. This module runs in
-the framework's interpreter, which can be Python 3.9. `plan.json` in the control directory has one entry for each attempt.
+Tiny models take milliseconds per step, so a fault from outside could not hit a chosen step or a save. This module runs
+in the framework's interpreter, which can be Python 3.9. `plan.json` in the control directory has one entry for each
+attempt.
 """
 
 from __future__ import annotations

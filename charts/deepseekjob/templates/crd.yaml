@@ -3469,8 +3469,8 @@ spec:
         properties:
           spec:
             type: object
-            description: A class lists the namespaces that may use it, and default settings for their jobs. These mean the
-              same as in a job.
+            description: A class lists the namespaces that may use it, and defaults for their jobs. These mean the same as
+              in a job.
             x-kubernetes-validations:
             - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
               rule: (has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)

@@ -1,4 +1,5 @@
-"""The `checkpoints` subcommands, which save, list, verify, export, fork, pin and prune the checkpoints of a job's run."""
+"""The `checkpoints` subcommands, which save, list, verify, export, fork, pin and prune the checkpoints of a job's
+run."""
 
 import getpass
 import re

@@ -54,8 +54,8 @@ def delete_jobs(
 ) -> None:
     """Delete jobs and their pods. Their runs stay in the store, unless you add --purge.
 
-    This does not wait for a final checkpoint. To save one, stop the job first. --purge shows what it will delete and asks for
-    confirmation. It also works for a job that was deleted or has expired.
+    This does not wait for a final checkpoint. To save one, stop the job first. --purge shows what it will delete and
+    asks for confirmation. It also works for a job that was deleted or has expired.
     """
     settings = run_options.build_settings()
     if not purge and (settings or older_than is not None):
@@ -226,8 +226,8 @@ def _print_plan(plan: PurgePlan) -> None:
     out.print(render_section(plan.location.uri, ("TO DELETE", "OBJECTS", "SIZE"), table))
     if others := plan.ownership.other_uids:
         print_result(
-            f"The files of {format_count(len(others), 'other job')} in this place are kept. A further purge would delete"
-            " those of the newest one."
+            f"The files of {format_count(len(others), 'other job')} in this place are kept."
+            " A further purge would delete those of the newest one."
         )
 
 

@@ -1,4 +1,5 @@
-"""The `diagnostics` subcommand, which shows the stack traces and last output that agents collected for a failure or stall."""
+"""The `diagnostics` subcommand, which shows the stack traces and last output that agents collected for a failure or
+stall."""
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -54,8 +55,8 @@ def show_diagnostics(
 ) -> None:
     """Show stack traces, output and resource usage from the last failure or stall.
 
-    The diagnostics are read from the job's store. Without it, the command shows the stack traces and the last lines that the
-    operator has kept.
+    The diagnostics are read from the job's store. Without it, the command shows the stack traces and the last lines
+    that the operator has kept.
     """
     cluster = cluster_options.connect()
     job = cluster.get_job(name)
@@ -78,7 +79,10 @@ def show_diagnostics(
 
 
 def _find_diagnostics(cluster: Cluster, job: Json) -> Diagnostics:
-    """Return the diagnostics of the newest incident or, for a failure that has none, of an earlier one. Raises ClientError."""
+    """Return the diagnostics of the newest incident or, for a failure that has none, of an earlier one.
+
+    Raises ClientError.
+    """
     name = job["metadata"]["name"]
     incidents, records_error = read_incidents(cluster, job)
     if not incidents:

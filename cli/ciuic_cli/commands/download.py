@@ -36,9 +36,9 @@ def download_results(
 ) -> None:
     """Download the outputs or a checkpoint of a job, also after the job was deleted.
 
-    Outputs are the files that the command has written below its working directory or its checkpoint directory. A running
-    job gives those that it has written so far, and a fine-tuning job its exported model.
-    Nothing is written outside the destination.
+    Outputs are the files that the command has written below its working directory or its checkpoint directory. A
+    running job gives those that it has written so far, and a fine-tuning job its exported model. Nothing is written
+    outside the destination.
     """
     job = Job(cluster_options.connect(), name, run_options.build_settings())
     columns = (progress.BarColumn(), progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn())

@@ -170,7 +170,8 @@ def restart_job(
 ) -> None:
     """Save a checkpoint and restart all ranks in their pods, or retry a failed job.
 
-    Ranks that hang are not asked to save. This does not count toward the restart limit and also works without the watchdog.
+    Ranks that hang are not asked to save. This does not count toward the restart limit and also works without the
+    watchdog.
     """
     cluster = cluster_options.connect()
     body = cluster.get_job(name)
@@ -246,7 +247,10 @@ def _describe_save(job: JobSummary, options: RestartOptions) -> str:
 
 
 def _choose_checkpoint(cluster: Cluster, body: Json, job: JobSummary, step: int) -> RestartOptions:
-    """Find the checkpoint of a step before any rank is stopped. Without a store, only the pods know their checkpoints."""
+    """Find the checkpoint of a step before any rank is stopped.
+
+    Without a store, only the pods know their checkpoints.
+    """
     location, newest = RunLocation.from_job(body), job.last_checkpoint
     if newest is not None and newest.step == step:
         return RestartOptions(step=step, attempt=newest.attempt)
@@ -270,7 +274,10 @@ def _choose_checkpoint(cluster: Cluster, body: Json, job: JobSummary, step: int)
 
 
 def _wait_for_resume(cluster: Cluster, before: JobSummary, timeout_seconds: int) -> ResumeStatus:
-    """Return the result of the first resume after `before`. Raises ClientError if its attempt fails or does not begin."""
+    """Return the result of the first resume after `before`.
+
+    Raises ClientError if its attempt fails or does not begin.
+    """
     print_hint("Waiting for the resume. Ctrl+C ends the wait, and the job still restarts.")
     jobs = Job(cluster, before.name).poll(timeout_seconds, "resumed")
     printed, resume, since = before.message, before.resume, 0.0
@@ -311,13 +318,13 @@ def _choose_run(cluster: Cluster, job: Json, *, new_run: bool, same_run: bool) -
     name = metadata["name"]
     if read_status(job).reason != Reason.RUN_HAS_OTHER_SETTINGS:
         raise ClientError(
-            f"--new-run and --same-run apply only to a job that has stopped with {Reason.RUN_HAS_OTHER_SETTINGS}; to give"
-            f" {name} another run, delete it and start it with another checkpoint.run"
+            f"--new-run and --same-run apply only to a job that has stopped with {Reason.RUN_HAS_OTHER_SETTINGS};"
+            f" to give {name} another run, delete it and start it with another checkpoint.run"
         )
     if new_run == same_run:
         raise ClientError(
-            f"an earlier job named {name} saved checkpoints with other settings; pass either --new-run to start from step 0,"
-            " or --same-run to resume"
+            f"an earlier job named {name} saved checkpoints with other settings;"
+            " pass either --new-run to start from step 0, or --same-run to resume"
         )
     run = default_run(metadata["namespace"], name)
     if new_run:

@@ -1,6 +1,7 @@
 """The arguments and options that several subcommands share.
 
-Options that always appear together form a group, such as `ClusterOptions`. A command takes a group as one keyword-only parameter.
+Options that always appear together form a group, such as `ClusterOptions`. A command takes a group as one keyword-only
+parameter.
 """
 
 import functools
@@ -76,7 +77,8 @@ class RunOptions:
 
 
 def expand_option_groups(command: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a command, so that Typer sees the fields of its ClusterOptions and RunOptions parameters as separate options."""
+    """Wrap a command, so that Typer sees the fields of its ClusterOptions and RunOptions parameters as separate
+    options."""
     groups, parameters = {}, list[inspect.Parameter]()
     for name, parameter in inspect.signature(command).parameters.items():
         if parameter.annotation in (ClusterOptions, RunOptions):
@@ -107,7 +109,8 @@ def select_jobs(client: Client, names: Sequence[str] | None, selector: str) -> l
     if jobs := client.list_jobs(selector):
         return jobs
     raise ClientError(
-        f"no job in namespace {client.cluster.namespace} matches {selector}; `kubectl get dsj --show-labels` lists the labels"
+        f"no job in namespace {client.cluster.namespace} matches {selector};"
+        " `kubectl get dsj --show-labels` lists the labels"
     )
 
 

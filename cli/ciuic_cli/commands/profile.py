@@ -43,7 +43,8 @@ def profile_job(
 ) -> None:
     """Find out why a job is slow: sample all ranks, name the outlier and write a flame graph.
 
-    DataLoader workers are sampled too. Training is not paused. This needs the permission to run commands in the job's pods.
+    DataLoader workers are sampled too. Training is not paused. This needs the permission to run commands in the job's
+    pods.
     """
     ranks = collect_samples(cluster_options.connect(), name, seconds)
     if output is OutputFormat.TABLE:
@@ -77,7 +78,8 @@ def collect_samples(cluster: Cluster, name: str, seconds: int) -> list[RankSampl
 
 
 def list_findings(ranks: Sequence[RankSamples]) -> list[str]:
-    """Describe stopped ranks, and ranks that spend much more time in a function than the others, without waiting there."""
+    """Describe stopped ranks, and ranks that spend much more time in a function than the others, without waiting
+    there."""
     findings = [f"Rank {entry.rank} is stopped by a signal." for entry in ranks if entry.is_stopped]
     findings += _describe_outliers(ranks)
     loader_findings = _describe_slow_loaders(ranks)

@@ -143,8 +143,8 @@ def run_project(
 ) -> None:
     """Run a command with the files of the current directory, or apply a job file.
 
-    With a command, or if the job file has spec.code, the directory is uploaded and a new job is created. Any other job file is
-    applied under its own name, which updates an existing job and retries a failed one.
+    With a command, or if the job file has spec.code, the directory is uploaded and a new job is created. Any other job
+    file is applied under its own name, which updates an existing job and retries a failed one.
 
     Prints the log, and exits with code 0 if the job completes. Ctrl+C detaches, and the job continues.
     """
@@ -208,8 +208,8 @@ def _parse_variables(option: str, arguments: Sequence[str]) -> dict[str, str]:
             variables[name] = os.environ[name]
         else:
             raise ClientError(
-                f"{describe_variable(option, name)} copies a variable that is not set in this shell; export it, or write"
-                f" {option} NAME=VALUE"
+                f"{describe_variable(option, name)} copies a variable that is not set in this shell;"
+                f" export it, or write {option} NAME=VALUE"
             )
     return variables
 

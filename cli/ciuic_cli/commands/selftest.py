@@ -130,8 +130,8 @@ def _print_report(job: kube.Json, results: dict[str, Result]) -> None:
     out.print(table)
     counts = Counter(result.outcome for result in results.values())
     out.print(
-        f"\n{counts[CheckResult.PASS]} passed, {counts[CheckResult.WARN]} with warnings, {counts[CheckResult.FAIL]} failed,"
-        f" {counts[CheckResult.SKIP]} skipped."
+        f"\n{counts[CheckResult.PASS]} passed, {counts[CheckResult.WARN]} with warnings, {counts[CheckResult.FAIL]}"
+        f" failed, {counts[CheckResult.SKIP]} skipped."
     )
     if job["spec"].get("accelerator") == Accelerator.CPU:
         out.print("This test ran on CPUs. GPUs, NCCL and RDMA were not tested.")

@@ -27,8 +27,8 @@ def execute_command(
 ) -> None:
     """Open a shell, or run a command, with the variables and the working directory of a rank.
 
-    What you start never counts as a worker. MASTER_ADDR and MASTER_PORT are not set, so it cannot join the job by accident.
-    It shares the pod's memory and GPUs with the ranks. The exit code is that of the command.
+    What you start never counts as a worker. MASTER_ADDR and MASTER_PORT are not set, so it cannot join the job by
+    accident. It shares the pod's memory and GPUs with the ranks. The exit code is that of the command.
     """
     cluster = cluster_options.connect()
     job = cluster.get_job(name)

@@ -85,8 +85,8 @@ def show_status(
 ) -> None:
     """Show a job's state, progress, pods, checkpoints and last failure.
 
-    In the table of --usage, IDLE is the time since a rank last made progress. COMPUTE is its time per micro-step, without
-    waiting for other ranks.
+    In the table of --usage, IDLE is the time since a rank last made progress. COMPUTE is its time per micro-step,
+    without waiting for other ranks.
     """
     usage = usage or sort_by is not None
     if history and (usage or watch or name is None):

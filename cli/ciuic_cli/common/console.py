@@ -1,7 +1,7 @@
 """Console output. Text from jobs cannot give commands to the terminal, or to Rich through markup and emoji codes.
 
-Escape sequences can write to the clipboard, hide a link's target or rewrite earlier output. The consoles remove them from
-everything that they print, and text that bypasses them must go through `remove_controls`.
+Escape sequences can write to the clipboard, hide a link's target or rewrite earlier output. The consoles remove them
+from everything that they print, and text that bypasses them must go through `remove_controls`.
 """
 
 import logging

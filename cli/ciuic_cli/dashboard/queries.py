@@ -1,6 +1,7 @@
-"""The dashboard's queries. Each reads from the API server or a store with the user's credentials, and nothing is cached.
+"""The dashboard's queries.
 
-The results contain no part of the job's pod template, because its environment variables can hold secrets.
+Each reads from the API server or a store with the user's credentials, and nothing is cached. The results contain no
+part of the job's pod template, because its environment variables can hold secrets.
 """
 
 from collections.abc import Iterable
@@ -201,7 +202,10 @@ def _serialize_listed_job(job: Json) -> Json:
 
 
 def _serialize_job(job: JobSummary) -> Json:
-    """Return the summary with snake_case keys. The large parts of the status are left out, because a list has many jobs."""
+    """Return the summary with snake_case keys.
+
+    The large parts of the status are left out, because a list has many jobs.
+    """
     unused = InternalState.model_fields.keys() - {"counts_saves"}
     fields = job.model_dump(mode="json", exclude={"failure_history", "conditions", *unused})
     last_failure = job.last_failure.model_dump(mode="json") if job.last_failure is not None else None

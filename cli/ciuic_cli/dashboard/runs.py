@@ -1,7 +1,8 @@
-"""Describes runs in one form, whether their job exists or only their archive does, and keeps connections to their stores.
+"""Describes runs in one form, whether their job exists or only their archive does, and keeps connections to their
+stores.
 
-A store may be reachable only through a temporary pod, so it is opened when a user asks for it and never by polling. The requests
-that follow share the connection, which is closed after IDLE_SECONDS without one.
+A store may be reachable only through a temporary pod, so it is opened when a user asks for it and never by polling. The
+requests that follow share the connection, which is closed after IDLE_SECONDS without one.
 """
 
 import json
@@ -46,7 +47,8 @@ class Stores:
     """The open stores of one dashboard. All methods block and are thread-safe."""
 
     def __init__(self, settings: Json) -> None:
-        """`settings` is the `checkpoint` block from the command line, which takes precedence over a namespace's default."""
+        """`settings` is the `checkpoint` block from the command line, which takes precedence over a namespace's
+        default."""
         self._settings = settings
         self._connections: dict[str, _Connection] = {}
         self._lock = threading.Lock()
@@ -127,7 +129,10 @@ def describe_archived_run(summary: RunSummary) -> Json:
 
 
 def _prepare_command(command: tuple[str, ...]) -> list[str]:
-    """Mask what looks like a secret, because pages end up in screenshots. Limit the size, because it may hold a script."""
+    """Mask what looks like a secret, because pages end up in screenshots.
+
+    Limit the size, because it may hold a script.
+    """
     words: list[str] = []
     remaining = MAX_COMMAND_CHARACTERS
     for word in map(redact, mask_secret_options(command)):

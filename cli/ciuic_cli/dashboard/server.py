@@ -68,7 +68,8 @@ class Dashboard:
         self.token = secrets.token_urlsafe(32)
         self._launch_code: str | None = secrets.token_urlsafe(32)
         self.launch_path = f"/launch/{self._launch_code}"
-        """This path redirects to `start_path` once. Other users can see a browser's command line, so it has no token."""
+        """This path redirects to `start_path` once. Other users can see a browser's command line, so it has no
+        token."""
 
     @property
     def start_path(self) -> str:
@@ -173,7 +174,10 @@ async def _add_security_headers(_request: web.Request, response: web.StreamRespo
 
 
 async def start_server(dashboard: Dashboard, port: int) -> tuple[web.AppRunner, str]:
-    """Listen on the loopback address and return the runner and the base URL. Port 0 selects a free port. Raises ClientError."""
+    """Listen on the loopback address and return the runner and the base URL.
+
+    Port 0 selects a free port. Raises ClientError.
+    """
     runner = web.AppRunner(dashboard.build_app(), access_log=None, shutdown_timeout=1.0)
     await runner.setup()
     try:

@@ -98,8 +98,8 @@ def _parse_templates(source: Spec, entrypoint: Sequence[str], notes: list[str]) 
         command = container.get("command") or entrypoint
         if not command:
             raise ClientError(
-                f"{path} has no command, and a DeepSeekJob cannot read it from the image; look up the ENTRYPOINT or CMD with"
-                f" `docker inspect {container['image']}` and pass it, for example --entrypoint 'python train.py'"
+                f"{path} has no command, and a DeepSeekJob cannot read it from the image; look up the ENTRYPOINT or CMD"
+                f" with `docker inspect {container['image']}` and pass it, for example --entrypoint 'python train.py'"
             )
         original = [*command, *container.get("args", ())]
         rewritten = rewrite_arguments(original, _find_world_size(source))
@@ -159,7 +159,8 @@ def _extract_command(source: Spec, container: Json, ranks: int, notes: list[str]
         fields["launchMode"] = "PerNode"
     if ranks > 1 and not has_launcher:
         notes.append(
-            f"The command runs once per pod and must start {ranks} ranks. If it trains in a single process, set ranksPerNode: 1."
+            f"The command runs once per pod and must start {ranks} ranks."
+            " If it trains in a single process, set ranksPerNode: 1."
         )
     if not has_launcher and (world_size := _find_world_size(source)):
         command = ["env", f"WORLD_SIZE={world_size}", *command]
@@ -202,7 +203,10 @@ def _convert_policies(source: Spec, notes: list[str]) -> Json:
 
 
 def _convert_scheduling(source: Spec, pod: Json) -> Json:
-    """Return the job spec fields for a gang scheduler, and set the pods' priority class. A queue alone means Volcano."""
+    """Return the job spec fields for a gang scheduler, and set the pods' priority class.
+
+    A queue alone means Volcano.
+    """
     policy = source.run_policy.scheduling_policy
     if policy.priority_class:
         pod.setdefault("priorityClassName", policy.priority_class)
@@ -226,7 +230,8 @@ def _report_omissions(source: Spec, notes: list[str]) -> None:
         paths += replica.template.list_other_fields(f"{REPLICAS}.{role}.template")
         if replica.restart_policy != "OnFailure":
             notes.append(
-                f"restartPolicy {replica.restart_policy} was not carried over: the watchdog restarts all ranks after a failure."
+                f"restartPolicy {replica.restart_policy} was not carried over:"
+                " the watchdog restarts all ranks after a failure."
             )
     if source.nproc_per_node == "cpu":
         notes.append("spec.nprocPerNode cpu was not carried over: set ranksPerNode to the number of processes per pod.")

@@ -1,4 +1,7 @@
-"""The fields of a PyTorchJob that the conversion understands. All other fields are kept so that they can be reported."""
+"""The fields of a PyTorchJob that the conversion understands.
+
+All other fields are kept so that they can be reported.
+"""
 
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal

@@ -127,14 +127,14 @@ def find_accelerator(container: Json, notes: list[str]) -> tuple[Json, int | Non
                 return {"accelerator": name}, count
     if claims := resources.get("claims"):
         notes.append(
-            f"accelerator is nvidia, because the claim {claims[0].get('name')} may provide GPUs. Check that ranksPerNode is"
-            " their number, or set accelerator: cpu."
+            f"accelerator is nvidia, because the claim {claims[0].get('name')} may provide GPUs."
+            " Check that ranksPerNode is their number, or set accelerator: cpu."
         )
         return {"accelerator": "nvidia"}, None
     if unknown := list(devices):
         notes.append(
-            f"accelerator is cpu, because {unknown[0]} is not a known accelerator. If it is one, set accelerator: custom,"
-            " customAccelerator and ranksPerNode."
+            f"accelerator is cpu, because {unknown[0]} is not a known accelerator. If it is one, set accelerator:"
+            " custom, customAccelerator and ranksPerNode."
         )
     return {"accelerator": "cpu"}, None
 

@@ -44,7 +44,10 @@ class Result:
 
 
 class SelfTest:
-    """Runs the checks on a job that has been created. `on_wait` receives the job's message whenever its reason changes."""
+    """Runs the checks on a job that has been created.
+
+    `on_wait` receives the job's message whenever its reason changes.
+    """
 
     def __init__(self, cluster: Cluster, job: Json, timeout_seconds: float, on_wait: Callable[[str], None]) -> None:
         self._cluster = cluster
@@ -55,7 +58,10 @@ class SelfTest:
         self._injected_faults = 0
 
     def run(self) -> Iterator[tuple[str, Result]]:
-        """Yield the name and result of each check. After an error that leaves the job unusable, the rest are skipped."""
+        """Yield the name and result of each check.
+
+        After an error that leaves the job unusable, the rest are skipped.
+        """
         checks = {
             "preflight": self._check_preflight,
             "bandwidth": self._check_bandwidth,
@@ -226,8 +232,8 @@ def _judge_gpu_direct(is_used: bool | None) -> Result:
         return Result(CheckResult.PASS, "Collectives use GPUDirect RDMA.")
     return Result(
         CheckResult.WARN,
-        "Collectives use RDMA without GPUDirect, so data is copied through host memory. Load nvidia-peermem or use the open"
-        " kernel modules, and give each GPU an adapter on the same PCIe switch.",
+        "Collectives use RDMA without GPUDirect, so data is copied through host memory."
+        " Load nvidia-peermem or use the open kernel modules, and give each GPU an adapter on the same PCIe switch.",
     )
 
 

@@ -21,7 +21,8 @@ INHERITED_STORE_FIELDS = ("path", "secretName", "s3")
 def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int) -> Json:
     """Return a job that trains the Tiny model with the hardware, network and storage settings of the job `template`.
 
-    `overrides` holds spec fields that take precedence unless they are None. Raises ClientError without a checkpoint path.
+    `overrides` holds spec fields that take precedence unless they are None. Raises ClientError without a checkpoint
+    path.
     """
     template = without_nulls(deepcopy(template))
     source, annotations = template.get("spec", {}), template.get("metadata", {}).get("annotations", {})

@@ -1,4 +1,7 @@
-"""Samples a job's learning rate schedule, and plots it. The plotting library is imported late, to keep other commands fast."""
+"""Samples a job's learning rate schedule, and plots it.
+
+The plotting library is imported late, to keep other commands fast.
+"""
 
 import itertools
 from dataclasses import dataclass
@@ -68,7 +71,10 @@ def build_chart(training: Training, points: int) -> Chart:
 
 
 def _count_layers(training: Training) -> int:
-    """Return the number of layers. Without the pretrained model's config.json, it is only known if the spec states it."""
+    """Return the number of layers.
+
+    Without the pretrained model's config.json, it is only known if the spec states it.
+    """
     model = training.model
     if model.is_described():
         return model.dimensions().layers

@@ -68,8 +68,8 @@ _Rows = Iterator[tuple[str, RenderableType]]
 def render_job(job: JobSummary, now: datetime, options: str = "", *, cropped: bool = False) -> RenderableType:
     """Render a job's status: a headline, its problem or message, the details, its pods, and advice.
 
-    `options` is appended to the suggested command. If the view may be `cropped` to the terminal's height, the advice comes
-    before the pods.
+    `options` is appended to the suggested command. If the view may be `cropped` to the terminal's height, the advice
+    comes before the pods.
     """
     parts: list[RenderableType] = [_render_headline(job, now)]
     if job.problem is not None:

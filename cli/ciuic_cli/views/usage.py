@@ -1,4 +1,7 @@
-"""Renders the tables of `status --usage`. Columns that are empty for every row are omitted, such as those for GPUs in a CPU job."""
+"""Renders the tables of `status --usage`.
+
+Columns that are empty for every row are omitted, such as those for GPUs in a CPU job.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 

@@ -1,7 +1,7 @@
 """Lists, pins and prunes the checkpoints of a run, whether or not its job still exists.
 
-These operations read and write only small objects, so they run on this machine. Verifying, forking and exporting read whole
-checkpoints, and run in a pod; see `store_pod.py`.
+These operations read and write only small objects, so they run on this machine. Verifying, forking and exporting read
+whole checkpoints, and run in a pod; see `store_pod.py`.
 """
 
 import enum
@@ -108,7 +108,10 @@ def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
 
 
 def remove_pins(run: CheckpointRepository, requested: CheckpointSelector, *, remove_all: bool) -> list[Pin]:
-    """Remove and return the pin of a checkpoint or a step. Raises ClientError if it has none, or several without `remove_all`."""
+    """Remove and return the pin of a checkpoint or a step.
+
+    Raises ClientError if it has none, or several without `remove_all`.
+    """
     active = _read_active_pins(run)
     pins = {key: pin for key, pin in active.items() if requested in (pin.checkpoint, pin.checkpoint.step)}
     if not pins:
@@ -127,7 +130,10 @@ def _read_active_pins(run: CheckpointRepository) -> dict[str, Pin]:
 
 
 def find_last_job(cluster: Cluster, location: RunLocation) -> Json | None:
-    """Return the namespace's job that has used a run last, under whichever name the run was located. Raises ClientError."""
+    """Return the namespace's job that has used a run last, under whichever name the run was located.
+
+    Raises ClientError.
+    """
     jobs = []
     for job in cluster.list_jobs():
         other = RunLocation.from_job(job)

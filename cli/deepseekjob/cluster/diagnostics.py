@@ -1,7 +1,7 @@
 """Reads a job's failures and stalls, and what its agents have collected about them.
 
-The operator keeps a summary of each incident, the `Evidence`, which every reader of the job can see. If the job has a store,
-each agent also uploads a complete file. These files replace the summary, and are converted to the same form.
+The operator keeps a summary of each incident, the `Evidence`, which every reader of the job can see. If the job has a
+store, each agent also uploads a complete file. These files replace the summary, and are converted to the same form.
 """
 
 import json
@@ -47,7 +47,10 @@ class Diagnostics:
 
 
 def read_incidents(cluster: Cluster, job: Json) -> tuple[list[Incident], str]:
-    """Return a job's incidents, oldest first, and the reason if the user may not read their evidence. Raises ClientError."""
+    """Return a job's incidents, oldest first, and the reason if the user may not read their evidence.
+
+    Raises ClientError.
+    """
     failures, error = read_if_allowed(read_failures, cluster, job)
     return merge_incidents(summarize_job(job), (failures or Failures()).incidents), error
 
@@ -151,7 +154,8 @@ def read_stack(process: Json) -> Stack:
 
 
 def _select_last_lines(output: Iterable[object]) -> tuple[str, ...]:
-    """Return the last lines, extended to the start of the last traceback, whose first frames show the user's own code."""
+    """Return the last lines, extended to the start of the last traceback, whose first frames show the user's own
+    code."""
     lines = tuple(map(str, output))
     start = max(0, len(lines) - MAX_LINES)
     if tracebacks := [index for index, line in enumerate(lines) if TRACEBACK_HEADER in line]:

@@ -1,13 +1,14 @@
 """One log for a whole job, joined from its live pods and from the archive in its store.
 
-Pods have the newest lines, and need no access to the store. The store has the lines of deleted pods and those that the kubelet
-has discarded. Opening it can take a temporary pod, so it is read only if the pods lack something.
+Pods have the newest lines, and need no access to the store. The store has the lines of deleted pods and those that the
+kubelet has discarded. Opening it can take a temporary pod, so it is read only if the pods lack something.
 
 Invariants:
 
 - No line appears twice. Both sources give a line the same position (see `ciuic_api.pod_log`), and a cursor for each pod
   remembers what was delivered. Any source can therefore be read again after an interruption.
-- The lines of one pod keep their order. Those of different pods are ordered by the clocks of their nodes, or as they arrive.
+- The lines of one pod keep their order. Those of different pods are ordered by the clocks of their nodes, or as they
+  arrive.
 - A store that cannot be read gives a notice and not an error, so the live part of the log is always available.
 """
 
@@ -86,7 +87,10 @@ class LogFilter:
 
 
 def read_archived_log(archive: RunArchive, selection: LogFilter, tail: int | None = None) -> Iterator[LogLine]:
-    """Yield the stored log of all jobs of the current run or of one attempt, or its last `tail` lines. Raises StoreError."""
+    """Yield the stored log of all jobs of the current run or of one attempt, or its last `tail` lines.
+
+    Raises StoreError.
+    """
     hidden = set[str]()
     if selection.attempt is None:
         hidden = archive.list_earlier_jobs()
@@ -227,7 +231,8 @@ class JobLog:
         return True
 
     def _covers_tail(self, pods: Sequence[Pod], logs: Iterable[Sequence[LogLine]], tail: int | None) -> bool:
-        """Return whether the live pods have the last `tail` lines, and these are newer than the pods that they replaced."""
+        """Return whether the live pods have the last `tail` lines, and these are newer than the pods that they
+        replaced."""
         if not tail:
             return tail == 0
         times = sorted(line.time for lines in logs for line in lines if self._selection.includes(line))
@@ -241,8 +246,8 @@ class JobLog:
     ) -> Iterator[LogLine]:
         """Yield existing and new lines until the job has finished, or was stopped or deleted. Raises ClientError.
 
-        `run` and `logs --follow` spend their time here. One thread for each pod puts its lines into a queue. This loop yields
-        them, and reads the job every few seconds to learn of new pods and to call `on_poll`.
+        `run` and `logs --follow` spend their time here. One thread for each pod puts its lines into a queue. This loop
+        yields them, and reads the job every few seconds to learn of new pods and to call `on_poll`.
         """
         arrived: _Arrivals = queue.Queue(MAX_QUEUED_LINES)
         streams: set[int] = set()
@@ -337,8 +342,8 @@ class JobLog:
     def _wait_for_pod_status(self) -> None:
         """Wait a bounded time until the status of the pods has caught up with the job.
 
-        Agents report faster than kubelets. A short job can finish while its pods are still shown as initializing, and the
-        kubelet refuses to serve logs until then.
+        Agents report faster than kubelets. A short job can finish while its pods are still shown as initializing, and
+        the kubelet refuses to serve logs until then.
         """
         for _ in range(POD_STATUS_POLLS):
             job = self._last
@@ -396,7 +401,10 @@ def _split_time(text: str) -> tuple[float, str]:
 def _decode(
     texts: Iterable[str], slot: int, position: Position | None = None, attempt: int | None = None
 ) -> Iterator[LogLine]:
-    """Parse a container's log, which has the kubelet's timestamps. `position` is that of the first line, if it is known."""
+    """Parse a container's log, which has the kubelet's timestamps.
+
+    `position` is that of the first line, if it is known.
+    """
     for at, text in map(_split_time, texts):
         if marker := parse_marker(text):
             position, attempt = marker

@@ -1,6 +1,7 @@
 """Summarizes a job and its pods for display.
 
-The status is read with the operator's own model, but leniently, because the CLI may be older or newer than the operator.
+The status is read with the operator's own model, but leniently, because the CLI may be older or newer than the
+operator.
 """
 
 from collections.abc import Iterable, Mapping
@@ -46,8 +47,9 @@ class Pod:
 class JobSummary(JobStatus):
     """The status of a job at one time, with facts about its spec and its pods. `Job.status` and `Job.wait` return it.
 
-    It also has every status field of the DeepSeekJob in snake case, such as `reason`, `message`, `problem` and `restarts`.
-    The fields of groups such as `status.progress` are direct attributes, for example `loss`. Times are text in RFC 3339 format.
+    It also has every status field of the DeepSeekJob in snake case, such as `reason`, `message`, `problem` and
+    `restarts`. The fields of groups such as `status.progress` are direct attributes, for example `loss`. Times are text
+    in RFC 3339 format.
 
     Example:
         ```python
@@ -61,7 +63,8 @@ class JobSummary(JobStatus):
     name: str
     """The name of the job."""
     state: str  # type: ignore[assignment]
-    """The lifecycle state. Compare it with the members of `State`. A newer operator may report one that is not among them."""
+    """The lifecycle state. Compare it with the members of `State`. A newer operator may report one that is not among
+    them."""
     nodes: int
     """The current number of training pods. It can differ from `spec.nodes` in an elastic job."""
     ranks_per_node: int
@@ -101,7 +104,10 @@ class JobSummary(JobStatus):
 
     @property
     def started(self) -> str | None:
-        """The time of the job's first start, or None. Unlike `start_time`, it does not change when the job is resumed."""
+        """The time of the job's first start, or None.
+
+        Unlike `start_time`, it does not change when the job is resumed.
+        """
         if self.goodput is None:
             return self.start_time
         return min(self.goodput.since, self.start_time or self.goodput.since)
@@ -175,7 +181,8 @@ def summarize_job(job: Json, pods: Iterable[Json] = ()) -> JobSummary:
 
 
 def may_have_outputs(job: JobSummary) -> bool:
-    """Return False if the job has never started its command, or if all of its pods have reported that it wrote no file."""
+    """Return False if the job has never started its command, or if all of its pods have reported that it wrote no
+    file."""
     return job.attempt > 0 and not any(NO_OUTPUTS in warning.findings for warning in job.warnings)
 
 

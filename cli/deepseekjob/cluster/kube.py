@@ -172,7 +172,8 @@ class Cluster:
         return self._decode(self._call("GET", path, query=query))
 
     def get_object_and_time(self, path: str) -> tuple[Json, datetime | None]:
-        """Return an object and the API server's current time, which is None if the response has no valid Date header."""
+        """Return an object and the API server's current time, which is None if the response has no valid Date
+        header."""
         response = self._call("GET", path)
         body = self._decode(response)
         try:
@@ -203,7 +204,10 @@ class Cluster:
     def log_lines(
         self, pod: str, follow: bool = False, previous: bool = False, tail: int | None = None, timestamps: bool = False
     ) -> Iterator[str]:
-        """Yield the trainer container's log lines without newlines. With `follow`, continue until the container exits."""
+        """Yield the trainer container's log lines without newlines.
+
+        With `follow`, continue until the container exits.
+        """
         query = {"container": CONTAINER, "follow": str(follow).lower(), "previous": str(previous).lower()}
         if timestamps:
             query["timestamps"] = "true"
@@ -291,7 +295,10 @@ class Cluster:
         return self._send_request(job, ANNOTATION_SAVE)
 
     def _send_request(self, job: Json, annotation: str, options: RestartOptions | None = None) -> str:
-        """Set an annotation of the job to the current time, and return that value. The operator acts on each new one."""
+        """Set an annotation of the job to the current time, and return that value.
+
+        The operator acts on each new one.
+        """
         request_id = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
         annotations = {annotation: request_id}
         if options is not None and options != RestartOptions():
@@ -308,7 +315,10 @@ class Cluster:
         self._patch_job(job, {"metadata": {"annotations": {ANNOTATION_AVOID: ",".join(nodes) or None}}})
 
     def execute(self, pod: str, command: Sequence[str], seconds: float) -> tuple[int, str]:
-        """Run a command in the trainer container and return its exit code and output. Raises ApiUnreachableError on timeout."""
+        """Run a command in the trainer container and return its exit code and output.
+
+        Raises ApiUnreachableError on timeout.
+        """
         channel = self._start_command(pod, command)
         channel.run_forever(timeout=seconds)
         if channel.returncode is None:
@@ -381,7 +391,8 @@ class Cluster:
         return job
 
     def _find_owner(self, existing_path: str | None) -> str | None:
-        """Return the owner of the job at `existing_path`, which server-side apply would otherwise remove, or else the user."""
+        """Return the owner of the job at `existing_path`, which server-side apply would otherwise remove, or else the
+        user."""
         if existing_path is not None:
             with suppress(NotFoundError, ApiRejectedError):
                 return get_annotations(self.get_object(existing_path)).get(ANNOTATION_OWNER)
@@ -463,7 +474,8 @@ def merge_class(job: Json, job_class: JobClass) -> Json:
 
 
 def connect(kubeconfig: Path | None, context: str | None, namespace: str | None) -> Cluster:
-    """Connect to a cluster using --kubeconfig, KUBECONFIG, ~/.kube/config or the pod's service account, in that order."""
+    """Connect to a cluster using --kubeconfig, KUBECONFIG, ~/.kube/config or the pod's service account, in that
+    order."""
     configuration = client.Configuration()
     configuration.retries = False
     paths = _get_kubeconfig_paths(kubeconfig)
@@ -485,7 +497,10 @@ def connect(kubeconfig: Path | None, context: str | None, namespace: str | None)
 
 
 def _create_api_client(configuration: Any) -> Any:
-    """Verify the server as kubectl does. From Python 3.13 on, strict X.509 checks would refuse the CA of many clusters."""
+    """Verify the server as kubectl does.
+
+    From Python 3.13 on, strict X.509 checks would refuse the CA of many clusters.
+    """
     api = client.ApiClient(configuration)
     if configuration.verify_ssl and configuration.ssl_ca_cert:
         try:

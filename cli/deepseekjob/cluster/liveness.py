@@ -33,8 +33,8 @@ class OperatorState:
         """Return the text to show next to job status, or None if the status is live."""
         if self.liveness is Liveness.NOT_RUNNING:
             return (
-                f"the operator is not running ({self.evidence}), so job status is stale. Training continues, but jobs do not"
-                " start and failures are not recovered; ask your cluster administrator to check the operator"
+                f"the operator is not running ({self.evidence}), so job status is stale. Training continues, but jobs"
+                " do not start and failures are not recovered; ask your cluster administrator to check the operator"
             )
         if self.liveness is Liveness.UNKNOWN:
             return f"cannot tell whether the operator is running, so job status may be stale: {self.evidence}"
@@ -42,7 +42,10 @@ class OperatorState:
 
 
 def check_operator(cluster: Cluster) -> OperatorState:
-    """Judge the operator by its leader Lease. Only the API server's clock is used, so a wrong local clock does not matter."""
+    """Judge the operator by its leader Lease.
+
+    Only the API server's clock is used, so a wrong local clock does not matter.
+    """
     try:
         lease, server_time = cluster.get_object_and_time(LEASE_PATH)
     except NotFoundError:
@@ -60,7 +63,10 @@ def check_operator(cluster: Cluster) -> OperatorState:
 
 
 def _find_renewal_time(lease: Json) -> datetime | None:
-    """Return when the API server stored the last renewal. The value of `spec.renewTime` comes from the operator's clock."""
+    """Return when the API server stored the last renewal.
+
+    The value of `spec.renewTime` comes from the operator's clock.
+    """
     entries = lease.get("metadata", {}).get("managedFields") or ()
     renewals = (entry for entry in entries if "f:renewTime" in entry.get("fieldsV1", {}).get("f:spec", {}))
     return max((datetime.fromisoformat(entry["time"]) for entry in renewals if "time" in entry), default=None)

@@ -16,7 +16,8 @@ from .job_summary import get_annotations
 from .kube import Json
 
 TRUSTED_STORES_ENV = "CIUIC_TRUSTED_STORES"
-"""This variable lists the endpoints and volumes for which the plugin may use its user's own rights, separated by commas."""
+"""This variable lists the endpoints and volumes for which the plugin may use its user's own rights, separated by
+commas."""
 AWS_ENDPOINT = "https://s3.amazonaws.com"
 
 
@@ -61,8 +62,8 @@ class RunLocation:
         """Raise ClientError unless the run is a directory below the root of a bucket or a volume."""
         if not re.fullmatch(CHECKPOINT_URI_PATTERN, self.path) or not is_plain_path(self.prefix):
             raise ClientError(
-                f"{self.uri!r} is not the location of a run; use a checkpoint.path that begins with s3:// or pvc://, and no"
-                " empty, '.' or '..' segments in it or in checkpoint.run"
+                f"{self.uri!r} is not the location of a run; use a checkpoint.path that begins with s3:// or pvc://,"
+                " and no empty, '.' or '..' segments in it or in checkpoint.run"
             )
 
     @property

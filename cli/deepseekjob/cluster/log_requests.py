@@ -79,7 +79,8 @@ def _check_request(body: Json, job: JobSummary, request: LogRequest) -> None:
     trackers = (body["spec"].get("training") or {}).get("trackers", ())
     if request.records and TrackerKind.JSON_STDOUT not in trackers:
         raise ClientError(
-            f"job {job.name} prints no JSON records; with the built-in trainer, add JsonStdout to spec.training.trackers"
+            f"job {job.name} prints no JSON records;"
+            " with the built-in trainer, add JsonStdout to spec.training.trackers"
         )
     if request.attempt is not None and request.attempt > job.attempt and not request.follow:
         raise ClientError(f"--attempt is {request.attempt} but the last attempt of job {job.name} is {job.attempt}")

@@ -1,7 +1,7 @@
 """Tells which objects below a run's prefix belong to which jobs. `ciuic_store.repository` describes the keys.
 
-The name of a directory proves nothing, because the prefix may be a folder with other files. An object belongs to a job if its
-key has the job's UID, or an attempt number that the claims assign to the job.
+The name of a directory proves nothing, because the prefix may be a folder with other files. An object belongs to a job
+if its key has the job's UID, or an attempt number that the claims assign to the job.
 """
 
 import enum
@@ -64,7 +64,10 @@ _SHARED_KEYS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Ownership:
-    """The objects of the newest jobs in a prefix. No remaining job is newer, so no other checkpoint refers to their chunks."""
+    """The objects of the newest jobs in a prefix.
+
+    No remaining job is newer, so no other checkpoint refers to their chunks.
+    """
 
     uids: Set[str]
     other_uids: Set[str]
@@ -105,7 +108,10 @@ def find_ownership(
     owners: Mapping[int, Owner],
     summaries: Sequence[RunSummary],
 ) -> Ownership:
-    """Return what the jobs `uids` own. `objects` are indexed by their relative path, and `owners` by their generation."""
+    """Return what the jobs `uids` own.
+
+    `objects` are indexed by their relative path, and `owners` by their generation.
+    """
     own_claims = [claim for claim in claims if claim.generation in owners and owners[claim.generation].uid in uids]
     other_owners = [owner for owner in owners.values() if owner.uid not in uids]
     other_uids = {owner.uid for owner in other_owners} | {job.uid for job in summaries if job.uid not in uids}
@@ -136,7 +142,10 @@ def find_ownership(
 
 
 def _owns_model(uids: Set[str], summaries: Sequence[RunSummary]) -> bool:
-    """Return whether the export is that of the jobs. A job replaces the export of an earlier one only when it completes."""
+    """Return whether the export is that of the jobs.
+
+    A job replaces the export of an earlier one only when it completes.
+    """
     exporters = [job for job in summaries if _exports_to_run(job)]
     own = [job for job in exporters if job.uid in uids]
     return any(job.state == "Complete" or own == exporters for job in own)

@@ -1,10 +1,11 @@
 """Deletes what a job has stored.
 
-A job can name any path, so its spec proves nothing. `plan_purge` accepts a run only if the store itself records it as that job's,
-and selects only what `ownership` assigns to the job. The results of earlier jobs, files of other origin and nested runs stay.
+A job can name any path, so its spec proves nothing. `plan_purge` accepts a run only if the store itself records it as
+that job's, and selects only what `ownership` assigns to the job. The results of earlier jobs, files of other origin and
+nested runs stay.
 
-`purge_run` deletes the manifests first and the claims last. An interrupted purge thus leaves no checkpoint that seems intact, and
-the run still has its owner, so the command can be repeated.
+`purge_run` deletes the manifests first and the claims last. An interrupted purge thus leaves no checkpoint that seems
+intact, and the run still has its owner, so the command can be repeated.
 """
 
 import json
@@ -80,7 +81,8 @@ def read_owner(store: Store, location: RunLocation, cluster_uid: str) -> Owner |
     log, summaries = ClaimLog(store, location.prefix), RunArchive(store, location.prefix).list_summaries()
     if owner := log.read_owner(""):
         return _find_newest_namesake(owner, log.list_claims(), summaries)
-    # A job that fails before its first attempt leaves its code and its log, but no claim. Checkpoints would be those of a fork.
+    # A job that fails before its first attempt leaves its code and its log, but no claim. Checkpoints would be those of
+    # a fork.
     if len({(summary.namespace, summary.name) for summary in summaries}) > 1:
         return None
     if store.list(f"{location.prefix}/manifests/"):
@@ -116,10 +118,11 @@ def plan_purge(
     *,
     earlier_jobs: bool = False,
 ) -> PurgePlan:
-    """Select the objects of the job `name`, whose UID is None if it was deleted. Raises PurgeRefusedError or StoreError.
+    """Select the objects of the job `name`, whose UID is None if it was deleted.
 
-    `jobs` are all jobs of the namespace. A job elsewhere that uses the run has replaced this one as its owner.
-    `earlier_jobs` adds the objects of the namespace's earlier jobs below the same prefix.
+    Raises PurgeRefusedError or StoreError. `jobs` are all jobs of the namespace. A job elsewhere that uses the run has
+    replaced this one as its owner. `earlier_jobs` adds the objects of the namespace's earlier jobs below the same
+    prefix.
     """
     claims = ClaimLog(
         store, location.prefix
@@ -144,8 +147,8 @@ def plan_purge(
     for pin in PinSet(store, location.prefix).read().values():
         if pin.kind is None and pin.is_active(datetime.now(UTC)) and plan.ownership.has_attempt(pin.checkpoint.attempt):
             raise PurgeRefusedError(
-                f"checkpoint {pin.checkpoint} of {uri} is {pin.describe()}; `kubectl deepseek checkpoints unpin` removes"
-                " the pin"
+                f"checkpoint {pin.checkpoint} of {uri} is {pin.describe()};"
+                " `kubectl deepseek checkpoints unpin` removes the pin"
             )
     return plan
 
@@ -246,8 +249,8 @@ def list_owned_runs(store: Store, base: RunLocation, cluster_uid: str) -> list[t
                 pending += [replace(base, run=child) for child in children if child != base.run]
     if pending:
         report_warning(
-            f"{base.path} has more than {MAX_SEARCHED_DIRECTORIES:,} directories, so some were not searched; purge a run"
-            " that is not listed by its job's name, with --run"
+            f"{base.path} has more than {MAX_SEARCHED_DIRECTORIES:,} directories, so some were not searched;"
+            " purge a run that is not listed by its job's name, with --run"
         )
     return runs
 

@@ -86,7 +86,8 @@ def download_results(cluster: Cluster, location: RunLocation, attempt: int | Non
 def _download_export(
     cluster: Cluster, location: RunLocation, spec: Json, attempt: int | None, target: Target
 ) -> Download:
-    """Download the model that the built-in trainer has exported or, if only `logs` is selected, the files of its trackers."""
+    """Download the model that the built-in trainer has exported or, if only `logs` is selected, the files of its
+    trackers."""
     if attempt is not None:
         raise ClientError(
             "--attempt selects the outputs of a command, but this job uses the built-in trainer; remove it"
@@ -107,7 +108,10 @@ def _download_export(
 
 
 def _locate_export(location: RunLocation, spec: Json) -> RunLocation:
-    """Return the directory of `training.export` as if it were a run. An archived spec may have a hash in place of any field."""
+    """Return the directory of `training.export` as if it were a run.
+
+    An archived spec may have a hash in place of any field.
+    """
     match spec:
         case {"training": {"export": {"path": str(path)}}}:
             pass
@@ -238,7 +242,10 @@ def _read(store: Store, entry: ObjectInfo) -> Iterator[bytes]:
 def download_checkpoint(
     run: CheckpointRepository, location: RunLocation, requested: CheckpointSelector, target: Target
 ) -> Download:
-    """Download and verify a checkpoint. Raises ClientError, DamagedCheckpointError, ExportError, OSError or StoreError."""
+    """Download and verify a checkpoint.
+
+    Raises ClientError, DamagedCheckpointError, ExportError, OSError or StoreError.
+    """
     if not run.list_checkpoints():
         raise ClientError(f"{location.uri} has no checkpoint; without --checkpoint, the outputs are downloaded")
     with hold_checkpoint(run, requested, "download") as manifest:

@@ -2,12 +2,13 @@
 
 The user needs only Kubernetes credentials. `open_run_store` takes the first route that works:
 
-1. Directly, if the store is a bucket, its endpoint answers this machine and the user may read its Secret. This is fastest.
+1. Directly, if the store is a bucket, its endpoint answers this machine and the user may read its Secret. This is
+   fastest.
 2. Through a pod in the job's namespace. See `store_pod.py`.
 
-Both give the same `Store`, so no caller depends on the route. The first one lends this machine's network and identity to whoever
-has chosen the store. It is therefore never taken for an endpoint that only a job names, or without a Secret, unless the user has
-listed the endpoint in CIUIC_TRUSTED_STORES.
+Both give the same `Store`, so no caller depends on the route. The first one lends this machine's network and identity
+to whoever has chosen the store. It is therefore never taken for an endpoint that only a job names, or without a Secret,
+unless the user has listed the endpoint in CIUIC_TRUSTED_STORES.
 """
 
 import re
@@ -39,8 +40,8 @@ CONNECT_SECONDS = 1.0
 def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> RunLocation:
     """Locate the run of a job, which may have been deleted. Raises ClientError.
 
-    `checkpoint` has settings from the command line. With a path, they are used instead of the job's. Otherwise, a deleted job
-    is looked up in the store of the namespace's default class.
+    `checkpoint` has settings from the command line. With a path, they are used instead of the job's. Otherwise, a
+    deleted job is looked up in the store of the namespace's default class.
     """
     checkpoint = checkpoint or {}
     if not checkpoint.get("path") and (job := cluster.find_job(name)):
@@ -56,9 +57,9 @@ def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> R
 
 
 def locate_deleted_run(cluster: Cluster, name: str, checkpoint: Json) -> RunLocation | None:
-    """Locate a run without its job, from the command line's settings and the namespace's default class. Raises ClientError.
+    """Locate a run without its job, from the command line's settings and the namespace's default class.
 
-    Returns None if neither names a store.
+    Raises ClientError. Returns None if neither names a store.
     """
     job = {"metadata": {"namespace": cluster.namespace, "name": name}, "spec": {"checkpoint": checkpoint}}
     location = RunLocation.from_job(merge_class(job, cluster.find_class()))
@@ -69,7 +70,8 @@ def locate_deleted_run(cluster: Cluster, name: str, checkpoint: Json) -> RunLoca
 def open_run_store(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
     """Yield the bucket or volume of a run. The run's keys start with `location.prefix`.
 
-    Raises ClientError, also for the store's errors that leave the block. A temporary pod is awaited only on the first request.
+    Raises ClientError, also for the store's errors that leave the block. A temporary pod is awaited only on the first
+    request.
     """
     location.check()
     cluster = cluster.with_namespace(location.namespace)

@@ -1,10 +1,12 @@
-"""Reaches a run's store from inside the cluster, where volumes, private endpoints and workload identities are available.
+"""Reaches a run's store from inside the cluster, where volumes, private endpoints and workload identities are
+available.
 
-A temporary pod either serves the store to the plugin, or runs one command that reads a whole checkpoint, so that the data stays in
-the cluster. The plugin shows that command's output and uses only its exit code. `store_pod_spec.py` says what such a pod may have.
+A temporary pod either serves the store to the plugin, or runs one command that reads a whole checkpoint, so that the
+data stays in the cluster. The plugin shows that command's output and uses only its exit code. `store_pod_spec.py` says
+what such a pod may have.
 
-A running pod of the job can serve the store too, but only on request. The server needs about 100 MiB, and with cgroup v2 the
-kernel kills all processes of a container that runs out of memory.
+A running pod of the job can serve the store too, but only on request. The server needs about 100 MiB, and with cgroup
+v2 the kernel kills all processes of a container that runs out of memory.
 """
 
 import itertools
@@ -39,7 +41,8 @@ SERVER_ROLE, COMMAND_ROLE = "server", "command"
 SERVER_COMMAND = (names.AGENT_PYTHON, "-m", "ciuic_store.backends.remote")
 STORE_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_store")
 LIFETIME_SECONDS = 24 * 3600
-"""A server ends at this age. The pod of a finished command is retained until then, because its client may still read it."""
+"""A server ends at this age. The pod of a finished command is retained until then, because its client may still read
+it."""
 SERVER_RESPONSE_SECONDS = 120.0
 COMMAND_LIMITS = {"cpu": "2", "memory": "4Gi"}
 """A copy holds many parts of a download and of an upload at the same time."""
@@ -138,9 +141,9 @@ class StoreServer:
         _wait_until_started(self._cluster, name)
 
     def find_owner(self) -> Json | None:
-        """Return the user and group that own a run on a volume, if a pod needs them and may have them. Raises ClientError.
+        """Return the user and group that own a run on a volume, if a pod needs them and may have them.
 
-        Only the volume knows them if the job was deleted, or if its image has selected the user.
+        Raises ClientError. Only the volume knows them if the job was deleted, or if its image has selected the user.
         """
         assert self._name is not None
         _wait_until_started(self._cluster, self._name)
@@ -208,7 +211,10 @@ def read_published(cluster: Cluster, annotation: str) -> str:
 
 
 def _create_pod(cluster: Cluster, location: RunLocation, manifest: Json, role: str, *, may_shrink: bool = True) -> str:
-    """Create a pod and return its name. First delete the finished pods that killed clients have left in the namespace."""
+    """Create a pod and return its name.
+
+    First delete the finished pods that killed clients have left in the namespace.
+    """
     namespace, spec = f"/api/v1/namespaces/{cluster.namespace}", manifest["spec"]
     manifest["metadata"]["labels"][LABEL_STORE_POD] = role
     room = {}

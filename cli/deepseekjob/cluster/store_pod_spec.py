@@ -1,12 +1,15 @@
 """Builds the manifest of a temporary pod for a run's store.
 
-The pod is admitted with the rights of the plugin's user, who may be exempt from the policies that bind the job, and every editor of
-the namespace can enter it. It must therefore have nothing that a tenant could not get. Its parts come from three sources:
+The pod is admitted with the rights of the plugin's user, who may be exempt from the policies that bind the job, and
+every editor of the namespace can enter it. It must therefore have nothing that a tenant could not get. Its parts come
+from three sources:
 
-- Fixed: the command, an image that the operator has published, and a security context that meets the `restricted` standard.
+- Fixed: the command, an image that the operator has published, and a security context that meets the `restricted`
+  standard.
 - The class, which an administrator has written: placement, labels, variables and volumes.
-- The job, which is hostile: only the fields that are listed here. They are plain values or name objects of its own namespace, and
-  none of them selects code. Its volumes are never mounted where the images keep programs or configuration.
+- The job, which is hostile: only the fields that are listed here. They are plain values or name objects of its own
+  namespace, and none of them selects code. Its volumes are never mounted where the images keep programs or
+  configuration.
 """
 
 import math
@@ -59,8 +62,8 @@ def build_pod(
 ) -> Json:
     """Build a restricted pod without accelerators. The location's job may be a manifest that has not been created yet.
 
-    `user` replaces the job's `runAsUser` and `runAsGroup`, and `claims` maps further mount paths to claims. A pod that converts a
-    model gets the job's data volumes and its limits. Raises ClientError for an invalid pod template.
+    `user` replaces the job's `runAsUser` and `runAsGroup`, and `claims` maps further mount paths to claims. A pod that
+    converts a model gets the job's data volumes and its limits. Raises ClientError for an invalid pod template.
     """
     job, class_template = location.job, location.class_template
     job_template = build_effective_template(job["spec"]) if job else class_template

@@ -1,4 +1,7 @@
-"""Reads the config.json of a pretrained model for the memory estimate. This machine may not reach what the pods reach."""
+"""Reads the config.json of a pretrained model for the memory estimate.
+
+This machine may not reach what the pods reach.
+"""
 
 import http.client
 import json

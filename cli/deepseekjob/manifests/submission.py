@@ -29,7 +29,10 @@ def assign_namespace(submission: Submission, cluster: Cluster, requested: str | 
 
 
 def apply_document(cluster: Cluster, document: Json, *, force: bool) -> None:
-    """Create or update a job, a ConfigMap or a Secret. `force` overwrites the fields of other clients. Raises ClientError."""
+    """Create or update a job, a ConfigMap or a Secret.
+
+    `force` overwrites the fields of other clients. Raises ClientError.
+    """
     cluster, name = cluster.with_namespace(document["metadata"]["namespace"]), document["metadata"]["name"]
     if document["kind"] != KIND:
         _apply(cluster, document, force, is_complete=False)
@@ -52,15 +55,18 @@ def apply_document(cluster: Cluster, document: Json, *, force: bool) -> None:
 
 
 def _apply(cluster: Cluster, document: Json, force: bool, *, is_complete: bool) -> None:
-    """Send an object to the API server, and report the result. `is_complete` says that it is a job that has completed."""
+    """Send an object to the API server, and report the result.
+
+    `is_complete` says that it is a job that has completed.
+    """
     name = document["metadata"]["name"]
     try:
         created, warnings = cluster.apply(document, force)
     except ApiRejectedError as error:
         if is_complete and error.causes:
             raise ClientError(
-                f"{name} has finished ({State.COMPLETE}) and cannot be changed; delete it and run the file again. To continue"
-                f" from its checkpoint instead, add --name NEW_NAME --resume {name}"
+                f"{name} has finished ({State.COMPLETE}) and cannot be changed; delete it and run the file again."
+                f" To continue from its checkpoint instead, add --name NEW_NAME --resume {name}"
             ) from error
         raise ClientError(explain_rejection(error, document)) from error
     except ApiUnreachableError as error:

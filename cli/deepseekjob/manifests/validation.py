@@ -208,7 +208,10 @@ def describe_memory(job: Json) -> str | None:
         return None
     model = describe_pretrained(spec.training.model)
     if not model.is_described():
-        return "an unknown amount of memory, because the model's size cannot be determined here; it is checked when the job starts"
+        return (
+            "an unknown amount of memory, because the model's size cannot be determined here;"
+            " it is checked when the job starts"
+        )
     resolved = spec.training.model_copy(update={"model": model}).with_deepspeed_overrides(spec.world_size)
     if detail := find_model_size_error(resolved, spec.min_world_size):
         raise ClientError(detail)

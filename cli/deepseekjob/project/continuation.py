@@ -1,8 +1,8 @@
 """Starts a new job from the newest checkpoint of another one, for `run --resume`.
 
-The checkpoint is copied into the new job's own run before that job is created. Sharing the run would save the copy, but the new
-job's retention would then delete the other job's checkpoints, and that job could neither keep running nor be tried again with
-other code. Only a job that takes the name of a deleted one continues its run in place.
+The checkpoint is copied into the new job's own run before that job is created. Sharing the run would save the copy, but
+the new job's retention would then delete the other job's checkpoints, and that job could neither keep running nor be
+tried again with other code. Only a job that takes the name of a deleted one continues its run in place.
 """
 
 from dataclasses import dataclass, replace
@@ -88,8 +88,8 @@ def _warn_about_size(name: str, earlier_spec: Json, spec: Json) -> None:
     nodes, ranks = earlier_spec.get("nodes"), earlier_spec.get("ranksPerNode", 1)
     if nodes is not None and (nodes, ranks) != (spec["nodes"], spec.get("ranksPerNode", 1)):
         report_warning(
-            f"job {name} had {format_count(nodes, 'pod')} with {format_count(ranks, 'rank')} each, and its checkpoint may"
-            " not load at another size; to keep the size, add --nodes and --gpus"
+            f"job {name} had {format_count(nodes, 'pod')} with {format_count(ranks, 'rank')} each, and its checkpoint"
+            " may not load at another size; to keep the size, add --nodes and --gpus"
         )
 
 
@@ -102,8 +102,8 @@ def _locate_source(name: str, earlier: Json | None, target: RunLocation) -> RunL
         raise ClientError(f"job {name} has no store, so there is no checkpoint to resume from; remove --resume")
     if (location.path, location.address) != (target.path, target.address):
         raise ClientError(
-            f"job {name} has its checkpoints in {location.path} at {location.address}, but the new job has another store; add"
-            " the --store or --class options of that job"
+            f"job {name} has its checkpoints in {location.path} at {location.address}, but the new job has another"
+            " store; add the --store or --class options of that job"
         )
     return replace(target, run=location.run)
 
@@ -111,7 +111,8 @@ def _locate_source(name: str, earlier: Json | None, target: RunLocation) -> RunL
 def _read_source(
     cluster: Cluster, name: str, source: RunLocation, earlier: Json | None, ranks: int
 ) -> tuple[Manifest, Json]:
-    """Return a job's newest checkpoint that `ranks` can load, and its spec, which the store also has for a deleted job."""
+    """Return a job's newest checkpoint that `ranks` can load, and its spec, which the store also has for a deleted
+    job."""
     with open_run_store(cluster, source) as store:
         run = CheckpointRepository(store, source.prefix, compatibility_key="")
         summary = run.archive.read_summary()
@@ -123,8 +124,8 @@ def _read_source(
         if not list_current_checkpoints(run):
             if earlier is None and summary is None:
                 raise NotFoundError(
-                    f"there is no job {name} in namespace {cluster.namespace}, and no run in {source.uri}; check the name."
-                    " For a deleted job that had another store, add its --store options"
+                    f"there is no job {name} in namespace {cluster.namespace}, and no run in {source.uri};"
+                    " check the name. For a deleted job that had another store, add its --store options"
                 )
             raise ClientError(_explain_missing_checkpoint(name, cluster.namespace, spec))
         return select_loadable_checkpoint(run, LATEST, ranks), spec
@@ -171,7 +172,8 @@ def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
         if manifest.compatibility_key:  # The built-in trainer warns about changed settings.
             new.put_fingerprint(old.read_fingerprint())
     report_hint(f"Copying the newest checkpoint (about {format_bytes(manifest.size_bytes)}).")
-    # The pod selects and pins it, because a running job may have deleted the planned one by the time that the pod starts.
+    # The pod selects and pins it, because a running job may have deleted the planned one by the time that the pod
+    # starts.
     arguments, lines = [target.uri, f"--checkpoint={LATEST}", f"--ranks={continuation.ranks}"], [""]
     if run_in_pod(cluster, source, (*STORE_COMMAND, "fork"), arguments, lines.append):
         raise ClientError(f"the checkpoint was not copied, so no job was created: {lines[-1]}")

@@ -1,7 +1,7 @@
 """Recognizes files that hold credentials, by their names and by their content.
 
-Leaving out a source file breaks the job, so the content must have a token whose issuer gives it a fixed prefix and length.
-Placeholders, such as hf_xxxx and the keys in the documentation of AWS, do not count.
+Leaving out a source file breaks the job, so the content must have a token whose issuer gives it a fixed prefix and
+length. Placeholders, such as hf_xxxx and the keys in the documentation of AWS, do not count.
 """
 
 import re
@@ -49,7 +49,10 @@ _SECRET_KIND = re.compile(rb"""kind["']?\s*:\s*["']?Secret\b""")
 
 
 def may_hold_credentials(path: Path) -> bool:
-    """Return whether a file of a dataset is left out. A token in its text does not count, because that would change the data."""
+    """Return whether a file of a dataset is left out.
+
+    A token in its text does not count, because that would change the data.
+    """
     if _NAMES.match_file(path.relative_to(path.anchor).as_posix()):
         return True
     with path.open("rb") as file:

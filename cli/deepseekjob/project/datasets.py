@@ -1,11 +1,11 @@
 """Turns `--data`, and the local files that a fine-tuning job names, into entries of `spec.datasets`.
 
-Planning hashes a local dataset. The hashes are cached on this machine by the files' metadata, so unchanged data is not read again.
-Starting uploads the chunks that the store lacks, before the job is created, so that no GPU waits for this machine's network.
-`ciuic_store.datasets` describes the format.
+Planning hashes a local dataset. The hashes are cached on this machine by the files' metadata, so unchanged data is not
+read again. Starting uploads the chunks that the store lacks, before the job is created, so that no GPU waits for this
+machine's network. `ciuic_store.datasets` describes the format.
 
-Code takes another way, through `snapshot.py`, because it is small and changes with every job. A dataset may be large, so it is
-stored in chunks that jobs share. Unlike for code, .gitignore does not apply, and symbolic links are followed.
+Code takes another way, through `snapshot.py`, because it is small and changes with every job. A dataset may be large,
+so it is stored in chunks that jobs share. Unlike for code, .gitignore does not apply, and symbolic links are followed.
 """
 
 import hashlib
@@ -90,7 +90,10 @@ class DatasetPlan:
 
 
 def plan_datasets(job: Json, task: Task, *, has_code: bool) -> DatasetPlan:
-    """Add a task's datasets to its job, and hash the local ones. Raises ClientError, or OSError if a file cannot be read."""
+    """Add a task's datasets to its job, and hash the local ones.
+
+    Raises ClientError, or OSError if a file cannot be read.
+    """
     plan, root, spec = DatasetPlan(), Path(task.directory).resolve(), job["spec"]
     listed = _read_datasets(spec)
     entries = {entry.path: entry for entry in listed}
@@ -122,7 +125,8 @@ def _read_datasets(spec: Json) -> list[Dataset]:
 
 
 def _plan_argument(argument: str, root: Path, plan: DatasetPlan, *, has_code: bool) -> tuple[str, str]:
-    """Return the URI or the digest of one `--data`, and its path in the pods, which ends with a slash for a directory."""
+    """Return the URI or the digest of one `--data`, and its path in the pods, which ends with a slash for a
+    directory."""
     source, path = _split_argument(argument, root)
     if not path.startswith("/") and not has_code:
         raise ClientError(
@@ -291,12 +295,18 @@ def _divide_into_chunks(files: dict[str, _Piece]) -> list[list[_Piece]]:
 
 
 def _judge_file(path: Path, real: Path) -> str:
-    """Return why a file is left out, or nothing. The directories above it count too, since a link may lead into ~/.aws."""
+    """Return why a file is left out, or nothing.
+
+    The directories above it count too, since a link may lead into ~/.aws.
+    """
     return "credentials" if any(map(may_hold_credentials, {path, real})) else ""
 
 
 def _walk(path: Path, real: Path, ancestors: tuple[Path, ...]) -> Iterator[tuple[Path, Path]]:
-    """Yield each file with its real path, in a fixed order. Links are followed, because caches of hubs consist of them."""
+    """Yield each file with its real path, in a fixed order.
+
+    Links are followed, because caches of hubs consist of them.
+    """
     if path.is_file():
         yield path, real
     elif path.is_dir() and not any(ancestor.is_relative_to(real) for ancestor in ancestors):
@@ -324,7 +334,10 @@ def _read_chunk(pieces: Sequence[_Piece]) -> bytearray:
 
 
 class _Cache:
-    """A cache of results from one dataset's content, keyed by the versions of its files. It is optional, so errors are ignored."""
+    """A cache of results from one dataset's content, keyed by the versions of its files.
+
+    It is optional, so errors are ignored.
+    """
 
     def __init__(self, source: Path) -> None:
         home = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")

@@ -5,8 +5,9 @@ A task that uploads its directory becomes a new job:
 1. The directory is packed into a snapshot, whose digest goes into an ordinary DeepSeekJob.
 2. The job is created, and its pods start while the snapshot is uploaded. Their agents wait for it.
 
-A job without its snapshot could never start, so the job is deleted if the upload fails or is interrupted. After the upload,
-nothing that happens to this process affects the job. The job is created and never applied, so an existing one is never changed.
+A job without its snapshot could never start, so the job is deleted if the upload fails or is interrupted. After the
+upload, nothing that happens to this process affects the job. The job is created and never applied, so an existing one
+is never changed.
 
 Any other task is a job file, which is applied under its own name, as with `kubectl apply`.
 """
@@ -104,8 +105,9 @@ class JobPlan:
 def plan_jobs(cluster: Cluster, task: Task, requested_namespace: str | None) -> Iterator[list[JobPlan]]:
     """Yield a plan for each job of a task. This is the first half of `Client.run`, and all of `run --dry-run`.
 
-    Only a job file that is applied can have several jobs. The snapshot is a temporary file, so a plan must be started before the
-    block ends. `requested_namespace` is the one that the user has named, which a job file must not contradict.
+    Only a job file that is applied can have several jobs. The snapshot is a temporary file, so a plan must be started
+    before the block ends. `requested_namespace` is the one that the user has named, which a job file must not
+    contradict.
 
     Raises ClientError, or OSError if a file cannot be read.
     """
@@ -220,8 +222,9 @@ def _validate_and_locate(cluster: Cluster, job: Json) -> RunLocation:
     location = RunLocation.from_job(job)
     if location is None:
         raise ClientError(
-            f"namespace {cluster.namespace} has no default store for the code and the results; add --store s3://BUCKET/PREFIX"
-            " --store-secret NAME, or --store pvc://CLAIM/PREFIX. To set it once, see docs/guides/run.md"
+            f"namespace {cluster.namespace} has no default store for the code and the results; add --store"
+            " s3://BUCKET/PREFIX --store-secret NAME, or --store pvc://CLAIM/PREFIX."
+            " To set it once, see docs/guides/run.md"
         )
     for warning in validate_job(job, "the job"):
         report_warning(warning)
@@ -234,8 +237,8 @@ def _validate_and_locate(cluster: Cluster, job: Json) -> RunLocation:
 def start_job(plan: JobPlan) -> None:
     """Carry out a plan. This is the second half of `Client.run`, and returns before the job's pods run.
 
-    What the job needs when it starts is created first: the ConfigMaps and Secrets of its file, the checkpoint that it resumes
-    from, and its datasets. Raises ClientError, or OSError if a dataset cannot be read.
+    What the job needs when it starts is created first: the ConfigMaps and Secrets of its file, the checkpoint that it
+    resumes from, and its datasets. Raises ClientError, or OSError if a dataset cannot be read.
     """
     for document in plan.companions:
         apply_document(plan.cluster, document, force=plan.force_conflicts)

@@ -196,8 +196,8 @@ def _check_claim(cluster: Cluster, name: str, nodes: int) -> None:
             claim = cluster.get_object(f"/api/v1/namespaces/{cluster.namespace}/persistentvolumeclaims/{name}")
         except NotFoundError as error:
             raise ClientError(
-                f"--mount names the PersistentVolumeClaim {name}, which does not exist in namespace {cluster.namespace};"
-                " `kubectl get pvc` lists the claims. For files on this machine, use --data"
+                f"--mount names the PersistentVolumeClaim {name}, which does not exist in namespace"
+                f" {cluster.namespace}; `kubectl get pvc` lists the claims. For files on this machine, use --data"
             ) from error
         modes = claim["spec"].get("accessModes", ())
         if nodes > 1 and not {"ReadWriteMany", "ReadOnlyMany"} & set(modes):

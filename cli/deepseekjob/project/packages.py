@@ -1,11 +1,11 @@
 """Chooses what the pods install, as a value for `code.requirements`, and says what that leaves out.
 
-Without --requirements, requirements.txt is installed. The Python project is installed instead if there is no such file, or if
-the user works with uv or asks for extras.
+Without --requirements, requirements.txt is installed. The Python project is installed instead if there is no such file,
+or if the user works with uv or asks for extras.
 
-The pods install before the command starts, so the extras of each `uv run` in the command and its shell scripts are collected
-here. A `uv run` at the start of the command then has nothing left to do. It is removed, because only a direct command has its
-launcher recognized in advance and can start in a spare pod.
+The pods install before the command starts, so the extras of each `uv run` in the command and its shell scripts are
+collected here. A `uv run` at the start of the command then has nothing left to do. It is removed, because only a direct
+command has its launcher recognized in advance and can start in a spare pod.
 """
 
 import os
@@ -97,8 +97,8 @@ def _choose_file(files: ProjectFiles, requested: str, *, prefers_project: bool) 
         path = Path(os.path.relpath(files.root / requested, files.root)).as_posix()
         if path not in files.names:
             raise ClientError(
-                f"the requirements file {requested} is not among the uploaded files; it must be in this directory and not be"
-                " ignored"
+                f"the requirements file {requested} is not among the uploaded files;"
+                " it must be in this directory and not be ignored"
             )
         return path
     project_file = _find_project_file(files)
@@ -148,7 +148,10 @@ def _select_extras(project: PythonProject, requested: Sequence[str], uv_calls: S
 
 
 def remove_uv_run(command: Sequence[str]) -> list[str]:
-    """Return the command that a leading `uv run` starts. If uv has more to do than to install, the command is unchanged."""
+    """Return the command that a leading `uv run` starts.
+
+    If uv has more to do than to install, the command is unchanged.
+    """
     words = list(command[2:])
     if list(command[:2]) != ["uv", "run"]:
         return list(command)
@@ -198,8 +201,8 @@ def _warn_about_indexes(project: PythonProject, path: str, packages: set[str]) -
         has_index = any("index" in source for source in sources)
         if has_index and name in packages and not name.startswith(("torch", "triton", "pytorch-triton")):
             report_warning(
-                f"{path} takes {name} from its own index, but the pods search only the job's; if that lacks {name} or has"
-                " another package with this name, add the index to packageIndex in the job or its class"
+                f"{path} takes {name} from its own index, but the pods search only the job's; if that lacks {name} or"
+                " has another package with this name, add the index to packageIndex in the job or its class"
             )
 
 

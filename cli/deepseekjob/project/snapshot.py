@@ -1,6 +1,7 @@
 """Selects the files of a project directory and packs them into a snapshot.
 
-The same files always give the same bytes, whatever their times, owners and order on disk, so the digest identifies the code.
+The same files always give the same bytes, whatever their times, owners and order on disk, so the digest identifies the
+code.
 
 For each path, the first of these rules that applies decides:
 
@@ -55,7 +56,10 @@ MAX_LISTED_CREDENTIALS = 50
 
 @dataclass
 class ProjectFiles:
-    """The files of a project that are uploaded, and those that are left out. All paths are relative to `root` and use slashes."""
+    """The files of a project that are uploaded, and those that are left out.
+
+    All paths are relative to `root` and use slashes.
+    """
 
     root: Path
     data_paths: Collection[str] = ()
@@ -120,7 +124,10 @@ def _is_valid_pattern(line: str) -> bool:
 
 
 def select_files(root: Path, data_paths: Collection[str] = ()) -> ProjectFiles:
-    """Return the files to upload. Raises ClientError if they are too many or too large, and OSError if one cannot be read."""
+    """Return the files to upload.
+
+    Raises ClientError if they are too many or too large, and OSError if one cannot be read.
+    """
     root = root.resolve()
     selection = ProjectFiles(root, data_paths)
     named = read_named_paths(root)
@@ -128,7 +135,8 @@ def select_files(root: Path, data_paths: Collection[str] = ()) -> ProjectFiles:
         name = path.relative_to(root).as_posix()
         if _make_readable(name) != name:
             raise ClientError(
-                f"the file name {_make_readable(name)} is not valid UTF-8; rename the file, or match it in {IGNORE_FILE}"
+                f"the file name {_make_readable(name)} is not valid UTF-8;"
+                f" rename the file, or match it in {IGNORE_FILE}"
             )
         if _is_directory(path):
             selection.empty_directories.append(name)
@@ -215,7 +223,10 @@ def _read_lines(file: Path) -> list[str]:
 
 
 def _read_outer_rules(root: Path) -> list[_Rules]:
-    """Return the rules of the enclosing repository, innermost first. Rules that ignore the project itself do not apply."""
+    """Return the rules of the enclosing repository, innermost first.
+
+    Rules that ignore the project itself do not apply.
+    """
     repository = _find_repository(root)
     if repository is None:
         return []
@@ -268,7 +279,10 @@ def _explain_size(selection: ProjectFiles, has_too_many_files: bool) -> str:
         cause = f"the project has more than {MAX_FILES:,} files, which is the limit for an upload"
         largest = counts.most_common(5)
     else:
-        cause = f"the project has {format_bytes(selection.size_bytes)}, and the limit for an upload is {format_bytes(MAX_BYTES)}"
+        cause = (
+            f"the project has {format_bytes(selection.size_bytes)}, and the limit for an upload is"
+            f" {format_bytes(MAX_BYTES)}"
+        )
         largest = sizes.most_common(5)
     rows = [
         f"  {format_bytes(sizes[name]):>10}  {format_count(counts[name], 'file'):>13}  {name}" for name, _ in largest
@@ -288,7 +302,10 @@ class _HashingWriter(io.RawIOBase):
 
 
 def write_snapshot(selection: ProjectFiles, target: IO[bytes]) -> str:
-    """Write the files as a compressed tar archive, and return the digest of the uncompressed archive. Raises OSError."""
+    """Write the files as a compressed tar archive, and return the digest of the uncompressed archive.
+
+    Raises OSError.
+    """
     with gzip.GzipFile("", "wb", compresslevel=3, fileobj=target, mtime=0) as compressed:
         writer = _HashingWriter(compressed)
         with tarfile.open(fileobj=writer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
@@ -323,8 +340,8 @@ def report_local_checkpoints(files: ProjectFiles, spec: Json) -> None:
     uploaded = [name for name, size_bytes in files.sizes.items() if name.startswith(prefix) and size_bytes > 0]
     if found := [name for name in uploaded if not name.endswith((".py", ".sh", ".md", ".gitignore"))]:
         report_warning(
-            f"the checkpoint directory already has {format_names(found)}, so the script may resume from this machine's files"
-            f" instead of the job's checkpoint; to leave them out, add the line /{prefix} to {IGNORE_FILE}"
+            f"the checkpoint directory already has {format_names(found)}, so the script may resume from this machine's"
+            f" files instead of the job's checkpoint; to leave them out, add the line /{prefix} to {IGNORE_FILE}"
         )
 
 

@@ -1,4 +1,7 @@
-"""Checks the values of a task without a cluster, whether they come from options or from Python. Errors name the option."""
+"""Checks the values of a task without a cluster, whether they come from options or from Python.
+
+Errors name the option.
+"""
 
 import math
 import re
@@ -96,8 +99,8 @@ def parse_time_limit(value: str | timedelta) -> int:
     duration = _parse_duration(value)
     if not timedelta(0) < duration <= MAX_TIME_LIMIT:
         raise ClientError(
-            f"--time is '{value}'; write a duration of up to {MAX_TIME_LIMIT.days} days with its unit, such as 90m, 12h or 2d,"
-            " or as H:MM:SS or D-HH:MM:SS"
+            f"--time is '{value}'; write a duration of up to {MAX_TIME_LIMIT.days} days with its unit, such as 90m, 12h"
+            " or 2d, or as H:MM:SS or D-HH:MM:SS"
         )
     return math.ceil(duration.total_seconds())
 
@@ -113,7 +116,10 @@ def _parse_duration(value: str | timedelta) -> timedelta:
 
 
 def describe_variable(option: str, name: str) -> str:
-    """Return an option with the name of its variable for an error. `--secret $TOKEN` has put the value in that place."""
+    """Return an option with the name of its variable for an error.
+
+    `--secret $TOKEN` has put the value in that place.
+    """
     if option == "--secret" and not _USUAL_VARIABLE_NAME.fullmatch(name):
         return f"{option} (its argument is not shown, because it may be the value)"
     return f"{option} {name}"
@@ -137,8 +143,8 @@ def _check_labels(given: Mapping[str, object]) -> dict[str, str]:
     for key, value in labels.items():
         if not _LABEL.fullmatch(f"{key}={value}"):
             raise ClientError(
-                f"--label {key}={value} is not a valid label; use up to 63 letters, digits, dots, dashes and underscores in"
-                " the key and in the value, with a letter or digit at both ends"
+                f"--label {key}={value} is not a valid label; use up to 63 letters, digits, dots, dashes and"
+                " underscores in the key and in the value, with a letter or digit at both ends"
             )
     return labels
 

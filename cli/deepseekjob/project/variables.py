@@ -1,8 +1,9 @@
 """Passes secret variables to a job through a Secret that the job owns, so that Kubernetes deletes both together.
 
-An owner reference needs the job's UID, but pods must never find their Secret missing. The Secret is therefore created first,
-and then either given to the job or deleted. It has a random name and never changes: a new value gets a new Secret, which
-replaces the pods like any other change to `spec.env`, and the cleanup of an earlier job with the same name cannot affect it.
+An owner reference needs the job's UID, but pods must never find their Secret missing. The Secret is therefore created
+first, and then either given to the job or deleted. It has a random name and never changes: a new value gets a new
+Secret, which replaces the pods like any other change to `spec.env`, and the cleanup of an earlier job with the same
+name cannot affect it.
 """
 
 import base64
@@ -36,7 +37,10 @@ class JobSecret:
 
 
 def protect_tokens(task: Task) -> Task:
-    """Return the task with the variables that are named like tokens among its secrets. Warn about one in the command."""
+    """Return the task with the variables that are named like tokens among its secrets.
+
+    Warn about one in the command.
+    """
     if token := find_token(" ".join([*task.command, *task.resume_args]).encode(errors="replace")):
         report_warning(
             f"the command has {token[0]}, which everyone who can read the job can see; pass it with --secret NAME"
@@ -110,8 +114,8 @@ def provide_secret(cluster: Cluster, job_name: str, secret: JobSecret | None) ->
         cluster.apply(body)
     except ApiRejectedError as error:
         raise ClientError(
-            f"the Secret for {', '.join(secret.values)} was refused: {error}; ask an administrator to allow it, or refer to"
-            " an existing Secret in spec.env of a job file"
+            f"the Secret for {', '.join(secret.values)} was refused: {error};"
+            " ask an administrator to allow it, or refer to an existing Secret in spec.env of a job file"
         ) from error
     try:
         yield
@@ -123,7 +127,10 @@ def provide_secret(cluster: Cluster, job_name: str, secret: JobSecret | None) ->
 
 
 def _hand_over(cluster: Cluster, job_name: str, secret: Json) -> None:
-    """Give the Secret to the job if that uses it, and delete it otherwise. A request that has failed may have had an effect."""
+    """Give the Secret to the job if that uses it, and delete it otherwise.
+
+    A request that has failed may have had an effect.
+    """
     name, job = secret["metadata"]["name"], _find_job(cluster, job_name)
     if job is None or name not in _list_references(job).values():
         cluster.delete_secret(name)

@@ -1,17 +1,19 @@
-"""Keeps each job's last accepted spec in a DeepSeekJobRecord, so that an edit that cannot be used does not end supervision.
+"""Keeps each job's last accepted spec in a DeepSeekJobRecord, so that an edit that cannot be used does not end
+supervision.
 
-A spec is accepted when it becomes `status.revision`: the job's pods are built from it. Its record is written once, before that
-status, and `status.internal.savedGeneration` remembers the write. The record is read only by an operator that finds an
-unusable spec and has not seen the accepted one itself.
+A spec is accepted when it becomes `status.revision`: the job's pods are built from it. Its record is written once,
+before that status, and `status.internal.savedGeneration` remembers the write. The record is read only by an operator
+that finds an unusable spec and has not seen the accepted one itself.
 
-Some errors in a pod template are found only by the API server. An edit of a job that is training is therefore tried with a dry
-run before the planner sees it. A refusal makes the edit unusable like any other error. It is kept only in memory, so a new
-operator repeats the dry run.
+Some errors in a pod template are found only by the API server. An edit of a job that is training is therefore tried
+with a dry run before the planner sees it. A refusal makes the edit unusable like any other error. It is kept only in
+memory, so a new operator repeats the dry run.
 
 A record that cannot be written or read never stops a pass. The request is repeated later.
 
-A new job first gets its class (`ciuic_api.spec.job_class`). The class, or the reason why there is none, is written to the status
-before the job is planned. An operator that stops in between repeats the step, and a job never starts without its class.
+A new job first gets its class (`ciuic_api.spec.job_class`). The class, or the reason why there is none, is written to
+the status before the job is planned. An operator that stops in between repeats the step, and a job never starts without
+its class.
 """
 
 import logging
@@ -58,7 +60,10 @@ class AcceptedSpecs:
         self._next_write_at: dict[str, float] = {}
 
     async def assign_class(self, uid: str) -> None:
-        """Record the class of a job that awaits one in its status. Raises Conflict if the job has changed, and Unavailable."""
+        """Record the class of a job that awaits one in its status.
+
+        Raises Conflict if the job has changed, and Unavailable.
+        """
         parsed = self._jobs.get(uid)
         if parsed is None or not parsed.awaits_class or parsed.job.deleting:
             return
@@ -102,7 +107,10 @@ class AcceptedSpecs:
             self._next_read_at[uid] = self._clock() + RETRY_SECONDS
 
     async def check_update(self, parsed: ParsedJob) -> bool:
-        """Return whether `parsed` may be planned. If its new pods are refused, the job must be read from the cache again."""
+        """Return whether `parsed` may be planned.
+
+        If its new pods are refused, the job must be read from the cache again.
+        """
         job = parsed.job
         if not parsed.is_update or job.deleting or self._checked_generations.get(job.uid) == job.generation:
             return True

@@ -1,8 +1,8 @@
 """Finds out whether the DRA claims in a job's pod template provide its accelerators.
 
-A claim can also be for a ComputeDomain or an RDMA adapter, beside GPUs from a device plugin. Only the device classes that it asks
-for tell the difference, so the claims are read from the API server. That happens when a job's spec is new to the operator, and
-again while its ranks have not started. A job without claims causes no request.
+A claim can also be for a ComputeDomain or an RDMA adapter, beside GPUs from a device plugin. Only the device classes
+that it asks for tell the difference, so the claims are read from the API server. That happens when a job's spec is new
+to the operator, and again while its ranks have not started. A job without claims causes no request.
 """
 
 import re
@@ -106,8 +106,8 @@ class _Reader:
         is_wrong = count < spec.ranks_per_node or (count > spec.ranks_per_node and spec.training is not None)
         if None not in counts and is_wrong:
             raise ClaimError(
-                f"{subject} asks for {format_count(count, 'accelerator')}, but ranksPerNode is {spec.ranks_per_node} and"
-                f" each rank uses one; set ranksPerNode: {count}, or use a claim with count: {spec.ranks_per_node}"
+                f"{subject} asks for {format_count(count, 'accelerator')}, but ranksPerNode is {spec.ranks_per_node}"
+                f" and each rank uses one; set ranksPerNode: {count}, or use a claim with count: {spec.ranks_per_node}"
             )
         return True
 
@@ -135,7 +135,8 @@ class _Reader:
         return counts
 
     async def _is_accelerator(self, class_name: str) -> bool:
-        """Return whether a class is the accelerator driver's own, selects that driver or backs the extended resource."""
+        """Return whether a class is the accelerator driver's own, selects that driver or backs the extended
+        resource."""
         driver = get_driver_name(self.resource)
         if class_name == driver:
             return True

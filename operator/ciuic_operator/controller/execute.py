@@ -57,14 +57,17 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 TRANSITION_SECONDS = 1.0
-"""Non-urgent status writes for a job are at least this far apart, so that a flapping reason cannot flood the API server."""
+"""Non-urgent status writes for a job are at least this far apart, so that a flapping reason cannot flood the API
+server."""
 PROGRESS_SECONDS = 5.0
 PROGRESS_WRITES_PER_SECOND = 20.0
 """Status writes that only report training progress are limited to this rate across all jobs."""
 MAX_CONCURRENT_CREATIONS = 32
-"""Concurrent pod creations across all jobs are limited to half of the API request limit, leaving capacity for other calls."""
+"""Concurrent pod creations across all jobs are limited to half of the API request limit, leaving capacity for other
+calls."""
 CREATION_BUDGET_SECONDS = 30.0
-"""One reconcile pass creates pods for at most this long and leaves the rest to the next, as admission webhooks can be slow."""
+"""One reconcile pass creates pods for at most this long and leaves the rest to the next, as admission webhooks can be
+slow."""
 MAX_REFUSAL_CHARACTERS = 600
 LIMIT_RANGE_TEXTS = (" usage per ", " ratio per ")
 
@@ -149,8 +152,9 @@ class Executor:
     async def execute(self, world: World, version: str, plan: Plan) -> float:
         """Apply a plan and return the seconds until the next pass.
 
-        The reconciler calls this at the end of each pass, with the resourceVersion of the job that was planned. It raises
-        Conflict if the job has changed since, and otherwise the first error of an action after all actions have run.
+        The reconciler calls this at the end of each pass, with the resourceVersion of the job that was planned. It
+        raises Conflict if the job has changed since, and otherwise the first error of an action after all actions have
+        run.
         """
         job = world.job
         # This also covers an earlier write that succeeded although its response was lost.
@@ -242,7 +246,10 @@ class Executor:
             raise Conflict(f"job {job.namespace}/{job.name} is being deleted")
 
     async def _confirm_job_exists(self, job: Job) -> None:
-        """Raise Conflict if the job was deleted or recreated. This guards pod creation when no status write precedes it."""
+        """Raise Conflict if the job was deleted or recreated.
+
+        This guards pod creation when no status write precedes it.
+        """
         try:
             body = await self.kube.get_job(job.namespace, job.name)
         except NotFound as error:
@@ -399,7 +406,10 @@ async def _submit_pod(send: Callable[[PodBody], Awaitable[T]], body: PodBody) ->
 
 
 def _explain_rejection(job: Job, name: str, error: KubeError) -> str:
-    """Return the server's message, which names the quota, policy or webhook at fault. Removing the pod name keeps it stable."""
+    """Return the server's message, which names the quota, policy or webhook at fault.
+
+    Removing the pod name keeps it stable.
+    """
     if isinstance(error, RequestTimeout):
         return "pod creation timed out; check for a slow admission webhook"
     message = error.server_message.replace(f'"{name}" ', "")

@@ -1,10 +1,10 @@
 """The kopf handlers watch DeepSeekJobs and forward each event to the job intake.
 
-Only `on.event` is used, because it does not modify the object. Daemons, timers and change handlers would add finalizers or
-annotations, and a job with a finalizer could not be deleted while the operator is down.
+Only `on.event` is used, because it does not modify the object. Daemons, timers and change handlers would add finalizers
+or annotations, and a job with a finalizer could not be deleted while the operator is down.
 
-kopf decodes every object that it receives, and one hostile job can take 35 MiB and 0.1 s. Its HTTP session therefore replaces each
-large job with its identity. The intake then reads that job within the budget of its namespace.
+kopf decodes every object that it receives, and one hostile job can take 35 MiB and 0.1 s. Its HTTP session therefore
+replaces each large job with its identity. The intake then reads that job within the budget of its namespace.
 """
 
 import asyncio
@@ -67,7 +67,8 @@ async def on_job_event(event: dict[str, Any], memo: kopf.Memo, **_: Any) -> None
 
 
 def build_registry(kubeconfig: str | None) -> kopf.OperatorRegistry:
-    """Register the job event handler and the login handler, which kopf calls again whenever its credentials are rejected."""
+    """Register the job event handler and the login handler, which kopf calls again whenever its credentials are
+    rejected."""
     read_credentials = login_with_service_account if kubeconfig is None else kopf.login_with_kubeconfig
     logins = itertools.count()
 

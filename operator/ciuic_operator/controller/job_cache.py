@@ -3,13 +3,14 @@
 Older versions are ignored, so a plan is never based on a status that precedes the operator's last write.
 
 The resync exists because kopf does not report deletions that happen while it is disconnected, and because a dead watch
-looks like an idle one. It lists the metadata of all jobs every minute, removes deleted jobs, has missed changes read and
-measures how far the watch is behind.
+looks like an idle one. It lists the metadata of all jobs every minute, removes deleted jobs, has missed changes read
+and measures how far the watch is behind.
 
 A finished job is reduced to a `FinishedJob`. Its next update makes it a full job again.
 
-Changes reach the cache through the intake, which gives each namespace a share of the CPU for decoding and parsing jobs. Beyond that
-share, it keeps only the names of the changed jobs and reads their newest versions later, so no edit is lost and none piles up.
+Changes reach the cache through the intake, which gives each namespace a share of the CPU for decoding and parsing jobs.
+Beyond that share, it keeps only the names of the changed jobs and reads their newest versions later, so no edit is lost
+and none piles up.
 """
 
 import asyncio
@@ -43,7 +44,8 @@ PARSING_BURST_MILLISECONDS = 1000.0
 NEW_JOB_MILLISECONDS = 10.0
 """A job's first version may use this much for free, so that the operator loads thousands of jobs without a delay."""
 FREE_READ_BYTES, READ_MILLISECONDS_PER_BYTE = 256 * 1024, 0.0005
-"""Reading a large job again is also charged with an estimate of the API server's CPU time, which exceeds the operator's."""
+"""Reading a large job again is also charged with an estimate of the API server's CPU time, which exceeds the
+operator's."""
 READ_RETRY_SECONDS = 1.0
 HEAD_START_SECONDS = 5.0
 LOGGED_DELAY_SECONDS = 0.2
@@ -65,7 +67,8 @@ class JobCache:
         self._watched_versions: dict[str, int] = {}
         """This maps each job UID to the latest resourceVersion that kopf's watch has delivered."""
         self._missed_changes: dict[str, tuple[int, float]] = {}
-        """For each job change that a list returned before the watch did, this holds its resourceVersion and discovery time."""
+        """For each job change that a list returned before the watch did, this holds its resourceVersion and discovery
+        time."""
         self._listed: dict[str, frozenset[tuple[str, str]]] = {}
         """The namespace and UID of each job in the last list of a watched namespace, or of all namespaces."""
 
@@ -181,7 +184,10 @@ class JobCache:
             del self._by_name[job.namespace, job.name]
 
     def compare(self, version: int, keys: Iterable[JobKey]) -> tuple[list[str], list[JobKey]]:
-        """Compare the cache with a job list. Return the UIDs of deleted jobs and the jobs with changes that the watch missed."""
+        """Compare the cache with a job list.
+
+        Return the UIDs of deleted jobs and the jobs with changes that the watch missed.
+        """
         listed = {key.uid: key for key in keys}
         versions = self._watched_versions | {uid: self.get_version(uid) for uid in (*self._by_uid, *self.finished)}
         deleted = [uid for uid, known_version in versions.items() if uid not in listed and known_version <= version]
@@ -198,7 +204,8 @@ class JobCache:
         return deleted, missed
 
     def watch_lag_seconds(self) -> float:
-        """Return the age in seconds of the oldest job change that the watch has not delivered, or 0 if it is up to date."""
+        """Return the age in seconds of the oldest job change that the watch has not delivered, or 0 if it is up to
+        date."""
         return max((self._clock() - since for _, since in self._missed_changes.values()), default=0.0)
 
 

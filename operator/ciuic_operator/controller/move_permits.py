@@ -1,11 +1,11 @@
 """Decides when a health signal may interrupt a job, so that a flapping monitor cannot move many pods at once.
 
-A pod gets a permit once its node has been flagged without a break for a minimum time, and keeps it until the signal clears. Only
-so many permits are issued in the whole cluster within MOVE_SECONDS. They are counted by time and not until the pod has left,
-because a pod with nowhere to go would block all others.
+A pod gets a permit once its node has been flagged without a break for a minimum time, and keeps it until the signal
+clears. Only so many permits are issued in the whole cluster within MOVE_SECONDS. They are counted by time and not until
+the pod has left, because a pod with nowhere to go would block all others.
 
-Terminations, a user's requests and the restart after a failure need no permit. After an operator restart, the minimum time begins
-again.
+Terminations, a user's requests and the restart after a failure need no permit. After an operator restart, the minimum
+time begins again.
 """
 
 import math
@@ -32,7 +32,10 @@ class MovePermits:
         """The pods on flagged nodes, by the UIDs of their job and their own."""
 
     def request(self, world: World, now: float) -> dict[str, float]:
-        """Issue the permits that are due. For each flagged pod without one, return the seconds until it can ask again."""
+        """Issue the permits that are due.
+
+        For each flagged pod without one, return the seconds until it can ask again.
+        """
         before = self._flagged.pop(world.job.uid, {})
         flagged, delays = {}, {}
         for pod in world.current_pods.values():

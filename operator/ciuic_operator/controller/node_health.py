@@ -75,7 +75,10 @@ class NodeHealth:
         return [signal for record in self._ascend_devices.by_index("node", node.name) for signal in record.signals]
 
     def _survey_nodes(self) -> _Survey:
-        """Count the nodes that have each signal. This scans all nodes, so the result is kept until one of them changes."""
+        """Count the nodes that have each signal.
+
+        This scans all nodes, so the result is kept until one of them changes.
+        """
         versions = self._nodes.get_version(), self._ascend_devices.get_version(ASCEND_NAMESPACE)
         if self._survey is not None and self._survey.versions == versions:
             return self._survey
@@ -94,7 +97,10 @@ class NodeHealth:
         return self._survey
 
     def _is_widespread(self, flagged: Collection[Node], pool_sizes: Counter[frozenset[str]]) -> bool:
-        """Return whether too many nodes are flagged among those with the same devices. A GPU monitor flags no CPU node."""
+        """Return whether too many nodes are flagged among those with the same devices.
+
+        A GPU monitor flags no CPU node.
+        """
         common = frozenset.intersection(*(node.device_types for node in flagged))
         comparable = sum(size for device_types, size in pool_sizes.items() if common <= device_types)
         return len(flagged) > 1 and 100 * len(flagged) > self._max_flagged_percent * comparable

@@ -1,7 +1,8 @@
 """The observer collects the state of one job into an immutable World for the planner.
 
-Most data comes from the caches and the agent server. The API server is queried only to check whether a run's previous owner
-or a pod with a conflicting name still exists, to read the events of a pod that fails to start, and to read DRA claims.
+Most data comes from the caches and the agent server. The API server is queried only to check whether a run's previous
+owner or a pod with a conflicting name still exists, to read the events of a pod that fails to start, and to read DRA
+claims.
 """
 
 import asyncio
@@ -40,9 +41,11 @@ EVENT_POLL_SECONDS = 8.0
 """The events of a scheduled pod that has not started are polled at this interval."""
 PROGRESS_REASONS = frozenset({"Pulling", "Pulled", "Created", "Started"})
 WARNING_TTL_SECONDS = 150.0
-"""A pod warning event expires after this long. The kubelet repeats it at least every two minutes while the problem lasts."""
+"""A pod warning event expires after this long. The kubelet repeats it at least every two minutes while the problem
+lasts."""
 REJECTION_TTL_SECONDS = 60.0
-"""A pod rejection is remembered for this many seconds. Spare pods are retried only after that; rank pods much sooner."""
+"""A pod rejection is remembered for this many seconds. Spare pods are retried only after that; rank pods much
+sooner."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +66,10 @@ class _OwnerLookup:
 
 @dataclass(frozen=True)
 class _WarningLookup:
-    """The latest warning of a pod that fails to start. Its age is measured here, because a node's clock may be wrong."""
+    """The latest warning of a pod that fails to start.
+
+    Its age is measured here, because a node's clock may be wrong.
+    """
 
     pod_uid: str
     event: PodEvent | None
@@ -175,7 +181,10 @@ class Observer:
         return Observation(world=world, parsed=resources.parsed)
 
     async def observe_resources(self, uid: str) -> Observation | None:
-        """Collect only the job, its pods and its groups, which is enough to stop it. Return None if it no longer exists."""
+        """Collect only the job, its pods and its groups, which is enough to stop it.
+
+        Return None if it no longer exists.
+        """
         parsed = self.jobs.get(uid)
         if parsed is None:
             return None
@@ -231,7 +240,8 @@ class Observer:
         return any(not record.pod.has_terminated for record in managed)
 
     async def _check_run_owner(self, world: World) -> bool | None:
-        """Return whether the other job in this cluster that owns the checkpoint run still exists, or None if not checked."""
+        """Return whether the other job in this cluster that owns the checkpoint run still exists, or None if not
+        checked."""
         agent = world.slot_agents.get(0)
         if agent is None or agent.report.run is None:
             return None
@@ -263,7 +273,10 @@ class Observer:
         return self._listed_uids[1]
 
     async def _fetch_startup_warnings(self, world: World) -> dict[str, str]:
-        """Return the latest warning event of the first pod that fails to start, by pod UID. Others usually share its cause."""
+        """Return the latest warning event of the first pod that fails to start, by pod UID.
+
+        Others usually share its cause.
+        """
         job = world.job
         stuck = [pod for pod in world.current_pods.values() if _is_stuck_starting(pod, world.now)]
         if not stuck:
@@ -284,7 +297,8 @@ class Observer:
         return {lookup.pod_uid: f"{lookup.event.reason}: {lookup.event.message}"[:MAX_MESSAGE_CHARACTERS]}
 
     async def _find_foreign_pods(self, job: Job, now: datetime) -> tuple[str, ...]:
-        """Return the names of pods with another owner that carry this job's name label or use a pod name that it needs."""
+        """Return the names of pods with another owner that carry this job's name label or use a pod name that it
+        needs."""
         others = [r.pod for r in self.pods.by_index("job", (job.namespace, job.name)) if r.owner != job.uid]
         foreign = {pod.name for pod in others if not self._is_defunct(pod, now)}
         for name in sorted(self.creation_errors.get_name_conflicts(job.uid) - foreign):
@@ -300,7 +314,8 @@ class Observer:
         return tuple(sorted(foreign))
 
     def _is_defunct(self, pod: Pod, now: datetime) -> bool:
-        """Return whether a pod has finished, is stuck or is terminating on a lost node, so that a job need not wait for it."""
+        """Return whether a pod has finished, is stuck or is terminating on a lost node, so that a job need not wait for
+        it."""
         if pod.has_terminated or pod.is_stuck(now):
             return True
         if not pod.deleting or pod.node is None:

@@ -1,13 +1,14 @@
 """These pure functions parse and validate a DeepSeekJob object from the API server.
 
-Parsing always yields a Job. Fields that this version does not know are ignored. If the current spec cannot be used, the job is
-built from the last accepted one, with the current run policy, so that suspension and deadlines always apply:
+Parsing always yields a Job. Fields that this version does not know are ignored. If the current spec cannot be used, the
+job is built from the last accepted one, with the current run policy, so that suspension and deadlines always apply:
 
 - A job that is training continues in full, including the replacement of pods, and a warning names the error.
-- Any other job keeps its pods but gets no new ones until the spec is corrected, because its user expects the edit to apply.
+- Any other job keeps its pods but gets no new ones until the spec is corrected, because its user expects the edit to
+  apply.
 
-Without an accepted spec, a placeholder stands in for a spec that cannot be parsed. The planner then refuses a new job, and
-a job that has pods is reported as unmanaged.
+Without an accepted spec, a placeholder stands in for a spec that cannot be parsed. The planner then refuses a new job,
+and a job that has pods is reported as unmanaged.
 """
 
 import re
@@ -158,14 +159,18 @@ def parse(
 
 
 def _apply_live_settings(spec: JobSpec, raw_spec: Any) -> JobSpec:
-    """Take the run policy and the alert routes from a spec that cannot be used as a whole. The CRD limits their size."""
+    """Take the run policy and the alert routes from a spec that cannot be used as a whole.
+
+    The CRD limits their size.
+    """
     live = {key: raw_spec[key] for key in ("runPolicy", "alerts") if key in (raw_spec or ())}
     current = JobSpec.read_leniently({"nodes": 1, **live})
     return spec.model_copy(update={"run_policy": current.run_policy, "alerts": current.alerts})
 
 
 def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, agent_image: str, spec: JobSpec) -> Job:
-    """Resolve the settings that have several sources, and collect all errors in the order in which they are reported."""
+    """Resolve the settings that have several sources, and collect all errors in the order in which they are
+    reported."""
     namespace, name = str(meta["namespace"]), str(meta["name"])
     labels, annotations, metadata_error = limit_metadata(meta)
 
@@ -275,7 +280,8 @@ def _resolve_checkpoint(
 
 
 def _find_device_count_error(spec: JobSpec) -> str | None:
-    """Return an error if the pod requests more devices than it has ranks, because the built-in trainer uses one per rank."""
+    """Return an error if the pod requests more devices than it has ranks, because the built-in trainer uses one per
+    rank."""
     resource = spec.vendor.resource
     limits = find_trainer_container(spec.effective_template).get("resources", {}).get("limits", {})
     count = str(limits.get(resource))
@@ -312,7 +318,10 @@ def _find_s3_input(spec: JobSpec) -> str | None:
 
 
 def _parse_avoid_nodes(annotations: Mapping[str, str]) -> tuple[tuple[str, ...], str | None]:
-    """Parse the avoid-nodes annotation. Return its valid node names, and an error if any are invalid or there are too many."""
+    """Parse the avoid-nodes annotation.
+
+    Return its valid node names, and an error if any are invalid or there are too many.
+    """
     nodes = names.parse_node_names(annotations.get(names.ANNOTATION_AVOID, ""))
     valid = tuple(name for name in nodes if names.OBJECT_NAME.fullmatch(name))[:MAX_AVOIDED_NODES]
     if len(nodes) > MAX_AVOIDED_NODES:

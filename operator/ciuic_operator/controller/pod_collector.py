@@ -1,10 +1,13 @@
-"""Removes the pods that hold resources without doing any work. It needs no job, because these pods may have outlived theirs.
+"""Removes the pods that hold resources without doing any work.
 
-- A pod without an owner, as `kubectl delete --cascade=orphan` leaves it, is deleted. It cannot be adopted by a new job, because its
-  token and its configuration name the old one.
-- A sidecar may ignore SIGTERM, and would then hold the pod's GPUs for the grace period that is meant for checkpoint uploads. The
-  kubelet does not shorten a grace period that has begun, so the pod is removed from the API server, which frees its devices and its
-  quota. The kubelet does not update the status of a terminating pod either, so the agent announces its own exit.
+It needs no job, because these pods may have outlived theirs.
+
+- A pod without an owner, as `kubectl delete --cascade=orphan` leaves it, is deleted. It cannot be adopted by a new job,
+  because its token and its configuration name the old one.
+- A sidecar may ignore SIGTERM, and would then hold the pod's GPUs for the grace period that is meant for checkpoint
+  uploads. The kubelet does not shorten a grace period that has begun, so the pod is removed from the API server, which
+  frees its devices and its quota. The kubelet does not update the status of a terminating pod either, so the agent
+  announces its own exit.
 - A terminating pod on an unreachable node is removed, because no kubelet will confirm its end.
 
 Delays are measured from when this process first saw a state.

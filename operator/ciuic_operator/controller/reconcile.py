@@ -1,16 +1,16 @@
 """The reconciler runs one task per job, from the first time that the job is seen until it is deleted or has finished.
 
-Each pass has three steps. The observer copies the caches and the agents' reports into an immutable World. The planner turns
-it into a Plan. The executor writes the status, and only then sends directives and changes pods. The task then sleeps until
-something wakes it or the plan's `recheck_after` has passed.
+Each pass has three steps. The observer copies the caches and the agents' reports into an immutable World. The planner
+turns it into a Plan. The executor writes the status, and only then sends directives and changes pods. The task then
+sleeps until something wakes it or the plan's `recheck_after` has passed.
 
 Invariants:
 
 - A job has at most one pass at a time. Any number of wake-ups during a pass cause one more pass.
 - A pass decides from the current state alone, so an event can be lost or repeated, and a pass can be abandoned at any
   point. A write conflict discards the plan, reads the job again and starts over.
-- One job cannot stop the others. Its errors only make its own task back off, its passes have a timeout, and a pass waits
-  while the job's namespace is over its limit.
+- One job cannot stop the others. Its errors only make its own task back off, its passes have a timeout, and a pass
+  waits while the job's namespace is over its limit.
 - No job is abandoned silently. If it cannot be planned, it gets the minimal plan of `planner.lifecycle.unmanaged`.
 - A finished job is retired once nothing is left to do: its task ends, and any wake-up has it read again.
 - Failures come first. An urgent wake-up skips the queue of routine passes and shortens an error backoff.
@@ -49,13 +49,15 @@ log = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = (0.5, 30.0)
 MIN_RETRY_SECONDS = 1.0
-"""A possible failure of the job ends an error backoff, but not before this time, so that it cannot cause a busy loop."""
+"""A possible failure of the job ends an error backoff, but not before this time, so that it cannot cause a busy
+loop."""
 LAPSED_RETRY_SECONDS = 2.0
 """A pass that could not write because the Lease had lapsed is repeated after this time."""
 IMMEDIATE_CONFLICT_RETRIES = 3
 """This many consecutive write conflicts are retried immediately. Further conflicts are retried with backoff."""
 UNMANAGED_AFTER_FAILURES = 3
-"""A job is reported as unmanaged once this many passes have failed for a reason other than the API server, without a success."""
+"""A job is reported as unmanaged once this many passes have failed for a reason other than the API server, without a
+success."""
 PASS_TIMEOUT_SECONDS = 240.0
 """A slow pass is canceled and retried before it can fail the liveness probe and restart the operator for all jobs."""
 RETIRE_AFTER_SECONDS = 300.0
@@ -88,7 +90,8 @@ class _Loop:
     is_unmanaged: bool = False
     has_been_active: bool = False
     idle_seconds: float = 0.0
-    """The time until a finished job expires, if the last pass has found nothing else to do for it. Otherwise this is 0."""
+    """The time until a finished job expires, if the last pass has found nothing else to do for it. Otherwise this is
+    0."""
 
 
 @dataclass(frozen=True)
@@ -103,8 +106,8 @@ class _Backoff:
 class TurnQueue:
     """Starts urgent passes immediately, and routine passes a few at a time in the order of their arrival.
 
-    Without it, the event loop would run every pass that is due before it reads the next report. After an operator restart,
-    that is one pass for every job.
+    Without it, the event loop would run every pass that is due before it reads the next report. After an operator
+    restart, that is one pass for every job.
     """
 
     def __init__(self) -> None:
@@ -294,7 +297,10 @@ class Reconciler:
         return wait
 
     async def _run_pass(self, loop: _Loop) -> float | None:
-        """Complete the job's spec and reconcile it. If that keeps failing because of a bug, report the job as unmanaged."""
+        """Complete the job's spec and reconcile it.
+
+        If that keeps failing because of a bug, report the job as unmanaged.
+        """
         await self.specs.assign_class(loop.uid)
         await self.specs.load(loop.uid)
         try:
@@ -314,9 +320,10 @@ class Reconciler:
         return wait
 
     async def _reconcile(self, loop: _Loop) -> float | None:
-        """Observe the job, plan, and execute the plan. Return the seconds until the next pass, or None if the job is gone.
+        """Observe the job, plan, and execute the plan.
 
-        This is the body of every pass. It raises Conflict if the job has changed since it was observed.
+        Return the seconds until the next pass, or None if the job is gone. This is the body of every pass. It raises
+        Conflict if the job has changed since it was observed.
         """
         observation = await self.observer.observe(loop.uid)
         if observation is None:

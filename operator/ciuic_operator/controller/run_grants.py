@@ -1,7 +1,7 @@
 """Grants each checkpoint run to one job of a namespace at a time.
 
-A job holds its run from its first attempt until it is deleted, so grants survive an operator restart. Grants do not span
-namespaces, because a tenant could otherwise block a run in a store that it cannot even access.
+A job holds its run from its first attempt until it is deleted, so grants survive an operator restart. Grants do not
+span namespaces, because a tenant could otherwise block a run in a store that it cannot even access.
 """
 
 from collections.abc import Callable, Collection, Iterable

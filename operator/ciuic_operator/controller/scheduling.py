@@ -1,4 +1,5 @@
-"""Does the I/O for the scheduler adapters: it watches the jobs' groups and applies the changes that the planner decides.
+"""Does the I/O for the scheduler adapters: it watches the jobs' groups and applies the changes that the planner
+decides.
 
 A scheduler's API is watched from the first time a job needs it, and can be installed or removed at any time. Its errors
 are remembered for the planner instead of raised, so that a broken scheduler cannot delay a recovery.
@@ -200,7 +201,10 @@ class GroupController:
         return pod
 
     async def add_dry_run_pod(self, job: Job, pod: PodBody) -> PodBody:
-        """Return the manifest as a member of the current groups, which a policy may require. The pod need not fit them."""
+        """Return the manifest as a member of the current groups, which a policy may require.
+
+        The pod need not fit them.
+        """
         for scheduler in job.schedulers:
             if (record := self._get_cache(job, scheduler).find(job)) is not None and record.group.admitted:
                 context = self._build_context(job, scheduler, pod, self._list_cached)

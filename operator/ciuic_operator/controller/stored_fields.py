@@ -1,8 +1,9 @@
-"""Reads a spec or a status that another version of the operator may have written, and keeps what this version does not know.
+"""Reads a spec or a status that another version of the operator may have written, and keeps what this version does not
+know.
 
-During an upgrade and after a rollback, the CRD and the stored objects can be newer than the operator. Changes to the API are
-additive, so the only things that this version can fail to understand are new fields and new enum values.
-See docs/design/tenants-and-upgrades.md.
+During an upgrade and after a rollback, the CRD and the stored objects can be newer than the operator. Changes to the
+API are additive, so the only things that this version can fail to understand are new fields and new enum values. See
+docs/design/tenants-and-upgrades.md.
 """
 
 import copy

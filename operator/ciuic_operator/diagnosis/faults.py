@@ -32,7 +32,8 @@ from ciuic_operator.model.world import Pod, World, to_job_step
 from . import gpu_faults
 
 DISRUPTIONS = frozenset({Reason.POD_DELETED, Reason.POD_EVICTED, Reason.RESTART_REQUESTED})
-"""Drains, preemptions and requests do not count toward the restart limit. A job can take its own node down, so that counts."""
+"""Drains, preemptions and requests do not count toward the restart limit. A job can take its own node down, so that
+counts."""
 
 INFERRED_REASONS = frozenset({Reason.HANG, Reason.NETWORK_PARTITION, Reason.LOG_RULE_TRIGGERED})
 """These faults are inferred while the ranks are still running, so they can be false positives."""
@@ -195,7 +196,10 @@ def _find_newly_terminated_pod(world: World, slot: int) -> Pod | None:
 
 
 def received_sigterm(world: World, pod: Pod) -> bool:
-    """Return whether the pod's agent received SIGTERM. During a node shutdown, this happens before the pod status changes."""
+    """Return whether the pod's agent received SIGTERM.
+
+    During a node shutdown, this happens before the pod status changes.
+    """
     return pod.uid in world.agents and world.agents[pod.uid].report.terminating
 
 
@@ -302,7 +306,10 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
 
 
 def _build_container_fault(pod: Pod, detail: str) -> Fault:
-    """Build the fault for a restarted trainer container. Its termination message takes precedence over the given detail."""
+    """Build the fault for a restarted trainer container.
+
+    Its termination message takes precedence over the given detail.
+    """
     detail = pod.exit_message or detail
     cause, signature, remedy = join_sentences(detail, "The container restarted and lost its ranks."), None, None
     if pod.oom_killed:  # On cgroup v2, every OOM kill ends like this, because the agent dies with the rank.
@@ -320,10 +327,14 @@ def _build_container_fault(pod: Pod, detail: str) -> Fault:
 
 
 def _find_agent_faults(world: World, report: Report, pod: Pod, steps: int) -> list[Fault]:
-    """Return the faults in one agent report. Exit code 0 before `steps` is a fault; pass 0 steps for a custom script."""
+    """Return the faults in one agent report.
+
+    Exit code 0 before `steps` is a fault; pass 0 steps for a custom script.
+    """
     status, slot = world.job.status, pod.slot
     if report.attempt < status.attempt:
-        # Every agent acknowledged this attempt before it started, so an older number means that the agent lost its state.
+        # Every agent acknowledged this attempt before it started, so an older number means that the agent lost its
+        # state.
         message = "the agent restarted and lost its ranks"
         return [Fault(reason=Reason.AGENT_RESTARTED, slot=slot, node=pod.node, cause=message)]
     if report.attempt > status.attempt:
@@ -458,15 +469,22 @@ def signal_name(number: int) -> str:
 def _suggest_eviction_remedy(message: str) -> str:
     """Return advice for a kubelet eviction message, or an empty string if the pod did not cause its own eviction.
 
-    The kubelet gives the same reason for a pod's own use of disk or memory as for node pressure, so only its message tells.
+    The kubelet gives the same reason for a pod's own use of disk or memory as for node pressure, so only its message
+    tells.
     """
     if volume := VOLUME_LIMIT_PATTERN.search(message):
         name = volume["name"]
-        return f"raise {VOLUME_SIZE_FIELDS.get(name, f'the sizeLimit of volume {name} in spec.podTemplate')}, or write less there"
+        return (
+            f"raise {VOLUME_SIZE_FIELDS.get(name, f'the sizeLimit of volume {name} in spec.podTemplate')}, or write"
+            " less there"
+        )
     if CONTAINER_LIMIT_PATTERN.search(message):
         return "raise limits.ephemeral-storage in spec.resources, or write less to its disk"
     if pressure := PRESSURE_PATTERN.search(message):
         for container, used, requested in USAGE_PATTERN.findall(message):
             if quantity_bytes(used) - quantity_bytes(requested) > quantity_bytes(pressure[2]):
-                return f"use less, or set requests.{pressure[1]} of container {container} in spec.podTemplate to what it needs"
+                return (
+                    f"use less, or set requests.{pressure[1]} of container {container} in spec.podTemplate to what it"
+                    " needs"
+                )
     return ""

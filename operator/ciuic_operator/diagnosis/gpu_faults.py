@@ -1,7 +1,7 @@
 """These pure functions interpret the GPU errors that the NVIDIA driver reports.
 
-`ciuic_api.signatures` lists the XIDs that leave a GPU unusable. The recovery action that drivers 570 and later recommend is
-also considered, and takes precedence over the catalog's remedy.
+`ciuic_api.signatures` lists the XIDs that leave a GPU unusable. The recovery action that drivers 570 and later
+recommend is also considered, and takes precedence over the catalog's remedy.
 """
 
 from ciuic_api.gpu_recovery import DRAIN_AND_RESET, REQUIRED_REMEDIES, Remedy

@@ -25,7 +25,10 @@ THROTTLE_CAUSES = {
 
 
 def map_ranks_to_gpus(reports: Iterable[Report]) -> dict[int, GpuUsage]:
-    """Return the GPU of each rank, assuming that local rank i uses GPU i. Pods with another number of GPUs are omitted."""
+    """Return the GPU of each rank, assuming that local rank i uses GPU i.
+
+    Pods with another number of GPUs are omitted.
+    """
     return {
         rank.rank: gpu
         for report in reports

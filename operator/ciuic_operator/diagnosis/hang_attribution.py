@@ -4,11 +4,11 @@ A rank that does not enter a collective blocks all others, so the suspect is the
 wait in different collectives, the suspect is in the minority or has made the least progress. If all wait in the same
 collective, there is no suspect.
 
-PyTorch flight recorder data takes precedence if every rank provides it. GPU collectives are asynchronous, so a stack trace
-can point far from the collective that blocks the rank.
+PyTorch flight recorder data takes precedence if every rank provides it. GPU collectives are asynchronous, so a stack
+trace can point far from the collective that blocks the rank.
 
-The stages of a pipeline wait in different places and steps even when they are healthy, so no majority counts there. If a rank
-waits in a send or receive, only a rank that waits for nothing can be the suspect.
+The stages of a pipeline wait in different places and steps even when they are healthy, so no majority counts there. If
+a rank waits in a send or receive, only a rank that waits for nothing can be the suspect.
 """
 
 import math
@@ -45,7 +45,10 @@ TRANSFER_FUNCTIONS = frozenset(
 
 @dataclass(frozen=True, kw_only=True)
 class Suspect:
-    """A suspect rank confirms that a stall is a hang. `rank` is None if collectives mismatch but no single rank is to blame."""
+    """A suspect rank confirms that a stall is a hang.
+
+    `rank` is None if collectives mismatch but no single rank is to blame.
+    """
 
     rank: int | None
     explanation: str
@@ -58,7 +61,10 @@ class Suspect:
 
 
 def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]) -> Suspect | None:
-    """Return the rank that most likely blocks the others, or None. `positions` maps each rank to its (step, micro-step)."""
+    """Return the rank that most likely blocks the others, or None.
+
+    `positions` maps each rank to its (step, micro-step).
+    """
     stopped = [stack for stack in stacks if is_stopped(stack)]
     if stopped:
         return Suspect(rank=stopped[0].rank, explanation="its process is stopped by a signal")
@@ -122,7 +128,8 @@ def _list_pending_collectives(stacks: Sequence[Stack]) -> list["_PendingCollecti
 
 
 def _awaits_lost_data(stack: Stack, peer: Stack) -> bool:
-    """Return whether a rank waits in a collective that its peer has completed, as when a link fails during a transfer."""
+    """Return whether a rank waits in a collective that its peer has completed, as when a link fails during a
+    transfer."""
     completed, completed_by_peer = _map_last_completed(stack), _map_last_completed(peer)
     peer_calls = set(peer.collectives)
     return any(
@@ -133,7 +140,8 @@ def _awaits_lost_data(stack: Stack, peer: Stack) -> bool:
 
 
 def _map_last_completed(stack: Stack) -> dict[str, int]:
-    """Return the number of the last collective that a rank has completed in each process group for which it has records."""
+    """Return the number of the last collective that a rank has completed in each process group for which it has
+    records."""
     numbers: dict[str, int] = {}
     for call in sorted(stack.collectives, key=lambda call: call.number):
         # A report always includes the first unfinished collective, so all collectives before the report have completed.
@@ -146,7 +154,10 @@ def _map_last_completed(stack: Stack) -> dict[str, int]:
 def _find_suspect_in_records(
     collectives: Sequence["_PendingCollective"], stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]
 ) -> Suspect | None:
-    """Find the suspect rank from flight recorder data. Return None if all ranks have entered the blocking collective."""
+    """Find the suspect rank from flight recorder data.
+
+    Return None if all ranks have entered the blocking collective.
+    """
     missing = [(stack, collective) for collective in collectives for stack in collective.missing]
     waiting = {rank for collective in collectives for rank in collective.waiting}
     for stack, collective in missing:
@@ -169,14 +180,16 @@ def _find_suspect_in_records(
 def _find_suspect_in_deadlock(
     collectives: Sequence["_PendingCollective"], stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]
 ) -> Suspect:
-    """Find the suspect rank in a deadlock where each rank that one process group waits for is blocked in another group."""
+    """Find the suspect rank in a deadlock where each rank that one process group waits for is blocked in another
+    group."""
     most_common, second, *_ = sorted(collectives, key=lambda collective: -len(collective.waiting))
     if len(most_common.waiting) > len(second.waiting):
         outlier = most_common.missing[0]
         outlier_collective = next(collective for collective in collectives if outlier.rank in collective.waiting)
         return _build_suspect(
             outlier,
-            f"it is waiting in {outlier_collective.call}, but most ranks are in {most_common.call} of another process group",
+            f"it is waiting in {outlier_collective.call}, but most ranks are in {most_common.call} of another process"
+            " group",
         )
     unattributed = Suspect(rank=None, explanation="ranks wait for each other in different process groups")
     return _find_mismatch(stacks, positions) or unattributed
@@ -205,7 +218,8 @@ class _PendingCollective:
 
 
 def _find_pending_collective(calls: Sequence[tuple[Stack, Collective]]) -> _PendingCollective | None:
-    """Return a process group's first unfinished collective that has missing ranks, is mismatched or blocks all ranks."""
+    """Return a process group's first unfinished collective that has missing ranks, is mismatched or blocks all
+    ranks."""
     newest = {stack.rank: (stack, call.number) for stack, call in calls}
     first_open = {stack.rank: (stack, call) for stack, call in reversed(calls) if not call.completed}
     if len(first_open) == len(newest) and len({call.number for _, call in first_open.values()}) > 1:
@@ -240,7 +254,10 @@ def _find_lagging_collective(waits: Sequence[tuple[Stack, Collective]]) -> _Pend
 
 
 def _find_mismatch(waiting: Sequence[Stack], positions: Mapping[int, tuple[int, int]]) -> Suspect | None:
-    """Find the suspect when all ranks wait but in different calls or steps. Return None for asynchronous GPU collectives."""
+    """Find the suspect when all ranks wait but in different calls or steps.
+
+    Return None for asynchronous GPU collectives.
+    """
     if any(map(_waits_on_device, waiting)):
         return None
     callers = Counter(get_caller_frames(stack) for stack in waiting)
@@ -294,7 +311,8 @@ def is_stopped(stack: Stack) -> bool:
 
 
 def _waits_on_device(stack: Stack) -> bool:
-    """Return whether the rank has an unfinished GPU operation, which is asynchronous and not visible in its stack trace."""
+    """Return whether the rank has an unfinished GPU operation, which is asynchronous and not visible in its stack
+    trace."""
     return bool(stack.transfers) or any(
         not call.completed and not call.group.startswith(CPU_GROUP_PREFIX) for call in stack.collectives
     )
@@ -315,7 +333,10 @@ def _waits_for_peer(stack: Stack) -> bool:
 
 
 def _list_waits(stack: Stack) -> list[str]:
-    """Return the innermost frames that communicate. A library that has called the model, as a pipeline does, is not waiting."""
+    """Return the innermost frames that communicate.
+
+    A library that has called the model, as a pipeline does, is not waiting.
+    """
     frames = takewhile(lambda frame: not frame.startswith(MODULE_CALL_PATH), stack.frames[:INNERMOST_FRAMES])
     return [frame for frame in frames if _is_wait(frame)]
 

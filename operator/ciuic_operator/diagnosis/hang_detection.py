@@ -5,10 +5,11 @@ A wrong restart destroys more work than a late one, so a hang is established in 
 1. Stall: every running rank has exceeded the timeout of its phase, according to fresh reports. One slow rank is not a
    stall, and neither is a pod that stops reporting.
 2. Evidence: the planner asks the agents for stack traces, in which `hang_attribution` looks for a suspect rank.
-3. Assessment: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is infinite if
-   the job may be doing legitimate work that nothing reports.
+3. Assessment: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is
+   infinite if the job may be doing legitimate work that nothing reports.
 
-Only a rank that cannot continue gets the short limit. One that sleeps may be waiting for a service, and a hung one can spin.
+Only a rank that cannot continue gets the short limit. One that sleeps may be waiting for a service, and a hung one can
+spin.
 """
 
 import math
@@ -34,7 +35,8 @@ LAUNCHED_STATES = (AgentState.RUNNING, AgentState.EXITED)
 EARLY_CHECK_SECONDS = 90.0
 """The short limit, for a rank that is stopped, has exited or has a confirmed GPU fault.
 
-Any other stall in a script's training loop gets a warning then, once its step times are known, and later if they are long.
+Any other stall in a script's training loop gets a warning then, once its step times are known, and later if they are
+long.
 """
 MAX_GROUP_TIMEOUT_SECONDS = 7200.0
 """A script's own timeout delays a restart up to this duration, because copied configurations often allow years."""
@@ -90,7 +92,8 @@ def _seconds_until_check(world: World, rank: RankState) -> float:
 
 
 def has_passed_short_limit(world: World) -> bool:
-    """Return whether all running ranks have been idle for the short limit, or for the timeout that the spec sets instead."""
+    """Return whether all running ranks have been idle for the short limit, or for the timeout that the spec sets
+    instead."""
     running = [rank for rank in world.ranks if rank.exit_code is None]
     for rank in running:
         if _get_idle_seconds(rank) < (find_configured_timeout(world, rank) or EARLY_CHECK_SECONDS):
@@ -177,7 +180,10 @@ def seconds_until_stall(world: World) -> float:
 
 @dataclass(frozen=True)
 class StallAssessment:
-    """The suspect of a stall, and the duration at which the stall is a hang. It is infinite if that cannot be proved."""
+    """The suspect of a stall, and the duration at which the stall is a hang.
+
+    It is infinite if that cannot be proved.
+    """
 
     suspect: Suspect | None
     hang_seconds: float
@@ -197,7 +203,8 @@ def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAs
 
 
 def _find_script_timeout(world: World, suspect: Suspect | None) -> float:
-    """Return the seconds for which the script lets its ranks wait, or 0 if it has not said so or the spec overrides it."""
+    """Return the seconds for which the script lets its ranks wait, or 0 if it has not said so or the spec overrides
+    it."""
     running = [rank for rank in world.ranks if rank.exit_code is None]
     for rank in running:
         may_be_blocking = suspect is None or suspect.rank in (None, rank.rank)
@@ -292,7 +299,8 @@ def _find_awaited_exit(world: World, stacks: Sequence[Stack]) -> Suspect | None:
 
 
 def _is_working_outside_steps(world: World, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:
-    """Return whether only a step timeout is set, and a rank is busy with something else, such as tokenizing its data."""
+    """Return whether only a step timeout is set, and a rank is busy with something else, such as tokenizing its
+    data."""
     if set(filter(world.job.watchdog_config.timeouts.get_seconds, Phase)) != {Phase.STEP}:
         return False
     outside = {rank.rank for rank in running if rank.instrumented and is_phase_unknown(rank)}

@@ -1,8 +1,9 @@
 """These pure functions detect lost pods and network partitions from heartbeats.
 
-A pod is lost if neither the operator nor its peers can reach it. Pods are partitioned if they reach the operator but not
-each other. Missing heartbeats at the operator alone prove nothing, because the operator or its network may be at fault.
-For the same reason, they are ignored if most pods are affected or if the operator has just started or is slowing the job.
+A pod is lost if neither the operator nor its peers can reach it. Pods are partitioned if they reach the operator but
+not each other. Missing heartbeats at the operator alone prove nothing, because the operator or its network may be at
+fault. For the same reason, they are ignored if most pods are affected or if the operator has just started or is slowing
+the job.
 """
 
 import math
@@ -13,9 +14,11 @@ from ciuic_api.wire.pacing import HEARTBEAT_TIMEOUT_SECONDS as HEARTBEAT_TIMEOUT
 from ciuic_operator.model.world import RECONNECT_SECONDS, Agent, Pod, World
 
 SUSPECT_AFTER_SECONDS = 6.0
-"""A pod that has been unreachable for this long is blamed when other ranks fail or stall. Peers may overcount by 1 s."""
+"""A pod that has been unreachable for this long is blamed when other ranks fail or stall. Peers may overcount by 1
+s."""
 MAX_OUTAGE_SKEW_SECONDS = 60.0
-"""If a peer lost contact with a pod this much earlier than the operator did, the cause is their link, not a pod failure."""
+"""If a peer lost contact with a pod this much earlier than the operator did, the cause is their link, not a pod
+failure."""
 UNREACHABLE_SECONDS = 60.0
 RECONNECT_GRACE_SECONDS = 30.0
 FIRST_CONNECT_TIMEOUT_SECONDS = 600.0
@@ -57,7 +60,8 @@ def get_peer_slots(slot: int, nodes: int) -> tuple[int, ...]:
 
 
 def find_lost_pods(world: World, seconds: float = HEARTBEAT_TIMEOUT_SECONDS) -> tuple[PodOutage, ...]:
-    """Return the pods that neither the operator nor a peer has reached for `seconds`, if the job restarts on lost pods."""
+    """Return the pods that neither the operator nor a peer has reached for `seconds`, if the job restarts on lost
+    pods."""
     if not world.job.restarts_on(Detector.LOST_POD):
         return ()
     if world.server_uptime_seconds < RECONNECT_SECONDS or world.is_slowed:
@@ -86,7 +90,10 @@ def _is_stable(agent: Agent | None) -> bool:
 
 
 def _measure_outage(world: World, pod: Pod) -> PodOutage:
-    """Measure how long a pod has been unreachable for the operator and all live peers. It is 0 unless the peers confirm it."""
+    """Measure how long a pod has been unreachable for the operator and all live peers.
+
+    It is 0 unless the peers confirm it.
+    """
     durations = _collect_peer_outages(world, pod)
     if not durations or _awaits_live_peer(world, pod):
         return PodOutage(pod, 0.0)
@@ -98,7 +105,8 @@ def _measure_outage(world: World, pod: Pod) -> PodOutage:
 
 
 def _awaits_live_peer(world: World, pod: Pod) -> bool:
-    """Return whether a peer of the pod does not report to the operator, although its own peers show that it is alive."""
+    """Return whether a peer of the pod does not report to the operator, although its own peers show that it is
+    alive."""
     for slot in get_peer_slots(pod.slot, world.job.nodes):
         if slot in world.unreported_pods or slot in world.stale_agents:
             outages = _collect_peer_outages(world, world.current_pods[slot])
@@ -121,7 +129,8 @@ def _collect_peer_outages(world: World, pod: Pod) -> list[float]:
 def _peer_outage_seconds(observer: Agent, pod: Pod, max_seconds: float) -> float:
     """Return how many seconds a peer has been unable to reach the pod, or 0 if its observation is unreliable.
 
-    It is unreliable if the peer lacks the pod's address, has only just reconnected, or lost contact more than `max_seconds` ago.
+    It is unreliable if the peer lacks the pod's address, has only just reconnected, or lost contact more than
+    `max_seconds` ago.
     """
     if not _is_stable(observer):
         return 0.0
@@ -132,7 +141,8 @@ def _peer_outage_seconds(observer: Agent, pod: Pod, max_seconds: float) -> float
 
 
 def seconds_until_timeout(world: World) -> float:
-    """Return the seconds until the next unresponsive agent reaches its heartbeat timeout, or infinity if there is none."""
+    """Return the seconds until the next unresponsive agent reaches its heartbeat timeout, or infinity if there is
+    none."""
     remaining = (HEARTBEAT_TIMEOUT_SECONDS - agent.heartbeat_age_seconds for agent in world.stale_agents.values())
     return min((seconds for seconds in remaining if seconds > 0), default=math.inf)
 
@@ -147,7 +157,8 @@ def _get_heartbeat_age_seconds(world: World, pod: Pod) -> float:
 
 
 def disconnected_seconds(world: World, pod: Pod) -> float:
-    """Return how many seconds a running pod's agent has been out of contact with the operator, or 0 if it is connected."""
+    """Return how many seconds a running pod's agent has been out of contact with the operator, or 0 if it is
+    connected."""
     agent = world.agents.get(pod.uid)
     if pod.running_since is None or (agent is not None and agent.connected):
         return 0.0
@@ -196,8 +207,9 @@ def find_unreachable_pods(world: World) -> tuple[Pod, ...]:
 def find_partition_for_stall(world: World, since_seconds: float, timeout_seconds: float) -> Partition | None:
     """Return the network partition that explains a stall of `since_seconds`, or None.
 
-    The partition must have begun at about the same time as the stall. A much older one evidently blocks only agent traffic.
-    It may begin slightly later, because ranks keep computing after their last progress, typically for a quarter of the timeout.
+    The partition must have begun at about the same time as the stall. A much older one evidently blocks only agent
+    traffic. It may begin slightly later, because ranks keep computing after their last progress, typically for a
+    quarter of the timeout.
     """
     min_seconds = max(SUSPECT_AFTER_SECONDS, since_seconds - max(HEARTBEAT_TIMEOUT_SECONDS, timeout_seconds / 4))
     return find_partition(world, min_seconds, since_seconds + timeout_seconds)

@@ -1,6 +1,7 @@
 """These pure functions evaluate a job's log rules against the log lines that agents report.
 
-One report proves that a line was printed. Proving that an expected line is missing requires recent reports from all pods.
+One report proves that a line was printed. Proving that an expected line is missing requires recent reports from all
+pods.
 """
 
 from collections.abc import Iterator
@@ -19,7 +20,8 @@ MIN_STALL_SECONDS = 20.0
 STALL_WINDOW_SECONDS = 30.0
 """A stall that begins within this many seconds of a log line is attributed to that line.
 
-The window exceeds the minimum stall time because collecting stack traces can produce output, which resets the stall timer.
+The window exceeds the minimum stall time because collecting stack traces can produce output, which resets the stall
+timer.
 """
 
 
@@ -130,7 +132,8 @@ def _matches_rule(rule: LogRule, observation: LogObservation) -> bool:
 
 
 def _select_reports(world: World, *states: AgentState) -> dict[int, Report]:
-    """Return the current attempt's reports that have log observations and one of the given agent states, keyed by slot."""
+    """Return the current attempt's reports that have log observations and one of the given agent states, keyed by
+    slot."""
     status = world.job.status
     if not status.ranks_started:
         return {}

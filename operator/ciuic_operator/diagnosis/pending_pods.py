@@ -32,10 +32,15 @@ OBJECT_REMEDIES = {
     rf"couldn't find key {_NAME} in (Secret|ConfigMap)": "Add the key {0} to the {1}, or correct the key in the spec.",
     r"unbound immediate PersistentVolumeClaims": "Run `kubectl describe pvc` to see why the claim has no volume.",
 }
-"""Maps patterns in the messages of Kubernetes to remedies, which can refer to the pattern's groups. The first match wins."""
+"""Maps patterns in the messages of Kubernetes to remedies, which can refer to the pattern's groups. The first match
+wins."""
 REJECTION_REMEDIES = {
-    r"must specify (limits|requests)\.": "Set these amounts in resources.{0} of the job or its class. The quota requires them.",
-    r"must specify (cpu|memory)": "Set these amounts in resources.requests of the job or its class. The quota requires them.",
+    r"must specify (limits|requests)\.": (
+        "Set these amounts in resources.{0} of the job or its class. The quota requires them."
+    ),
+    r"must specify (cpu|memory)": (
+        "Set these amounts in resources.requests of the job or its class. The quota requires them."
+    ),
     QUOTA_EXCEEDED_TEXT: "Lower the job's resources, stop another job, or ask an administrator for more quota.",
     POD_SECURITY_TEXT: (
         "Set the named fields in the podTemplate of the job or its class. For an image that runs as root, set"
@@ -44,8 +49,8 @@ REJECTION_REMEDIES = {
 }
 SCHEDULING_REMEDIES = {
     r"cannot allocate all claims": (
-        "Free or add nodes that have the claimed devices. `kubectl get resourceslices` shows what DRA drivers offer, and"
-        " `kubectl get resourceclaims --all-namespaces` shows what is in use."
+        "Free or add nodes that have the claimed devices. `kubectl get resourceslices` shows what DRA drivers offer,"
+        " and `kubectl get resourceclaims --all-namespaces` shows what is in use."
     ),
     r"ResourceClaim not created yet": "Check that each ResourceClaimTemplate of the pod exists in the job's namespace.",
     r"Insufficient (cpu|memory|ephemeral-storage)\b": (
@@ -57,12 +62,16 @@ SCHEDULING_REMEDIES = {
     r"untolerated taint": "Add a toleration to podTemplate.spec.tolerations, or free or add nodes without the taint.",
 }
 REGISTRY_REMEDIES = {
-    r"(?i)\b(429|5\d\d) [A-Z]|toomanyrequests|QPS exceeded|handshake timeout|deadline exceeded|connection reset|\bEOF\b": (
-        "The registry is failing or limiting requests. The kubelet keeps trying; if this lasts, ask the registry's administrator."
+    (
+        r"(?i)\b(429|5\d\d) [A-Z]|toomanyrequests|QPS exceeded|handshake timeout|deadline exceeded|connection reset"
+        r"|\bEOF\b"
+    ): (
+        "The registry is failing or limiting requests. The kubelet keeps trying;"
+        " if this lasts, ask the registry's administrator."
     ),
     r"no such host|i/o timeout|connection refused": (
-        "The kubelet keeps trying. If this lasts, check the registry's address in the image's name, or use a mirror that the"
-        " nodes can reach."
+        "The kubelet keeps trying."
+        " If this lasts, check the registry's address in the image's name, or use a mirror that the nodes can reach."
     ),
 }
 """These come first, because the runtime also says "failed to authorize" if a registry's token service is down."""
@@ -73,8 +82,8 @@ IMAGE_REMEDIES = REGISTRY_REMEDIES | {
     r"not found|manifest unknown|invalid reference": "Correct the name and the tag in spec.image, or push the image.",
 }
 AGENT_IMAGE_REMEDY = (
-    "Check the pod's imagePullSecrets and the chart value agentImage; after changing the chart value, suspend and resume"
-    " the job."
+    "Check the pod's imagePullSecrets and the chart value agentImage;"
+    " after changing the chart value, suspend and resume the job."
 )
 
 

@@ -1,8 +1,8 @@
 """These pure functions explain the failures and stalls of a Ray job by its actors.
 
-The ranks that such a job reports are not processes. All ranks of a pod show the state of that pod's part of the cluster, so a
-stall already means that no process in any pod has done anything. Only the driver's exit fails the job, because a program may
-replace an actor that has died.
+The ranks that such a job reports are not processes. All ranks of a pod show the state of that pod's part of the
+cluster, so a stall already means that no process in any pod has done anything. Only the driver's exit fails the job,
+because a program may replace an actor that has died.
 """
 
 from collections.abc import Sequence
@@ -71,7 +71,8 @@ def _find_failed_actor(world: World, report: Report, fault: Fault) -> tuple[int 
         for actor in agent.report.ray.dead_actors
     ]
     if fault.is_secondary and (named is None or not named.has_died):
-        # The error is from an actor that has lost its peer. Ray kills all actors when the driver exits, so the first counts.
+        # The error is from an actor that has lost its peer. Ray kills all actors when the driver exits, so the first
+        # counts.
         recent = [death for death in deaths if 0 < death[0] - fault.seconds_ago < CAUSE_WINDOW_SECONDS]
         if recent:
             _, slot, actor = max(recent, key=lambda death: death[0])
@@ -111,8 +112,8 @@ def find_suspect_actor(stacks: Sequence[Stack]) -> Suspect | None:
 def has_reliable_timeout(world: World) -> bool:
     """Return whether a stall without a suspect can become a hang.
 
-    The job may be generating in a way that nothing observes. That is ruled out only by a timeout from the user, or by the
-    durations of the job's real steps.
+    The job may be generating in a way that nothing observes. That is ruled out only by a timeout from the user, or by
+    the durations of the job's real steps.
     """
     if any(map(world.job.watchdog_config.timeouts.get_seconds, Phase)):
         return True

@@ -1,7 +1,8 @@
 """Finds the root cause among the faults of an attempt. See docs/design/fault-detection.md.
 
-When one rank or pod fails, all others soon report errors too. `faults` lists them with the most likely cause first. This module
-decides whether a better explanation may still arrive, and moves the blame for a communication error to the peer that it names.
+When one rank or pod fails, all others soon report errors too. `faults` lists them with the most likely cause first.
+This module decides whether a better explanation may still arrive, and moves the blame for a communication error to the
+peer that it names.
 """
 
 from collections import Counter
@@ -22,7 +23,8 @@ from .ray_actors import attribute_failure
 ROOT_CAUSE_WAIT_SECONDS = 5.0
 """After a rank fails, the operator waits up to this long for reports from other pods that may reveal the root cause."""
 RERUN_WAIT_SECONDS = 30.0
-"""When Megatron asks for a rerun, all of its ranks exit. The operator waits up to this long for the one with the suspect GPU."""
+"""When Megatron asks for a rerun, all of its ranks exit. The operator waits up to this long for the one with the
+suspect GPU."""
 MISSED_HEARTBEAT_SECONDS = 1.0
 """A pod may be lost if both the operator and a peer have missed its heartbeats for this long."""
 POD_FAULT_REASONS = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAILED, Reason.AGENT_RESTARTED})
@@ -31,7 +33,8 @@ POD_FAULT_REASONS = frozenset({Reason.NODE_LOST, Reason.POD_LOST, Reason.POD_FAI
 def is_root_cause_pending(world: World, detected: list[Fault]) -> bool:
     """Return whether to wait briefly for the root cause of a rank failure.
 
-    Ranks also fail when a peer is lost or evicted. A missed heartbeat or an unexplained stop signal suggests such a cause.
+    Ranks also fail when a peer is lost or evicted. A missed heartbeat or an unexplained stop signal suggests such a
+    cause.
     """
     if find_lost_pods(world, MISSED_HEARTBEAT_SECONDS):
         return True
@@ -88,7 +91,8 @@ def _mark_simultaneous(cause: Fault, nodes: Set[str | None]) -> Fault:
 def blame_peer(world: World, fault: Fault, detected: Sequence[Fault]) -> Fault:
     """Locate a fault at the peer that it names, or at no node if the evidence does not single one out.
 
-    Both ends of a failed link can report it, so the peer that the most pods name is blamed. `detected` are the attempt's faults.
+    Both ends of a failed link can report it, so the peer that the most pods name is blamed. `detected` are the
+    attempt's faults.
     """
     if fault.signature is None or not fault.signature.is_remote:
         return fault
@@ -117,7 +121,10 @@ def blame_peer(world: World, fault: Fault, detected: Sequence[Fault]) -> Fault:
 
 
 def _map_addresses(world: World) -> dict[str, int]:
-    """Return the slot of each IP address that only one pod has. Bridges such as docker0 have the same one on every node."""
+    """Return the slot of each IP address that only one pod has.
+
+    Bridges such as docker0 have the same one on every node.
+    """
     owners = [(address, slot) for slot, report in world.reports.items() for address in _list_addresses(report)]
     counts = Counter(address for address, _ in owners)
     return {address: slot for address, slot in owners if counts[address] == 1}

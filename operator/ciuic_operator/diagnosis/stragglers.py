@@ -1,9 +1,10 @@
-"""These pure functions detect stragglers by comparing the compute time of ranks, which excludes their waits for each other.
+"""These pure functions detect stragglers by comparing the compute time of ranks, which excludes their waits for each
+other.
 
-All ranks of the built-in trainer do the same work. The ranks of a custom script may not, so a rank is compared only with
-equivalent ranks: those with the same layers and operations, and with at least as much input. A rank that has none, such as a
-stage of a pipeline without replicas, is compared with its own earlier steps. In both cases the difference must also show as
-time that the job has lost.
+All ranks of the built-in trainer do the same work. The ranks of a custom script may not, so a rank is compared only
+with equivalent ranks: those with the same layers and operations, and with at least as much input. A rank that has none,
+such as a stage of a pipeline without replicas, is compared with its own earlier steps. In both cases the difference
+must also show as time that the job has lost.
 """
 
 import bisect
@@ -57,7 +58,10 @@ class _Times:
 
 
 def detect_straggler(previous: SlowRank | None, reports: Sequence[Report], now: datetime) -> SlowRank | None:
-    """Return the current straggler, or None. A known straggler remains one until it is nearly as fast as the other ranks."""
+    """Return the current straggler, or None.
+
+    A known straggler remains one until it is nearly as fast as the other ranks.
+    """
     measured = [rank for report in reports for rank in report.ranks if rank.compute_seconds > 0]
     compute_seconds = {rank.rank: rank.compute_seconds for rank in measured}
     if len(compute_seconds) < 2 or (previous is not None and previous.rank not in compute_seconds):
@@ -145,7 +149,8 @@ def _measure_script_slowdown(
     timings: Mapping[int, StepTiming],
     median_change: float | None,
 ) -> _Slowdown:
-    """Compare a rank with its equivalent ranks, or with its earlier steps scaled by the other ranks' `median_change`."""
+    """Compare a rank with its equivalent ranks, or with its earlier steps scaled by the other ranks'
+    `median_change`."""
     timing = timings[rank]
     own = _Times(compute_seconds[rank], timing.data_seconds, timing.step_seconds)
     peers = [other for other in workload_ranks if other != rank and timings[other].size >= MIN_PEER_SIZE * timing.size]

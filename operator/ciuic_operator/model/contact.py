@@ -1,8 +1,9 @@
 """Measures the heartbeat age of an agent that may be quiet.
 
-A quiet agent has promised to report every change, so its silence says that its last report still holds. Its heartbeat age
-therefore stops at the longest usual report interval. It grows again once the keepalive is overdue or the operator has asked for a
-report. The age never exceeds the real silence, so no timeout can pass earlier than it would with reports at the full rate.
+A quiet agent has promised to report every change, so its silence says that its last report still holds. Its heartbeat
+age therefore stops at the longest usual report interval. It grows again once the keepalive is overdue or the operator
+has asked for a report. The age never exceeds the real silence, so no timeout can pass earlier than it would with
+reports at the full rate.
 """
 
 from dataclasses import dataclass

@@ -15,7 +15,8 @@ BUCKET_MILLISECONDS = 600_000
 """Progress samples from the last hour are grouped into buckets of this length. Each keeps its first and last sample."""
 RETAINED_BUCKETS = 7
 RETAINED_OLDEST_MARKS = 2
-"""The first two progress samples, the job's start and its first step, are always retained to preserve the startup time."""
+"""The first two progress samples, the job's start and its first step, are always retained to preserve the startup
+time."""
 RETAINED_NEWEST_MARKS = 4
 
 

@@ -14,8 +14,8 @@ T = TypeVar("T")
 def cache_per_instance(function: Callable[[S], T]) -> Callable[[S], T]:
     """Cache the result of a pure function for as long as its immutable argument exists.
 
-    Models cannot be dictionary keys, because they can contain dictionaries. A cached property would become stale, because
-    `model_copy` copies it. The result must not refer to the argument, or neither is ever freed.
+    Models cannot be dictionary keys, because they can contain dictionaries. A cached property would become stale,
+    because `model_copy` copies it. The result must not refer to the argument, or neither is ever freed.
     """
     results: dict[int, T] = {}
 

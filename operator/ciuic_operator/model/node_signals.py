@@ -3,14 +3,18 @@
 The life of a signal
 --------------------
 1. The chart joins the administrator's rows and the enabled presets into one `SignalTable`. The first matching row wins.
-2. `kube.objects` matches the conditions, labels and taints of each node, and the device faults of Ascend's device plugin.
+2. `kube.objects` matches the conditions, labels and taints of each node, and the device faults of Ascend's device
+   plugin.
 3. `controller.node_health` reduces these to what concerns one job, and marks the signals that most nodes have.
-4. `planner.placement.flagged_nodes` excludes the node. The pod leaves in a planned move, once `controller.move_permits` allows it.
+4. `planner.placement.flagged_nodes` excludes the node. The pod leaves in a planned move, once `controller.move_permits`
+   allows it.
 
 Invariants
 ----------
-- Only a row makes a signal. A cordon, an unknown taint and a condition with the status Unknown mean nothing by themselves.
-- A pod leaves only if it has somewhere to go, unless its node terminates. A wrong signal can therefore not stop training.
+- Only a row makes a signal. A cordon, an unknown taint and a condition with the status Unknown mean nothing by
+  themselves.
+- A pod leaves only if it has somewhere to go, unless its node terminates. A wrong signal can therefore not stop
+  training.
 - A signal has no state of its own. When it clears, the node is usable again.
 
 See docs/design/placement.md.

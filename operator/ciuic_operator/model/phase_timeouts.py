@@ -17,16 +17,19 @@ from .memoization import cache_per_instance
 
 MIN_TIMEOUT_SECONDS = 30.0
 MIN_DATA_TIMEOUT_SECONDS = 600.0
-"""A learned data loading timeout is never shorter than this. Storage outages usually end sooner, and a restart cannot help."""
+"""A learned data loading timeout is never shorter than this. Storage outages usually end sooner, and a restart cannot
+help."""
 MIN_SCRIPT_TIMEOUT_SECONDS = 600.0
-"""A learned timeout for a custom script is never shorter than this, because a rank may evaluate or save without reporting it."""
+"""A learned timeout for a custom script is never shorter than this, because a rank may evaluate or save without
+reporting it."""
 P99_MULTIPLIER = 4.0
 MIN_SAMPLES = 20
 """A rank must complete a phase this many times before its p99 duration is used to compute the timeout."""
 MIN_GROWTH_FACTOR = 1.1
 """A stored p99 phase duration is updated only when it grows by this factor, which limits status writes."""
 MIN_SHRINK_SAMPLES = 512
-"""The step timeout shrinks only after this many steps of one attempt, which is the window of the reported p99 duration."""
+"""The step timeout shrinks only after this many steps of one attempt, which is the window of the reported p99
+duration."""
 MIN_SHRINK_FACTOR = 1.5
 PAUSE_MULTIPLIER = 2.0
 """The step timeout never shrinks below this multiple of the longest known save or evaluation."""

@@ -38,7 +38,8 @@ class CreatePod:
 
 @dataclass(frozen=True, kw_only=True)
 class PromoteSpare:
-    """This action assigns a slot to a spare or surplus pod, with a new incarnation that supersedes the slot's earlier pods."""
+    """This action assigns a slot to a spare or surplus pod, with a new incarnation that supersedes the slot's earlier
+    pods."""
 
     name: str
     uid: str
@@ -107,14 +108,17 @@ class Waiting:
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """A Plan is the planner's decision for one job: its new status, the actions to run and the directives for its agents."""
+    """A Plan is the planner's decision for one job: its new status, the actions to run and the directives for its
+    agents."""
 
     reason: Reason
     message: str
     status: JobStatus
-    """The complete desired job status is written before any action, with the observed resourceVersion as a precondition."""
+    """The complete desired job status is written before any action, with the observed resourceVersion as a
+    precondition."""
     urgent: bool = False
-    """If true, the status must be written before actions run and directives are sent. Otherwise the write may be delayed."""
+    """If true, the status must be written before actions run and directives are sent. Otherwise the write may be
+    delayed."""
     actions: tuple[Action, ...] = ()
     directives: Mapping[str, Directive] = field(default_factory=dict)
     """The directives for agents are keyed by pod UID. Pods without an entry receive none."""
@@ -248,7 +252,8 @@ class Keep(enum.Enum):
 
 KEEP = Keep.KEEP
 Detection = Notice | Keep | None
-"""A Notice raises or updates a warning, and None clears it. KEEP leaves it as it is, for example for lack of evidence."""
+"""A Notice raises or updates a warning, and None clears it. KEEP leaves it as it is, for example for lack of
+evidence."""
 
 
 def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
@@ -299,7 +304,10 @@ def fail_job(world: World, status: JobStatus, reason: Reason, message: str | Not
 
 
 def next_attempt(world: World, status: JobStatus) -> JobStatus:
-    """Advance the job status to the next attempt. Its parent is the most recent attempt whose ranks actually started."""
+    """Advance the job status to the next attempt.
+
+    Its parent is the most recent attempt whose ranks actually started.
+    """
     return update_status(
         clear_stall(world, status),
         attempt=status.attempt + 1,

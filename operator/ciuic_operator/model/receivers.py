@@ -24,7 +24,10 @@ class ReceiverType(enum.StrEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Receiver:
-    """A receiver is a named destination for alerts. Its URL and signing key are read from files when an alert is sent."""
+    """A receiver is a named destination for alerts.
+
+    Its URL and signing key are read from files when an alert is sent.
+    """
 
     name: str
     type: ReceiverType
@@ -38,7 +41,8 @@ class Receiver:
 
 
 def parse_receivers(text: str) -> tuple[Receiver, ...]:
-    """Parse alert receivers from a JSON list of {name, type, language, namespaces}. Raises ValueError if it is invalid."""
+    """Parse alert receivers from a JSON list of {name, type, language, namespaces}. Raises ValueError if it is
+    invalid."""
     entries = json.loads(text)
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
         raise ValueError("the value is not a list of objects")

@@ -76,7 +76,8 @@ def list_outdated_fields(job: Job) -> list[str]:
 
 
 def has_early_edit(job: Job) -> bool:
-    """Return whether a field that checkpoints depend on was edited before the first one was recorded, and is not applied yet.
+    """Return whether a field that checkpoints depend on was edited before the first one was recorded, and is not
+    applied yet.
 
     An unusable spec has no revision, so it may contain such an edit.
     """

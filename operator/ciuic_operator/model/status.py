@@ -1,7 +1,8 @@
 """Pure helpers that read and update a job's status: its conditions, warnings, timestamps and messages.
 
-A status is immutable, so each update returns a copy. Before one is written, `fit_to_schema` shortens what is too long. The API
-server would otherwise reject the whole status, and since the operator persists before it acts, that would block a recovery.
+A status is immutable, so each update returns a copy. Before one is written, `fit_to_schema` shortens what is too long.
+The API server would otherwise reject the whole status, and since the operator persists before it acts, that would block
+a recovery.
 """
 
 import functools
@@ -131,7 +132,10 @@ def find_warning(status: JobStatus, reason: str) -> JobWarning | None:
 
 
 def replace_warning(status: JobStatus, reason: str, warning: JobWarning | None) -> JobStatus:
-    """Add or replace the warning with this reason, or remove it if `warning` is None. The list stays sorted by reason."""
+    """Add or replace the warning with this reason, or remove it if `warning` is None.
+
+    The list stays sorted by reason.
+    """
     warnings = [other for other in status.warnings if other.reason != reason]
     if warning is not None:
         warnings.append(warning)
@@ -139,7 +143,10 @@ def replace_warning(status: JobStatus, reason: str, warning: JobWarning | None) 
 
 
 def get_lineage_tip(status: JobStatus) -> int | None:
-    """Return the newest attempt whose ranks have started. Only its checkpoints and those of its ancestors can be restored."""
+    """Return the newest attempt whose ranks have started.
+
+    Only its checkpoints and those of its ancestors can be restored.
+    """
     return status.attempt if status.ranks_started else status.parent
 
 
@@ -151,8 +158,8 @@ def get_restored_step(status: JobStatus) -> int:
 def append_lineage_link(status: JobStatus, link: Attempt) -> JobStatus:
     """Append an attempt to the checkpoint lineage in the job status, dropping the oldest entries if it is full.
 
-    The store records only the attempts up to the last committed checkpoint. If a dropped attempt is newer than that, the next
-    entry inherits its parent, restored checkpoint and skipped samples.
+    The store records only the attempts up to the last committed checkpoint. If a dropped attempt is newer than that,
+    the next entry inherits its parent, restored checkpoint and skipped samples.
     """
     links, committed = [*status.lineage, link], status.last_committed
     while len(links) > MAX_LINEAGE_LINKS:
@@ -184,7 +191,8 @@ def list_failures_since_start(status: JobStatus) -> list[Failure]:
 
 
 def follows_failure(status: JobStatus, failure: Failure) -> bool:
-    """Return whether the current attempt is the automatic restart after a failure, with no suspension or retry between."""
+    """Return whether the current attempt is the automatic restart after a failure, with no suspension or retry
+    between."""
     return status.previous_attempt == failure.attempt and failure.at >= (status.start_time or "")
 
 
@@ -194,7 +202,8 @@ def has_started_before(status: JobStatus) -> bool:
 
 
 def has_ever_worked(status: JobStatus) -> bool:
-    """Return whether the job has completed a step, started with or written a checkpoint, or reached the minimum uptime."""
+    """Return whether the job has completed a step, started with or written a checkpoint, or reached the minimum
+    uptime."""
     # A new job inherits the last checkpoint of its run before any of its own ranks have started.
     is_saved = status.last_committed is not None or status.last_checkpoint is not None
     has_checkpoint = is_saved and (status.ranks_started or bool(status.failure_history))
@@ -207,8 +216,8 @@ def has_ever_worked(status: JobStatus) -> bool:
 def fit_to_schema(model: T, persisted: T | None = None) -> T:
     """Return a validated copy in which strings keep their start, lists keep their end and integers fit into 64 bits.
 
-    Fields shared with `persisted` are known to fit and are skipped. Raises ValidationError for an unknown field or a value
-    of the wrong type, which `model_copy` does not detect.
+    Fields shared with `persisted` are known to fit and are skipped. Raises ValidationError for an unknown field or a
+    value of the wrong type, which `model_copy` does not detect.
     """
     if model is persisted:
         return model

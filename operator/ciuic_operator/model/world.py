@@ -27,12 +27,16 @@ MAX_REPORT_AGE_SECONDS = 5.0
 RECONNECT_SECONDS = 15.0
 """After the operator starts, agents have this many seconds to reconnect before missing heartbeats count."""
 STUCK_POD_SECONDS = 60.0
-"""A pod that still exists this long after its grace period is stuck. The kubelet has sent SIGKILL by then, if it can."""
+"""A pod that still exists this long after its grace period is stuck. The kubelet has sent SIGKILL by then, if it
+can."""
 DEFAULT_WATCHDOG = Watchdog()
 
 
 def get_current_step(status: JobStatus) -> int:
-    """Return the last completed step in the job status. After a rollback, it is lower than the highest step ever reached."""
+    """Return the last completed step in the job status.
+
+    After a rollback, it is lower than the highest step ever reached.
+    """
     if status.goodput is None:
         return status.highest_step
     return status.goodput.marks[-1].step - status.goodput.step_offset
@@ -86,7 +90,8 @@ class Job:
     uses_trainer_image: bool = False
     """Whether the job runs the chart's trainer image, as opposed to a custom image."""
     is_trainer_repository: bool = False
-    """Whether the job's image is any version of the chart's trainer image, so that it needs no root and writes only to /tmp."""
+    """Whether the job's image is any version of the chart's trainer image, so that it needs no root and writes only to
+    /tmp."""
     has_explicit_image: bool = False
     has_explicit_run: bool = False
     """Whether the user has set the image and checkpoint.run. Otherwise `spec` has their defaults."""
@@ -112,7 +117,8 @@ class Job:
     unknown_fields: tuple[str, ...] = ()
     """The fields of the spec that a newer CRD has added. They are ignored."""
     pod_error: str = ""
-    """The entry of `problems` that prevents creating pods, even for a job that has run before. Empty if there is none."""
+    """The entry of `problems` that prevents creating pods, even for a job that has run before. Empty if there is
+    none."""
     claims: Claims = NO_CLAIMS
     """Unlike the other fields, this is observed in the cluster and not parsed."""
 
@@ -132,13 +138,15 @@ class Job:
 
     @property
     def excluded_nodes(self) -> tuple[str, ...]:
-        """Return the nodes that new pods must not use: those excluded by the user, then those excluded after failures."""
+        """Return the nodes that new pods must not use: those excluded by the user, then those excluded after
+        failures."""
         failed = [entry.node for entry in self.status.excluded_nodes if entry.required]
         return tuple(dict.fromkeys((*self.avoid_nodes, *failed)))
 
     @property
     def failed_nodes(self) -> set[str]:
-        """Return the nodes that new pods must not use because of a fault, as opposed to a termination or the user's choice."""
+        """Return the nodes that new pods must not use because of a fault, as opposed to a termination or the user's
+        choice."""
         return {entry.node for entry in self.status.excluded_nodes if entry.required and not entry.terminating}
 
     @property
@@ -236,7 +244,8 @@ class Pod:
     """The grace period of a terminating pod ends at this time."""
     created_at: datetime | None = None
     running_since: datetime | None = None
-    """When the operator first saw the trainer container run, because a node's clock may be wrong. None unless it runs."""
+    """When the operator first saw the trainer container run, because a node's clock may be wrong. None unless it
+    runs."""
     waiting_reason: str = ""
     """The trainer container is waiting for this reason, such as ContainerCreating or ImagePullBackOff."""
     waiting_message: str = ""
@@ -259,7 +268,8 @@ class Pod:
     oom_killed: bool = False
     """True if the last termination of the trainer container had the reason OOMKilled."""
     exit_code: int | None = None
-    """The trainer container's exit code is set only while it is terminated. The kubelet restarts it unless the code is 0."""
+    """The trainer container's exit code is set only while it is terminated. The kubelet restarts it unless the code is
+    0."""
     ran_seconds: float = 0.0
     """The terminated trainer container ran for this many seconds after its last start."""
     has_sidecars: bool = False
@@ -290,7 +300,8 @@ class Pod:
 
     @property
     def done(self) -> bool:
-        """Return whether the trainer container exited successfully or on request, even if a sidecar is still running."""
+        """Return whether the trainer container exited successfully or on request, even if a sidecar is still
+        running."""
         return self.exit_code in (0, TERMINATED_EXIT_CODE)
 
     def is_stuck(self, now: datetime) -> bool:
@@ -322,7 +333,8 @@ class Agent:
 
     @property
     def fresh(self) -> bool:
-        """Return whether the agent is connected and its latest report is recent enough to describe its current state."""
+        """Return whether the agent is connected and its latest report is recent enough to describe its current
+        state."""
         return self.connected and self.heartbeat_age_seconds <= MAX_REPORT_AGE_SECONDS
 
 
@@ -385,7 +397,8 @@ def get_run(reports: Mapping[int, Report]) -> RunState | None:
 
 
 def find_ray_leader(reports: Iterable[Report]) -> Report | None:
-    """Return the report that has the step of a Ray job: a driver's real step, or else the highest count of any actor."""
+    """Return the report that has the step of a Ray job: a driver's real step, or else the highest count of any
+    actor."""
     candidates = [report for report in reports if report.ray is not None and report.ranks]
 
     def order(report: Report) -> tuple[bool, int]:
@@ -396,7 +409,8 @@ def find_ray_leader(reports: Iterable[Report]) -> Report | None:
 
 
 def find_completed_step(reports: Iterable[Report]) -> int | None:
-    """Return the latest step that all ranks have completed, given reports of one attempt, or None if they list no ranks.
+    """Return the latest step that all ranks have completed, given reports of one attempt, or None if they list no
+    ranks.
 
     Ranks are never more than one step apart, so a larger difference only means that some reports are older. A crash
     is reported at once, so its step can be ahead of all other reports.
@@ -433,13 +447,15 @@ class World:
     foreign_pods: tuple[str, ...] = ()
     """These pods have another owner but conflict with this job, usually because a deleted job had the same name."""
     free_nodes: Mapping[str, Node] = field(default_factory=dict)
-    """These nodes are ready and run no pod of any DeepSeekJob. They are listed only after a lost pod or a recent failure."""
+    """These nodes are ready and run no pod of any DeepSeekJob. They are listed only after a lost pod or a recent
+    failure."""
     move_delays: Mapping[str, float] = field(default_factory=dict)
     """The pods with these UIDs may not leave their flagged nodes for at least so many seconds."""
     schedulers: Mapping[AnyScheduler, SchedulerState] = field(default_factory=dict)
     """The state of each scheduler that the job uses, or in which it may still have a group."""
     pod_rejection: str = ""
-    """The API server rejected the last pod creation with this message, for example over a quota. Empty after a success."""
+    """The API server rejected the last pod creation with this message, for example over a quota. Empty after a
+    success."""
     startup_warnings: Mapping[str, str] = field(default_factory=dict)
     """This maps the UID of a pod that fails to start to its latest kubelet warning event."""
     server_identity: str = ""
@@ -449,7 +465,8 @@ class World:
     path_secret: bytes = field(default=b"", repr=False)
     """The keys with which agents sign checkpoint directories are derived from this one, which is never rotated."""
     server_uptime_seconds: float = 1e9
-    """The operator has accepted agent connections for this many seconds. Heartbeats may be missing shortly after startup."""
+    """The operator has accepted agent connections for this many seconds. Heartbeats may be missing shortly after
+    startup."""
     is_slowed: bool = False
     """Whether the job's namespace is over its limits. The operator may then read its reports late."""
 
@@ -520,7 +537,10 @@ class World:
 
     @cached_property
     def terminating_agents(self) -> Mapping[int, Agent]:
-        """Return, by slot, the connected agents of terminating pods that have no replacement yet. They can still upload."""
+        """Return, by slot, the connected agents of terminating pods that have no replacement yet.
+
+        They can still upload.
+        """
         agents = {}
         for pod in self.pods:
             if not pod.deleting or pod.slot not in range(self.job.nodes) or self.newest_pods[pod.slot] is not pod:
@@ -594,7 +614,8 @@ class World:
 
     @property
     def completed_step(self) -> int | None:
-        """Return the latest step that all ranks of the current attempt have completed, or None if no rank has reported."""
+        """Return the latest step that all ranks of the current attempt have completed, or None if no rank has
+        reported."""
         if self.reported_step is None or not self.counts_steps:
             return self.reported_step
         return self.reported_step + get_counting_origin(self.job.status)
@@ -615,7 +636,10 @@ class World:
 
     @cached_property
     def total_steps(self) -> int | None:
-        """Return the step at which training ends. It is None for a custom script, and until ranks convert `epochs` to steps."""
+        """Return the step at which training ends.
+
+        It is None for a custom script, and until ranks convert `epochs` to steps.
+        """
         training = self.job.spec.training
         if training is None:
             return None
@@ -623,7 +647,8 @@ class World:
 
     @property
     def uses_ray(self) -> bool:
-        """Return whether Ray does the work of the current attempt, so that its ranks stand for pods and not for processes."""
+        """Return whether Ray does the work of the current attempt, so that its ranks stand for pods and not for
+        processes."""
         return any(report.ray is not None for report in self.attempt_reports)
 
     @property
@@ -681,8 +706,8 @@ class World:
     def is_gone(self, pod: Pod) -> bool:
         """Return whether a terminating pod counts as deleted, because its node is lost or it is stuck.
 
-        The job carries on without such a pod. This is safe even if its processes still run: pod names are never reused, and
-        checkpoints that it writes from now on are outside the lineage.
+        The job carries on without such a pod. This is safe even if its processes still run: pod names are never reused,
+        and checkpoints that it writes from now on are outside the lineage.
         """
         return pod.deleting and (self.is_on_lost_node(pod) or pod.is_stuck(self.now))
 
@@ -746,7 +771,10 @@ class World:
 
     @cached_property
     def inactive_seconds(self) -> float:
-        """Return the seconds since any rank last made progress. Log output counts for ranks that do not report progress."""
+        """Return the seconds since any rank last made progress.
+
+        Log output counts for ranks that do not report progress.
+        """
         ranks = (rank for rank in self.ranks if rank.exit_code is None)
         return min((max(rank.stalled_seconds, rank.no_output_seconds) for rank in ranks), default=0.0)
 
@@ -757,11 +785,13 @@ class World:
 
     @cached_property
     def other_operator_pods(self) -> tuple[Pod, ...]:
-        """Return the active pods that can never connect because they are configured for another operator installation."""
+        """Return the active pods that can never connect because they are configured for another operator
+        installation."""
         return tuple(pod for pod in self.unreported_pods.values() if pod.server_identity != self.server_identity)
 
     def with_status(self, status: JobStatus) -> "World":
-        """Return a copy of the observed state with a different job status, reusing cached properties that remain valid."""
+        """Return a copy of the observed state with a different job status, reusing cached properties that remain
+        valid."""
         if status is self.job.status:
             return self
         other = replace(self, job=replace(self.job, status=status))

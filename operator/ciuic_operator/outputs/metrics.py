@@ -53,7 +53,8 @@ def _get_slow_rank_ratio(status: JobStatus) -> float | None:
 
 
 JobValue = tuple[str, str, Callable[[JobStatus], float | None]]
-"""The name and the help text of a metric with one series for each job, and a function that reads its value, if it has one."""
+"""The name and the help text of a metric with one series for each job, and a function that reads its value, if it has
+one."""
 
 JOB_GAUGES: tuple[JobValue, ...] = (
     (

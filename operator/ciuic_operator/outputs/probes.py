@@ -1,7 +1,7 @@
 """This HTTP server provides /metrics for Prometheus, and /healthz and /readyz for the kubelet.
 
-The liveness probe fails if a watch or a reconcile loop is stuck or a task has failed, but never because the API server is slow
-or unreachable. Restarting the operator does not affect running jobs.
+The liveness probe fails if a watch or a reconcile loop is stuck or a task has failed, but never because the API server
+is slow or unreachable. Restarting the operator does not affect running jobs.
 """
 
 import asyncio
@@ -43,7 +43,10 @@ class Probes:
         self._rendered, self._rendered_at = b"", 0.0
 
     def set_liveness_checks(self, checks: Mapping[str, Check]) -> None:
-        """Set the liveness checks. Until then, such as while waiting for leadership, the liveness probe always succeeds."""
+        """Set the liveness checks.
+
+        Until then, such as while waiting for leadership, the liveness probe always succeeds.
+        """
         self._liveness_checks = dict(checks)
 
     def set_ready(self, ready: bool) -> None:

@@ -3,32 +3,37 @@
 A pass
 ------
 1. The agents' reports are recorded in the status, so that all rules see the same steps and checkpoints.
-2. A scheduler's eviction is handled first. Otherwise the rules of the job's phase are tried in order, and the first that returns
-   a plan wins. Order is priority: a cause comes before its symptoms, and a planned restart comes after any failure.
-3. Every plan is then completed in three steps: its records of waits and stops, its pods, and what it reports to the user.
+2. A scheduler's eviction is handled first. Otherwise the rules of the job's phase are tried in order, and the first
+   that returns a plan wins. Order is priority: a cause comes before its symptoms, and a planned restart comes after any
+   failure.
+3. Every plan is then completed in three steps: its records of waits and stops, its pods, and what it reports to the
+   user.
 4. The agents' directives are derived from the resulting status.
 
 The life of an attempt
 ----------------------
-An attempt gets its number, waits for its pods and for quiescence, selects a checkpoint and starts its ranks (PREPARING). It
-then trains (ACTIVE) until the job finishes, a failure ends it (`recovery`), or it is stopped on purpose (`stop`). The last
-two lead to a new attempt. Ranks are never started twice under one number, so old and new ranks cannot be confused.
+An attempt gets its number, waits for its pods and for quiescence, selects a checkpoint and starts its ranks
+(PREPARING). It then trains (ACTIVE) until the job finishes, a failure ends it (`recovery`), or it is stopped on purpose
+(`stop`). The last two lead to a new attempt. Ranks are never started twice under one number, so old and new ranks
+cannot be confused.
 
 Invariants
 ----------
 - A pass reads only its World, including the time. The simulation and the table of test cases rely on that.
-- Rules are level-triggered. What must outlive a pass is in the status, so a new operator continues where the old one stopped,
-  and a plan that was only partly carried out is planned again.
-- The status is persisted before actions run and directives are sent. Attempt and pod numbers are therefore never reused.
+- Rules are level-triggered. What must outlive a pass is in the status, so a new operator continues where the old one
+  stopped, and a plan that was only partly carried out is planned again.
+- The status is persisted before actions run and directives are sent. Attempt and pod numbers are therefore never
+  reused.
 - Missing reports alone never restart or fail a job. Right after the operator starts, they mean nothing at all.
 - Pods that hold the only copy of a checkpoint are given up only through the stop protocol, or when they are lost.
 - A job that is not training says what it waits for, and alerts when that takes too long (`waits`).
 
 Where things are
 ----------------
-`lifecycle` has the rules that start, resize, suspend and finish a job, and `recovery` those that react to faults. `placement`
-decides which pods exist and where, `preflight` whether they may train, and `checkpoints` what can be and was restored. `reporting`
-only describes the job. Finding a fault is the task of `ciuic_operator.diagnosis`; the planner decides what to do about it.
+`lifecycle` has the rules that start, resize, suspend and finish a job, and `recovery` those that react to faults.
+`placement` decides which pods exist and where, `preflight` whether they may train, and `checkpoints` what can be and
+was restored. `reporting` only describes the job. Finding a fault is the task of `ciuic_operator.diagnosis`; the planner
+decides what to do about it.
 """
 
 import enum
@@ -173,8 +178,8 @@ def determine_phase(world: World) -> JobPhase:
 def plan(world: World) -> Plan:
     """Return the status to persist, the actions to take and the directives to send for one job.
 
-    The controller calls this in every pass, which follows a change of the job, of a pod or of a report, or the `recheck_after`
-    of the last plan. A recovery therefore takes several passes, each of which makes one decision.
+    The controller calls this in every pass, which follows a change of the job, of a pod or of a report, or the
+    `recheck_after` of the last plan. A recovery therefore takes several passes, each of which makes one decision.
     """
     observed = world.with_status(progress.aggregate_reports(world))
     observed = observed.with_status(last_upload.track_uploads(observed))
@@ -211,7 +216,8 @@ def _apply_first_rule(world: World, phase: JobPhase) -> Plan:
 def _update_records(world: World, result: Plan) -> Plan:
     """Start the timers of what the job now waits for, and remove the records of what has ended.
 
-    No rule has to clean up after another one. Only the first step can replace the rule's decision, if a wait is overdue.
+    No rule has to clean up after another one. Only the first step can replace the rule's decision, if a wait is
+    overdue.
     """
     result = waits.supervise_wait(world, result)
     result = stop.remove_ended_stop(world, result)

@@ -3,9 +3,9 @@
 Lifecycle
 ---------
 1. A rule detects its trigger and calls `assess_checkpoint` with its cause, in every pass until the stop ends.
-2. While the answer is PENDING, the rule returns `wait_for_checkpoint`, which persists `status.internal.stop`. The directives
-   follow from that record: a script is first asked to save, running ranks then get SIGTERM, and once they have exited, agents
-   upload the newest snapshot.
+2. While the answer is PENDING, the rule returns `wait_for_checkpoint`, which persists `status.internal.stop`. The
+   directives follow from that record: a script is first asked to save, running ranks then get SIGTERM, and once they
+   have exited, agents upload the newest snapshot.
 3. When the answer is SAVED or IMPOSSIBLE, the rule takes its next step.
 4. The record is removed when the attempt ends or the job is suspended. A stop of idle pods can also be abandoned.
 
@@ -23,14 +23,17 @@ Finish       the job has completed or failed      clean up              clean up
 
 Invariants
 ----------
-- Ranks that were asked to stop never continue, because some of them may already have exited. Their record therefore outlives
-  its trigger, and only a new attempt removes it. It also outlives the pod that caused a drain, and the operator's process.
+- Ranks that were asked to stop never continue, because some of them may already have exited. Their record therefore
+  outlives its trigger, and only a new attempt removes it. It also outlives the pod that caused a drain, and the
+  operator's process.
 - SAVED needs evidence. After an operator restart, the answer is PENDING until the agents have had time to reconnect.
-- PENDING is bounded. The deadline moves only while a save or uploads are active, and never beyond the limit of the cause.
+- PENDING is bounded. The deadline moves only while a save or uploads are active, and never beyond the limit of the
+  cause.
 - The deadline only turns PENDING into IMPOSSIBLE. A rule that keeps its pods gets SAVED whenever the store recovers.
 
-Failures do not use the protocol: a collective save cannot finish without all ranks, so they are killed at once. Neither does
-the deletion of a job, where the pods get SIGTERM from Kubernetes and the agents save on their own. See docs/design/recovery.md.
+Failures do not use the protocol: a collective save cannot finish without all ranks, so they are killed at once. Neither
+does the deletion of a job, where the pods get SIGTERM from Kubernetes and the agents save on their own. See
+docs/design/recovery.md.
 """
 
 import enum
@@ -114,7 +117,10 @@ class Timeouts:
 
 
 def get_step_seconds(world: World) -> float:
-    """Return the measured duration of a training step, or 0 if it is unknown. Slot 0 reports it even while terminating."""
+    """Return the measured duration of a training step, or 0 if it is unknown.
+
+    Slot 0 reports it even while terminating.
+    """
     leader = world.newest_pods.get(0)
     if leader is None or leader.uid not in world.agents:
         return 0.0
@@ -125,7 +131,10 @@ def get_step_seconds(world: World) -> float:
 
 
 def rank_grace_seconds(world: World) -> int:
-    """Return the time that ranks get in a drain. Those that save after a slow step get half of the pod's grace period."""
+    """Return the time that ranks get in a drain.
+
+    Those that save after a slow step get half of the pod's grace period.
+    """
     job, grace = world.job, grace_seconds(world.job)
     if saves_on_request(world) and STEPS_PER_STOP * get_step_seconds(world) > grace:
         return max(grace, termination_grace_seconds(job) // 2)
@@ -133,7 +142,10 @@ def rank_grace_seconds(world: World) -> int:
 
 
 def requested_save_seconds(world: World) -> int:
-    """Return the time that a script gets for a save before SIGTERM, or 0 if it cannot make one. The rest is for uploads."""
+    """Return the time that a script gets for a save before SIGTERM, or 0 if it cannot make one.
+
+    The rest is for uploads.
+    """
     if not can_save_before_stop(world):
         return 0
     stop = world.job.status.stop
@@ -174,7 +186,8 @@ class Policy:
     """The job's reason while it waits."""
     get_timeouts: Callable[[World], Timeouts]
     can_keep_pods: bool = False
-    """Whether giving up loses nothing. Such a stop does not wait for a failing store; the others try until their deadline."""
+    """Whether giving up loses nothing. Such a stop does not wait for a failing store; the others try until their
+    deadline."""
 
 
 POLICIES = {
@@ -305,7 +318,10 @@ def _is_reconnecting(world: World, pods: list[Pod]) -> bool:
 
 
 def _get_agent(world: World, pod: Pod) -> Agent | None:
-    """Return a pod's agent, unless it has left with its pod. An active pod that is silent may only have lost its connection."""
+    """Return a pod's agent, unless it has left with its pod.
+
+    An active pod that is silent may only have lost its connection.
+    """
     agent = world.agents.get(pod.uid)
     if agent is not None and (pod.active or agent.fresh):
         return agent
@@ -322,8 +338,8 @@ def _list_agents(world: World, pods: list[Pod]) -> list[Agent]:
 def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) -> str | None:
     """Return why ranks that stop together are not going to save a checkpoint, if that is already known.
 
-    Only a drain and a manual restart ask, because the next attempt still protects the older snapshots. The exit codes of ranks that
-    stop independently mean nothing, so these always get their time.
+    Only a drain and a manual restart ask, because the next attempt still protects the older snapshots. The exit codes
+    of ranks that stop independently mean nothing, so these always get their time.
     """
     if not world.job.capabilities.has_managed_loop:
         return None
@@ -364,8 +380,8 @@ def _assess_ranks(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts)
     if job.capabilities.has_managed_loop or can_save_before_stop(world):
         return Assessment(stop, StopResult.PENDING, "All ranks are stopping after the same step to save a checkpoint.")
     message = (
-        f"The program of each rank gets SIGTERM and {timeouts.ranks} s to exit. A shell that started it, such as sh -c, gets"
-        " the signal only if it has a trap."
+        f"The program of each rank gets SIGTERM and {timeouts.ranks} s to exit."
+        " A shell that started it, such as sh -c, gets the signal only if it has a trap."
     )
     return Assessment(stop, StopResult.PENDING, message)
 

@@ -1,11 +1,12 @@
 """Gives every wait of a job a deadline, and escalates the waits that miss it.
 
-A rule can wait only through `make_wait_plan`, which needs a `WaitKind`, and each kind declares its timeout and escalation.
-This module records the wait in `status.wait`, so that its timer survives an operator restart. A plan that leaves the job
-outside Running without naming a wait counts as waiting for the operator's own action.
+A rule can wait only through `make_wait_plan`, which needs a `WaitKind`, and each kind declares its timeout and
+escalation. This module records the wait in `status.wait`, so that its timer survives an operator restart. A plan that
+leaves the job outside Running without naming a wait counts as waiting for the operator's own action.
 
-A job could also alternate between waits that are all short. Consecutive waits therefore form a series with a limit of its
-own. A series ends when the job trains, finishes, is queued or suspended, or reports a problem that has its own alert.
+A job could also alternate between waits that are all short. Consecutive waits therefore form a series with a limit of
+its own. A series ends when the job trains, finishes, is queued or suspended, or reports a problem that has its own
+alert.
 
 An escalation never deletes a checkpoint that exists nowhere else, and never fails a job: a blocked volume or a node may
 recover at any time. Users who want a hard limit set the deadlines in `runPolicy`.
@@ -50,9 +51,15 @@ SERIES_LIMIT_SECONDS = 3600
 REMEDIES = {
     WaitKind.QUIESCENCE: "Check the pod's checkpoint volume and its log. A stale NFS mount blocks without an error.",
     WaitKind.STORE: "Check the checkpoint store and the pod's log. A volume can block every access without an error.",
-    WaitKind.RESULTS: "Check the checkpoint store and the pods' checkpoint volumes. The job completes after the upload.",
-    WaitKind.FINAL_CHECKPOINT: "Check the checkpoint store and the pods' logs. The job resumes from an older checkpoint.",
-    WaitKind.AGENTS: "Check the pods' logs, and whether a NetworkPolicy or firewall blocks the connection to the operator.",
+    WaitKind.RESULTS: (
+        "Check the checkpoint store and the pods' checkpoint volumes. The job completes after the upload."
+    ),
+    WaitKind.FINAL_CHECKPOINT: (
+        "Check the checkpoint store and the pods' logs. The job resumes from an older checkpoint."
+    ),
+    WaitKind.AGENTS: (
+        "Check the pods' logs, and whether a NetworkPolicy or firewall blocks the connection to the operator."
+    ),
 }
 """These remedies are more specific than the one in the catalog."""
 
@@ -86,7 +93,10 @@ def _find_overdue_wait(world: World, plan: Plan) -> tuple[Wait | None, tuple[Pod
 
 
 def _replace_pods(world: World, wait: Wait, pods: tuple[Pod, ...]) -> Plan | None:
-    """Replace blocked pods if that is safe. A new pod mounts its volumes again; if it blocks too, more will not help."""
+    """Replace blocked pods if that is safe.
+
+    A new pod mounts its volumes again; if it blocks too, more will not help.
+    """
     if has_tried_another_node(world) or would_lose_snapshot(world, pods):
         return None
     first, cause = pods[0], "a pod was blocked on it"
@@ -99,7 +109,10 @@ def _replace_pods(world: World, wait: Wait, pods: tuple[Pod, ...]) -> Plan | Non
 
 
 def _check_wait(world: World, status: JobStatus, overdue: Wait | None, pods: tuple[Pod, ...]) -> Detection:
-    """Report a wait that has missed its deadline, even if the job has just given it up. The warning stays until the end."""
+    """Report a wait that has missed its deadline, even if the job has just given it up.
+
+    The warning stays until the end.
+    """
     wait, warning = status.wait, find_warning(status, Reason.WAIT_OVERDUE)
     if wait is None or wait.kind.escalation is Escalation.NONE:
         return None

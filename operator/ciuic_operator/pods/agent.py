@@ -1,7 +1,7 @@
 """Puts the agent into a rank pod, and writes its configuration.
 
-An init container copies the agent from its own image into a volume, so the job's image needs nothing. The agent becomes the
-trainer container's command, and reads its `AgentConfig` from one environment variable.
+An init container copies the agent from its own image into a volume, so the job's image needs nothing. The agent becomes
+the trainer container's command, and reads its `AgentConfig` from one environment variable.
 """
 
 import itertools
@@ -44,8 +44,8 @@ COPY_TARGET = "/target"
 INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
 SHM_VOLUME, SHM_PATH = "shm", "/dev/shm"
 DISK_VOLUME = "ciuic-disk"
-"""This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once the script
-runs. The agent uses only the space that the job leaves free."""
+"""This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once
+the script runs. The agent uses only the space that the job leaves free."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +59,10 @@ class Platform:
 
 
 def inject_agent(pod_spec: dict[str, Any], trainer: dict[str, Any], image: str) -> dict[str, Any]:
-    """Return a copy of a pod spec with the agent's volume and init container. Entries of the same name override them."""
+    """Return a copy of a pod spec with the agent's volume and init container.
+
+    Entries of the same name override them.
+    """
     volumes = [{"name": names.AGENT_INIT_CONTAINER, "emptyDir": {}}]
     mounts = [{"name": names.AGENT_INIT_CONTAINER, "mountPath": names.AGENT_PATH, "readOnly": True}]
     additions = {
@@ -88,7 +91,8 @@ def _build_init_container(pod_spec: dict[str, Any], trainer: dict[str, Any], ima
 
 
 def _inherit_resources(trainer: dict[str, Any]) -> dict[str, Any]:
-    """Copy the trainer's resources, which satisfies the same quotas and keeps the pod's total requests and QoS class."""
+    """Copy the trainer's resources, which satisfies the same quotas and keeps the pod's total requests and QoS
+    class."""
     return {
         kind: {name: amount for name, amount in amounts.items() if name in INHERITED_RESOURCES}
         for kind, amounts in trainer["resources"].items()
@@ -224,7 +228,10 @@ def _compute_program_checksum(spec: JobSpec) -> int:
 
 
 def _find_volume_limits(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> dict[str, int]:
-    """Return the size above which the kubelet evicts the pod, by mount point. The agent cannot read this in its container."""
+    """Return the size above which the kubelet evicts the pod, by mount point.
+
+    The agent cannot read this in its container.
+    """
     disk_limit_bytes = sizing.read_limit_bytes(trainer, "ephemeral-storage")
     limits = {}
     for path, size_limit_bytes in (("/", 0), *_list_disk_mounts(pod_spec, trainer)):
@@ -234,7 +241,10 @@ def _find_volume_limits(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> di
 
 
 def _list_disk_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iterator[tuple[str, int]]:
-    """Yield the mount point and size limit of the other emptyDir volumes on disk. The API server rejects malformed ones."""
+    """Yield the mount point and size limit of the other emptyDir volumes on disk.
+
+    The API server rejects malformed ones.
+    """
     for volume, mount in itertools.product(pod_spec["volumes"], trainer["volumeMounts"]):
         match volume, mount:
             case {"name": name, "emptyDir": dict(source)}, {"name": mounted, "mountPath": str(path)}:

@@ -1,12 +1,13 @@
 """Builds the manifests of rank pods and spares.
 
-A pod is built when it is created and never rebuilt. The operator's defaults come first, the user's `podTemplate` is merged
-over them, and the settings that the agent depends on are applied last. The scheduler adapters then add the pod to the job's
-groups.
+A pod is built when it is created and never rebuilt. The operator's defaults come first, the user's `podTemplate` is
+merged over them, and the settings that the agent depends on are applied last. The scheduler adapters then add the pod
+to the job's groups.
 
 A manifest holds only what stays true for the life of the pod. The attempt and the checkpoint to restore arrive in
-directives, so that ranks restart in the same pods and a spare can take over a slot. Whether a pod is outdated is decided
-from hashes of the user's spec, never by comparing manifests, so an operator upgrade does not restart running jobs.
+directives, so that ranks restart in the same pods and a spare can take over a slot. Whether a pod is outdated is
+decided from hashes of the user's spec, never by comparing manifests, so an operator upgrade does not restart running
+jobs.
 """
 
 from collections.abc import Mapping
@@ -58,8 +59,8 @@ def build_rank_pod(
 ) -> PodBody:
     """Build the manifest of a rank pod or spare. Raises ValueError if the job's pod settings are invalid.
 
-    The executor calls this for each CreatePod action. The pod prefers other nodes than `bad_nodes`, which other jobs or the
-    cluster have found faulty.
+    The executor calls this for each CreatePod action. The pod prefers other nodes than `bad_nodes`, which other jobs or
+    the cluster have found faulty.
     """
     pod = build_common_pod(job)
 
@@ -81,7 +82,10 @@ def build_rank_pod(
 
 
 def build_common_pod(job: Job) -> PodBody:
-    """Build the part of the manifest that all pods of a job share, which includes their resources. Raises ValueError."""
+    """Build the part of the manifest that all pods of a job share, which includes their resources.
+
+    Raises ValueError.
+    """
     if error := job.pod_error or job.claims.error:
         raise ValueError(error)
 
@@ -188,7 +192,10 @@ def _build_environment(job: Job) -> list[dict[str, Any]]:
 
 
 def _build_index_variables(index: PackageIndex) -> list[dict[str, Any]]:
-    """Return pip's variables. The kubelet inserts the credentials into the URL, so that the manifest does not contain them."""
+    """Return pip's variables.
+
+    The kubelet inserts the credentials into the URL, so that the manifest does not contain them.
+    """
     env: list[dict[str, Any]] = []
     url = index.url
     if index.secret_name is not None:
@@ -215,7 +222,8 @@ def _build_resources(job: Job) -> dict[str, Any]:
 
 
 def _requests_fractional_device(job: Job, accelerator: str) -> bool:
-    """Return whether the pod template requests a fractional GPU, such as `nvidia.com/mig-3g.40gb` or `nvidia.com/gpu.shared`."""
+    """Return whether the pod template requests a fractional GPU, such as `nvidia.com/mig-3g.40gb` or
+    `nvidia.com/gpu.shared`."""
     resources = find_trainer_container(job.spec.effective_template).get("resources", {})
     parts = (f"{accelerator.partition('/')[0]}/mig-", f"{accelerator}.")
     return any(name.startswith(parts) for name in resources.get("limits") or ())
@@ -234,7 +242,8 @@ def _add_snapshot_volumes(job: Job, pod: PodBody) -> None:
     if tier_bytes or not takes_snapshots:  # For snapshots of an unknown size, only the pod's memory limit applies.
         volume["sizeLimit"] = str(tier_bytes or MARKER_BYTES)
     _mount(pod, "memory-tier", agent_config.MEMORY_TIER_PATH, {"emptyDir": volume})
-    # The store may have an automatic save even if they are turned off now. The trainer may move its snapshots to the disk.
+    # The store may have an automatic save even if they are turned off now. The trainer may move its snapshots to the
+    # disk.
     if job.capabilities.has_checkpoint_directory or job.spec.training is not None:
         _mount(pod, DISK_VOLUME, agent_config.DISK_PATH, {"emptyDir": {}})
 
@@ -251,7 +260,10 @@ def _add_project_volumes(job: Job, pod: PodBody) -> None:
 
 
 def _add_store_keys(job: Job, pod: PodBody) -> None:
-    """Mount the S3 credentials as files, which follow Secret rotation. Environment variables make missing keys fail early."""
+    """Mount the S3 credentials as files, which follow Secret rotation.
+
+    Environment variables make missing keys fail early.
+    """
     checkpoint = job.spec.checkpoint
     if checkpoint is not None and checkpoint.secret_name is not None:
         items = [{"key": name, "path": name} for name in STORE_KEYS]
@@ -311,9 +323,10 @@ def _needs_root(job: Job) -> bool:
 
 
 def _add_store_volume(job: Job, pod: PodBody) -> None:
-    """Mount the checkpoint claim. A volume from the pod template is reused, because a pod that lists a claim twice may hang.
+    """Mount the checkpoint claim.
 
-    No fsGroup is set, because the kubelet would change the group of every file on the pod's shared volumes.
+    A volume from the pod template is reused, because a pod that lists a claim twice may hang. No fsGroup is set,
+    because the kubelet would change the group of every file on the pod's shared volumes.
     """
     store = build_store_config(job)
     if store is None or store.directory is None:
@@ -412,7 +425,10 @@ def _exclude_nodes(pod: PodBody, nodes: tuple[str, ...]) -> None:
 
 
 def _deprioritize_nodes(pod: PodBody, nodes: tuple[str, ...]) -> None:
-    """Prefer all other nodes. The scheduler normalizes the sum of the terms, so one term per node would weaken each of them."""
+    """Prefer all other nodes.
+
+    The scheduler normalizes the sum of the terms, so one term per node would weaken each of them.
+    """
     if not nodes:
         return
     others = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]}

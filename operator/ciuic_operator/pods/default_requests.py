@@ -1,7 +1,7 @@
 """Requests CPUs and snapshot memory for a pod whose template does not mention them.
 
-These requests are estimates, so they give way to everything that a user or an administrator has stated: a request or a limit in
-the template, a queue's quota, and a namespace's LimitRange. They never become limits.
+These requests are estimates, so they give way to everything that a user or an administrator has stated: a request or a
+limit in the template, a queue's quota, and a namespace's LimitRange. They never become limits.
 """
 
 import copy
@@ -15,9 +15,11 @@ from ciuic_operator.model.world import Job
 ANNOTATION = "ciuic.io/default-requests"
 """This annotation lists the resources whose requests the operator has estimated."""
 CPUS_PER_DEVICE = 2
-"""A rank keeps its main thread and a communication thread busy. More would not fit on cloud nodes with 4 CPUs per GPU."""
+"""A rank keeps its main thread and a communication thread busy. More would not fit on cloud nodes with 4 CPUs per
+GPU."""
 MAX_MEMORY_BYTES_PER_RANK = 48 * 2**30
-"""An estimate never raises a pod's memory above this, because the trainer can do with less. This fits nodes with 64 GB per GPU."""
+"""An estimate never raises a pod's memory above this, because the trainer can do with less. This fits nodes with 64 GB
+per GPU."""
 
 _SIZE_IN_NAME = re.compile(r"[-_](\d{1,3}(?:\.\d{1,2})?)([bm])(?![a-z0-9])")
 _NOT_OF_THAT_SIZE = re.compile(r"tiny-|random|test|dummy|draft|eagle")

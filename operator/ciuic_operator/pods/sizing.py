@@ -1,7 +1,7 @@
 """Derives a pod's memory tier and its grace period from the size of its checkpoint.
 
-The size follows from the spec only for the built-in trainer. A function that depends on an unknown size returns 0. The planner
-uses the same functions as the pod builder, so that its deadlines match the pods.
+The size follows from the spec only for the built-in trainer. A function that depends on an unknown size returns 0. The
+planner uses the same functions as the pod builder, so that its deadlines match the pods.
 """
 
 from typing import Any
@@ -33,7 +33,10 @@ def _count_trainable_parameters(training: Training) -> int | None:
 
 
 def shard_bytes(job: Job) -> int:
-    """Estimate the bytes in one rank's checkpoint shard. Returns 0 if the spec does not reveal the size of the model."""
+    """Estimate the bytes in one rank's checkpoint shard.
+
+    Returns 0 if the spec does not reveal the size of the model.
+    """
     if job.spec.training is None:
         return 0
     parameters = _count_trainable_parameters(job.spec.training)
@@ -49,7 +52,10 @@ def _count_buffers(job: Job) -> int:
 
 
 def estimate_unreserved_bytes(job: Job) -> int:
-    """Estimate the memory tier from the name of a pretrained model. Returns 0 if its size is known or the name has none."""
+    """Estimate the memory tier from the name of a pretrained model.
+
+    Returns 0 if its size is known or the name has none.
+    """
     training = job.spec.training
     if training is None or training.model.pretrained is None or job.spec.checkpoint is None or memory_tier_bytes(job):
         return 0
@@ -125,5 +131,8 @@ def grace_seconds(job: Job) -> int:
 
 
 def drain_timeout_seconds(job: Job) -> int:
-    """Return how long a restart waits for the final checkpoint. Pods that are not terminating can outlast a short grace period."""
+    """Return how long a restart waits for the final checkpoint.
+
+    Pods that are not terminating can outlast a short grace period.
+    """
     return max(termination_grace_seconds(job), 2 * GRACE_SECONDS)

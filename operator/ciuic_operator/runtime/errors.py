@@ -1,4 +1,5 @@
-"""The operator raises these errors for failed Kubernetes API calls and leader election, in place of client library errors."""
+"""The operator raises these errors for failed Kubernetes API calls and leader election, in place of client library
+errors."""
 
 
 class OperatorError(Exception):
@@ -59,7 +60,10 @@ class WatchTimeout(Unavailable):
 
 
 class LeaseLost(OperatorError):
-    """This process does not hold the leader election Lease, so a write was not sent. It may hold the Lease again later."""
+    """This process does not hold the leader election Lease, so a write was not sent.
+
+    It may hold the Lease again later.
+    """
 
 
 class LeaseRefused(OperatorError):

@@ -31,7 +31,8 @@ class Settings:
     """The Helm release name and namespace identify the installation that owns the Lease and the agent server's CA."""
     pod_name: str = ""
     pod_uid: str = ""
-    """The name and UID of the operator's own pod let it reclaim its Lease after a restart. They are empty outside a cluster."""
+    """The name and UID of the operator's own pod let it reclaim its Lease after a restart. They are empty outside a
+    cluster."""
     agent_server_host: str = "deepseekjob.deepseekjob-system.svc"
     """Rank pods connect to the agent server at this host name or address. The TLS certificate is issued for it."""
     agent_server_port: int = 8443
@@ -44,7 +45,8 @@ class Settings:
     metrics_port: int = 8080
     """This port serves /metrics, /healthz and /readyz."""
     lease_seconds: float = 15.0
-    """A leader that has not renewed its Lease for this long may be replaced. It stops writing after two thirds of this time."""
+    """A leader that has not renewed its Lease for this long may be replaced. It stops writing after two thirds of this
+    time."""
     stall_seconds: float = 60.0
     """The process exits if its event loop makes no progress for this long."""
     kubeconfig: str | None = None
@@ -93,7 +95,10 @@ class Settings:
 
 
 def from_environment(environ: Mapping[str, str]) -> Settings:
-    """Read the operator's settings, using defaults for unset or empty variables. Raises SettingsError for invalid values."""
+    """Read the operator's settings, using defaults for unset or empty variables.
+
+    Raises SettingsError for invalid values.
+    """
 
     def text(name: str, default: str) -> str:
         return environ.get(name) or default

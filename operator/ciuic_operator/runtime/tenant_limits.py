@@ -1,7 +1,7 @@
 """Limits the rate at which the operator reads the reports of one namespace and plans its jobs.
 
-Work is counted after it has run. While a namespace is over a limit, its next report or pass waits. Nothing else follows from it:
-a slowed job gets a warning, and is never failed or restarted for it. See docs/design/tenants-and-upgrades.md.
+Work is counted after it has run. While a namespace is over a limit, its next report or pass waits. Nothing else follows
+from it: a slowed job gets a warning, and is never failed or restarted for it. See docs/design/tenants-and-upgrades.md.
 """
 
 import asyncio
@@ -16,9 +16,11 @@ REPORT_BYTES_PER_SECOND = 16 * 1024**2
 POD_BYTES_PER_SECOND = MAX_REPORT_BYTES / REPORT_INTERVAL_SECONDS
 """No agent needs more, even if each of its reports has the largest size."""
 PLANNING_MILLISECONDS_PER_SECOND = 200.0
-"""Passes are limited by the time for which they occupy the event loop, because the size of a job does not predict that."""
+"""Passes are limited by the time for which they occupy the event loop, because the size of a job does not predict
+that."""
 SHORT_PASS_MILLISECONDS = 5.0
-"""This much of each pass counts half. Many short passes, as after a restart, delay other namespaces less than a long one."""
+"""This much of each pass counts half. Many short passes, as after a restart, delay other namespaces less than a long
+one."""
 BURST_SECONDS = 8.0
 NOTICEABLE_DELAY_SECONDS = 1.0
 SLOWED_SECONDS = 60.0

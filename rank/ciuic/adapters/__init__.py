@@ -1,11 +1,11 @@
 """Everything that an adapter for a training framework needs. See docs/scripts/adapters.md for a complete example.
 
-An adapter is an `Adapter` that a package names in an entry point of the group `ciuic.adapters`. It uses `wrap` on the functions
-of its framework. The wrappers report steps to `heartbeats`, and stages, saves and loads to `checkpoints`. With `save_requests`,
-they let the job save before a drain and automatically.
+An adapter is an `Adapter` that a package names in an entry point of the group `ciuic.adapters`. It uses `wrap` on the
+functions of its framework. The wrappers report steps to `heartbeats`, and stages, saves and loads to `checkpoints`.
+With `save_requests`, they let the job save before a drain and automatically.
 
-Every rank makes the same calls. A step is always the framework's own number of completed optimizer steps. Unless a method says
-otherwise, it raises no error.
+Every rank makes the same calls. A step is always the framework's own number of completed optimizer steps. Unless a
+method says otherwise, it raises no error.
 
 Example:
     # These are the calls of one training loop, in their order.
@@ -46,15 +46,15 @@ __all__ = ["Adapter", "Phase", "Saver", "Scope", "checkpoints", "heartbeats", "s
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
     """Replace a function of a module or class with a wrapper.
 
-    The functions in `Adapter.modules` call this. The program gets the errors of the original function, but never those of
-    `around`. After such an error, the original is called unless it has been already, and none of the adapter's wrappers runs
-    again.
+    The functions in `Adapter.modules` call this. The program gets the errors of the original function, but never those
+    of `around`. After such an error, the original is called unless it has been already, and none of the adapter's
+    wrappers runs again.
 
     Args:
         owner: The module or class that has the function. Class methods and static methods keep their kind.
         name: The name of the function.
-        around: The wrapper, which is called as `around(original, *args, **kwargs)`. It must call `original` and return its
-            result. For a method, `args` begins with the object.
+        around: The wrapper, which is called as `around(original, *args, **kwargs)`. It must call `original` and return
+            its result. For a method, `args` begins with the object.
 
     Raises:
         AttributeError: `owner` has no such function.

@@ -35,8 +35,8 @@ class ConformanceError(AssertionError):
 def check_adapter(name: str, command: Sequence[str], *, trains: bool = True) -> None:
     """Check that an adapter attaches, and that a command resumes correctly after it was killed.
 
-    Call this from the adapter's own tests. The command runs three times in temporary directories, for up to 600 seconds each:
-    without the adapter, with it until the second save begins, and again from the first save.
+    Call this from the adapter's own tests. The command runs three times in temporary directories, for up to 600 seconds
+    each: without the adapter, with it until the second save begins, and again from the first save.
 
     Args:
         name: The name of the adapter, which must be installed.
@@ -62,7 +62,8 @@ def check_adapter(name: str, command: Sequence[str], *, trains: bool = True) -> 
             raise ConformanceError("no save was reported; use checkpoints.saving, and save twice")
         _require(
             Path(save.path).exists(),
-            f"the reported save {save.path} is missing; check the path, and begin each save before the last one is deleted",
+            f"the reported save {save.path} is missing;"
+            " check the path, and begin each save before the last one is deleted",
         )
         _require(save.observed_step, "no step was reported before the save; call heartbeats.complete_batch")
         step = save.step or 0

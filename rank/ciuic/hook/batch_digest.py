@@ -1,4 +1,7 @@
-"""Computes a checksum of a batch that the training loop has already read. It draws no random number and reads no other batch."""
+"""Computes a checksum of a batch that the training loop has already read.
+
+It draws no random number and reads no other batch.
+"""
 
 from __future__ import annotations
 

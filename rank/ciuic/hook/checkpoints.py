@@ -2,23 +2,25 @@
 
 Lifecycle of a stage
 --------------------
-1. `begin_stage`, before the framework looks for a checkpoint. It returns the checkpoint to load, if `training_stages` finds
-   that safe. The framework loads it within `loading`, so that the job can fall back from a checkpoint that raises an error.
+1. `begin_stage`, before the framework looks for a checkpoint. It returns the checkpoint to load, if `training_stages`
+   finds that safe. The framework loads it within `loading`, so that the job can fall back from a checkpoint that raises
+   an error.
 2. `report_load` for what was loaded. `heartbeats.begin_training` then reports the step at which training really began,
    and `begin_update` compares the training state with the digest of its save.
 3. `begin_save` and `finish_save` around each save, or `saving` if both happen in one call. `consume_batch` then records
    the batch that follows, with which the agent compares the first one after a resume.
 4. `end_stage`, when the loop has finished without an error.
 
-A library that does not own the loop reports only loads and saves. Calls may be nested, as when a trainer saves through an
-engine. The agent then takes the save to be finished when the outermost call is.
+A library that does not own the loop reports only loads and saves. Calls may be nested, as when a trainer saves through
+an engine. The agent then takes the save to be finished when the outermost call is.
 
-Each call updates the `Observations` in this process's record, which the agent polls. The agent's own part, such as the restored
-checkpoint and its digests, arrives in the `Briefing`.
+Each call updates the `Observations` in this process's record, which the agent polls. The agent's own part, such as the
+restored checkpoint and its digests, arrives in the `Briefing`.
 
 Invariants
 ----------
-- No method raises an error in the script, except `fetch_ranges` and `begin_update`, after which it cannot continue correctly.
+- No method raises an error in the script, except `fetch_ranges` and `begin_update`, after which it cannot continue
+  correctly.
 - Every wait for the agent has a deadline, after which the script continues.
 """
 
@@ -58,13 +60,15 @@ MAX_ENTRIES = 64
 MAX_WRITTEN = 256
 MAX_ERROR_CHARACTERS = 4096
 _LOAD_MARK = "_ciuic_is_load_error"
-"""This attribute marks an exception of the script's own load. A reference to it would keep its frames' tensors alive."""
+"""This attribute marks an exception of the script's own load. A reference to it would keep its frames' tensors
+alive."""
 
 
 class CheckpointEvents:
-    """Receives the stages, saves and loads of this process, and tells an adapter where to resume. Any thread may call it.
+    """Receives the stages, saves and loads of this process, and tells an adapter where to resume.
 
-    A *stage* is one training loop of a script, such as one call of `Trainer.train`. Each stage resumes from its own checkpoint.
+    Any thread may call it. A *stage* is one training loop of a script, such as one call of `Trainer.train`. Each stage
+    resumes from its own checkpoint.
     """
 
     def __init__(self) -> None:
@@ -88,7 +92,8 @@ class CheckpointEvents:
         self._is_loading = False
         """Whether the running stage was given a checkpoint, and has not completed a step since."""
         self._refusal: CauseAndRemedy | None = None
-        """The cause and the remedy if the running stage was not given the progress that an earlier attempt had saved."""
+        """The cause and the remedy if the running stage was not given the progress that an earlier attempt had
+        saved."""
         self.resume_obstacle: CauseAndRemedy | None = None
         """The cause and the remedy if no checkpoint of the running stage will be loaded for it."""
         self._step_at_last_save = 0
@@ -132,7 +137,10 @@ class CheckpointEvents:
         return None
 
     def _list_loaded_steps(self) -> list[int]:
-        """Return the checkpoints that this process has loaded. A plain loop chooses among the files of its directory."""
+        """Return the checkpoints that this process has loaded.
+
+        A plain loop chooses among the files of its directory.
+        """
         loaded = self._observations.loaded
         if self.has_stage or (self._restored_path and any(map(self.is_restored, loaded))):
             return [self._briefing.step]
@@ -145,7 +153,8 @@ class CheckpointEvents:
 
     @property
     def is_follower(self) -> bool:
-        """Whether this process is one of several roles in a Ray cluster, so that its stages and steps are not the job's."""
+        """Whether this process is one of several roles in a Ray cluster, so that its stages and steps are not the
+        job's."""
         return ray_cluster.MEMBER_ENV in os.environ and not self._leads
 
     def lead(self) -> None:
@@ -170,25 +179,25 @@ class CheckpointEvents:
     ) -> str | None:
         """Begin a training loop, and return the checkpoint that it must load.
 
-        Call this before the framework looks for a checkpoint. It waits up to 60 seconds for the agent to list the directory, and
-        also for the download of an automatic save.
+        Call this before the framework looks for a checkpoint. It waits up to 60 seconds for the agent to list the
+        directory, and also for the download of an automatic save.
 
         Args:
             framework: The name of the adapter. It appears in the log.
             directory: The directory that receives the loop's checkpoints and outputs, or None if it has none.
-            settings: Values with a stable `repr` that tell this stage from others in the same script. Leave out the total
-                number of steps and the world size, which a user may change between attempts.
+            settings: Values with a stable `repr` that tell this stage from others in the same script. Leave out the
+                total number of steps and the world size, which a user may change between attempts.
             requested: The checkpoint that the script itself has asked for, if any.
             reports_saves: Pass False if the framework's save function was not found. The directory is then mirrored.
-            has_generated_directory: Pass True if the directory has a new name after each start. A resumed stage then keeps
-                its earlier one, and the adapter must direct the saves to `checkpoints.stage_directory`.
+            has_generated_directory: Pass True if the directory has a new name after each start. A resumed stage then
+                keeps its earlier one, and the adapter must direct the saves to `checkpoints.stage_directory`.
             is_trial: Pass True for a trial of a hyperparameter search. Trials always start from the beginning.
             has_whole_state: Returns whether a checkpoint contains the optimizer's state. If not, it is not resumed.
             obstacle: A tuple of two sentences, a cause and a remedy, if the framework cannot load any checkpoint.
 
         Returns:
-            The path that replaces the script's own choice of a checkpoint. It is None at the first start. It is also None
-            if resuming is not safe, and the job then gets a warning with the cause.
+            The path that replaces the script's own choice of a checkpoint. It is None at the first start. It is also
+            None if resuming is not safe, and the job then gets a warning with the cause.
 
         Example:
             def fit(original, trainer, resume=None):
@@ -238,12 +247,12 @@ class CheckpointEvents:
     def loading(self, *loaders: str) -> Iterator[None]:
         """Run a block that loads the checkpoint from `begin_stage`.
 
-        An error in the block is reported and then raised again, so that the job can fall back from a checkpoint that cannot
-        be loaded.
+        An error in the block is reported and then raised again, so that the job can fall back from a checkpoint that
+        cannot be loaded.
 
         Args:
-            *loaders: The names of the framework's loading functions, if the block does more than load. An error then counts
-                only if it has passed through one of them.
+            *loaders: The names of the framework's loading functions, if the block does more than load. An error then
+                counts only if it has passed through one of them.
         """
         reads = self._restored_reads
         try:
@@ -260,7 +269,8 @@ class CheckpointEvents:
     def reading(self, path: object = None) -> Iterator[None]:
         """Run a load that the script may have started itself.
 
-        An error is reported only if it ends the process, and if this block or one within it names the restored checkpoint.
+        An error is reported only if it ends the process, and if this block or one within it names the restored
+        checkpoint.
         """
         reads = self._restored_reads
         self._count_read(path)
@@ -299,7 +309,10 @@ class CheckpointEvents:
         self._has_reported_load_error = True
 
     def _is_missing_part(self, error: BaseException, injected: str | None) -> bool:
-        """Return whether an injected checkpoint lacks a file that was never saved. Without us, the script would not need it."""
+        """Return whether an injected checkpoint lacks a file that was never saved.
+
+        Without us, the script would not need it.
+        """
         if injected is None or not isinstance(error, FileNotFoundError):
             return False
         if not isinstance(error.filename, (str, os.PathLike)):
@@ -333,7 +346,10 @@ class CheckpointEvents:
         return tuple(dict.fromkeys((*self._observations.marks, *marks)))[-2 * records.MAX_STAGES :]
 
     def release_stage(self, framework: str) -> bool:
-        """Let the agent mirror the directory of a framework whose adapter has failed. Returns False if another one trains."""
+        """Let the agent mirror the directory of a framework whose adapter has failed.
+
+        Returns False if another one trains.
+        """
         if self._stage is None:
             return True
         if self._stage.framework != framework:
@@ -397,7 +413,10 @@ class CheckpointEvents:
 
     @guarded
     def _compare_state(self, optimizer: object, model: object) -> str:
-        """Report how the state compares with its digest. Returns the cause if the process must stop, or an empty string."""
+        """Report how the state compares with its digest.
+
+        Returns the cause if the process must stop, or an empty string.
+        """
         if self.state.is_waiting:
             self.state.may_mismatch = self._expects_saved_state()
         comparison = self.state.begin_update(optimizer, model)
@@ -452,12 +471,13 @@ class CheckpointEvents:
         """Report that a save is about to write its first file. Use this with `finish_save` if `saving` does not fit.
 
         It takes the digest of the training state with which a later resume is verified. It waits up to 10
-        seconds if the agent has yet to secure the previous save. Unless the job or the stage has a checkpoint directory, one is
-        discovered around `path`.
+        seconds if the agent has yet to secure the previous save. Unless the job or the stage has a checkpoint
+        directory, one is discovered around `path`.
 
         Args:
             path: The file or directory of the checkpoint.
-            names_directory: Pass False for a function that scripts also use for other files. No directory is then discovered.
+            names_directory: Pass False for a function that scripts also use for other files. No directory is then
+                discovered.
             content: The object that is saved, if it is known. No digest is taken if it is much smaller than the model.
         """
         if not self._is_enabled:
@@ -493,7 +513,8 @@ class CheckpointEvents:
             self._step_at_last_save = self._job_step
 
     def _is_in_saved_step(self) -> bool:
-        """Return whether a plain loop has saved its state since its last step, so that further files belong to that save."""
+        """Return whether a plain loop has saved its state since its last step, so that further files belong to that
+        save."""
         save = self._observations.save
         return save is not None and save.scope is Scope.FILES and save.observed_step == self._job_step
 
@@ -523,8 +544,8 @@ class CheckpointEvents:
     def report_written(self, *paths: PathLike) -> None:
         """Declare that the job also writes these paths, such as a pointer file or an exported model.
 
-        Unless the job sets `checkpoint.directory`, only saves and these paths are uploaded and restored. Report a file that
-        belongs to a save before that save finishes.
+        Unless the job sets `checkpoint.directory`, only saves and these paths are uploaded and restored. Report a file
+        that belongs to a save before that save finishes.
 
         Args:
             *paths: Files or directories. Those outside the job's checkpoint directories are ignored.
@@ -613,8 +634,8 @@ class CheckpointEvents:
             scope: How much of the checkpoint is complete.
             step: The number of completed steps at the save, if the framework knows it.
             companions: Older checkpoints that a resume also needs, such as the best one.
-            defect: A tuple of two sentences, a cause and a remedy, if a resume from this step is known to be inexact. It must
-                be equal on all ranks. The job warns at once, and never reports such a resume as Verified.
+            defect: A tuple of two sentences, a cause and a remedy, if a resume from this step is known to be inexact.
+                It must be equal on all ranks. The job warns at once, and never reports such a resume as Verified.
         """
         path = _resolve(path)
         needs_exact = self._briefing.automatic_resume is AutomaticResume.EXACT_ONLY and self._is_reporting_stage
@@ -668,8 +689,8 @@ class CheckpointEvents:
     ) -> Iterator[None]:
         """Report a block as one synchronous save. This combines `begin_save` and `finish_save`.
 
-        After an error in the block, its files are not taken for a checkpoint. A save within the block, such as a call of
-        `torch.save`, counts as a part of this one.
+        After an error in the block, its files are not taken for a checkpoint. A save within the block, such as a call
+        of `torch.save`, counts as a part of this one.
 
         Args:
             path: The file or directory of the checkpoint.
@@ -706,7 +727,8 @@ class CheckpointEvents:
 
     @contextmanager
     def hiding_saves(self) -> Iterator[None]:
-        """Ignore `saving` in this thread during a block, because its files are part of a save that the caller reports."""
+        """Ignore `saving` in this thread during a block, because its files are part of a save that the caller
+        reports."""
         was_saving = getattr(self._thread, "is_saving", False)
         self._thread.is_saving = True
         try:
@@ -796,13 +818,17 @@ class CheckpointEvents:
             self._update(findings=(*findings, finding))
 
     def require(self, framework: str, owner: object, name: str) -> bool:
-        """Return whether a module or class has a function. Otherwise warn, since this is a fork or an unknown version."""
+        """Return whether a module or class has a function.
+
+        Otherwise warn, since this is a fork or an unknown version.
+        """
         if callable(getattr(owner, name, None)):
             return True
         self.warn(
             f"This version of {framework} has no function {getattr(owner, '__name__', owner)}.{name}, so its saves or"
             " steps are not observed.",
-            "Set checkpoint.directory, and checkpoint.completionMarker to the file that is written last, or use another version.",
+            "Set checkpoint.directory, and checkpoint.completionMarker to the file that is written last, or use another"
+            " version.",
         )
         return False
 
@@ -843,7 +869,10 @@ def _choose_directory(save: Path) -> Path:
 
 
 def _is_other_checkpoint(requested: object, checkpoint: str | None) -> bool:
-    """Return whether a script has named another path. Values such as True and "last" stand for the newest checkpoint."""
+    """Return whether a script has named another path.
+
+    Values such as True and "last" stand for the newest checkpoint.
+    """
     if not isinstance(requested, (str, os.PathLike)):
         return False
     return os.access(requested, os.F_OK) and _resolve(requested) != checkpoint

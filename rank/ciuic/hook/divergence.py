@@ -1,7 +1,7 @@
 """Detects weights that have become NaN, and losses or gradient norms that stay non-finite. See docs/design/recovery.md.
 
-Weights are read only just before an optimizer updates them, because sharded and offloaded tensors are certain to be valid
-then. The first update after a save sees the weights that were saved, so a check always follows a save.
+Weights are read only just before an optimizer updates them, because sharded and offloaded tensors are certain to be
+valid then. The first update after a save sees the weights that were saved, so a check always follows a save.
 
 No step waits for the device. A result is copied to the host in the background, and read in a later step.
 """
@@ -44,7 +44,8 @@ SUSTAINED = {
     "gradient_norm": (50, "The gradient norm stays NaN or infinite"),
     "loss_scale": (0, "The gradients keep overflowing, although the loss scale is almost 0"),
 }
-"""The steps for which each value must be bad, and the finding. A healthy fp16 run can begin with 40 overflows in a row."""
+"""The steps for which each value must be bad, and the finding. A healthy fp16 run can begin with 40 overflows in a
+row."""
 _RATE_FINDERS = ("lr_find", "_lr_find", "range_test")
 """These functions raise the learning rate until the model diverges, and then restore it."""
 _DTYPES = ("torch.float16", "torch.bfloat16", "torch.float32", "torch.float64")
@@ -59,7 +60,8 @@ class _Watch:
     nan_since_seconds: dict[int, float] = field(default_factory=dict)
     """The time since which each tensor that was once finite has had a NaN in every check."""
     rounds: dict[int, int] = field(default_factory=dict)
-    """The last round in which each set of tensors was checked. ZeRO passes one set after another to the same optimizer."""
+    """The last round in which each set of tensors was checked. ZeRO passes one set after another to the same
+    optimizer."""
     readings: list[tuple[Any, Any, Callable[[Any], None]]] = field(default_factory=list)
     """Each result that is on its way to the host, the event that follows its copy, and its receiver."""
 

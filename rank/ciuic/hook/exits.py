@@ -1,11 +1,12 @@
 """Records how a Python process ends, because a shell can hide its exit code, as in `python train.py | tee log`.
 
-The exit code is appended to a file as one byte on each path by which a process can end by itself. The last byte counts, and
-an empty file means that the process was killed.
+The exit code is appended to a file as one byte on each path by which a process can end by itself. The last byte counts,
+and an empty file means that the process was killed.
 
 - The C library's `exit` passes the code to handlers from `on_exit`. Python's own exit handlers never learn it.
 - `os._exit` and `os.exec*` skip all handlers, so they are wrapped.
-- A C library without `on_exit`, such as musl, leaves only what Python's exit handler knows: whether an exception was uncaught.
+- A C library without `on_exit`, such as musl, leaves only what Python's exit handler knows: whether an exception was
+  uncaught.
 """
 
 from __future__ import annotations
@@ -109,7 +110,8 @@ def find_recorded_ancestor(directory: Path) -> ProcessRecord | None:
 
 
 def find_calling_program(directory: Path) -> ProcessRecord | None:
-    """Return the Python program that runs this one as a subprocess and gets its exit code, as a sweep does with a trial."""
+    """Return the Python program that runs this one as a subprocess and gets its exit code, as a sweep does with a
+    trial."""
     if Fact.LAUNCHER.read(directory) or ray_cluster.MEMBER_ENV in os.environ:
         return None
     caller = find_recorded_ancestor(directory)

@@ -1,7 +1,8 @@
-"""Reports a process group timeout that the script has raised, which says that its ranks may wait that long for each other.
+"""Reports a process group timeout that the script has raised, which says that its ranks may wait that long for each
+other.
 
-Frameworks pass their own defaults to PyTorch, and several are longer than PyTorch's default for NCCL. A timeout therefore counts
-only if it also exceeds the default of each framework on the call stack.
+Frameworks pass their own defaults to PyTorch, and several are longer than PyTorch's default for NCCL. A timeout
+therefore counts only if it also exceeds the default of each framework on the call stack.
 """
 
 from __future__ import annotations
@@ -26,16 +27,21 @@ FRAMEWORK_DEFAULTS = {
     "megatron.core": timedelta(minutes=30),
     "ray.train": timedelta(minutes=30),
 }
-"""The defaults by package. Those of Accelerate and DeepSpeed depend on the version, so they are read from the library."""
+"""The defaults by package. Those of Accelerate and DeepSpeed depend on the version, so they are read from the
+library."""
 
 
 class TimeoutObserver:
-    """Publishes the longest raised timeout of this process. `c10d` is the module `torch.distributed.distributed_c10d`."""
+    """Publishes the longest raised timeout of this process.
+
+    `c10d` is the module `torch.distributed.distributed_c10d`.
+    """
 
     def __init__(self, c10d: Any) -> None:
         self._c10d = c10d
         self._longest = timedelta()
-        """The longest timeout so far, raised or not. A later group may inherit it without its framework on the stack."""
+        """The longest timeout so far, raised or not. A later group may inherit it without its framework on the
+        stack."""
         before_call(c10d, "_new_process_group_helper", self._observe_new_group)
         before_call(c10d, "set_timeout" if hasattr(c10d, "set_timeout") else "_set_pg_timeout", self._observe_change)
 

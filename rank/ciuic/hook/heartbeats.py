@@ -1,8 +1,8 @@
 """Writes automatically detected steps and phases to the progress record, until the script reports steps itself.
 
-Trainers, engines and optimizers may all see the same step, so the outermost of them becomes the *owner* and numbers the steps.
-A framework's step is *real*, and the offset of its stage is added. Any other step is *counted* from the start of the attempt,
-across all processes that have held the rank, and the operator adds the restored step.
+Trainers, engines and optimizers may all see the same step, so the outermost of them becomes the *owner* and numbers the
+steps. A framework's step is *real*, and the offset of its stage is added. Any other step is *counted* from the start of
+the attempt, across all processes that have held the rank, and the operator adds the restored step.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ _BOOKKEEPING = re.compile(r"grad_norm|train_loss|total_flos|.*_(runtime|samples_
 class Heartbeats:
     """Receives the steps, metrics and phases of this process. The job's status and its hang detection depend on them.
 
-    A report is a write to shared memory. It has no effect once the script has called `ciuic.progress.step` or `restored` itself.
+    A report is a write to shared memory. It has no effect once the script has called `ciuic.progress.step` or
+    `restored` itself.
     """
 
     def __init__(self) -> None:
@@ -114,7 +115,8 @@ class Heartbeats:
         """Report that a batch has been trained. Call this after each optimizer step, or after each micro-batch.
 
         Args:
-            step: The number of completed steps. If it has not changed, the call counts as progress within the current step.
+            step: The number of completed steps. If it has not changed, the call counts as progress within the current
+                step.
         """
         self._complete_job_step(self._to_job_step(step))
 
@@ -181,7 +183,8 @@ class Heartbeats:
 
         Args:
             logs: Python numbers by name. `loss` and `eval_loss` have charts of their own, and so do `learning_rate` and
-                `grad_norm` if they come with `loss`. Up to 32 other names are kept. Their values are skipped if they are tensors.
+                `grad_norm` if they come with `loss`. Up to 32 other names are kept. Their values are skipped if they
+                are tensors.
         """
         if writer := self._get_writer():
             if "loss" in logs:
@@ -225,8 +228,8 @@ class Heartbeats:
 
         Args:
             phase: Usually `Phase.EVAL` or `Phase.CHECKPOINT`.
-            is_typical: Pass False if the block is much faster than others of its phase, so that the timeout is not learned
-                from it.
+            is_typical: Pass False if the block is much faster than others of its phase, so that the timeout is not
+                learned from it.
 
         Example:
             def evaluate(original, trainer):

@@ -1,8 +1,8 @@
 """Finds the adapters of this process, attaches each when the program imports its framework, and reports their states.
 
-An installed package adds an adapter with an entry point in the group `ciuic.adapters`. The entry point has the name of the
-framework's module, and is loaded only after the program has imported that module. So a process that does not use the
-framework never runs the package's code, and the package may import its framework.
+An installed package adds an adapter with an entry point in the group `ciuic.adapters`. The entry point has the name of
+the framework's module, and is loaded only after the program has imported that module. So a process that does not use
+the framework never runs the package's code, and the package may import its framework.
 
 Every Python process looks for entry points. This module reads their files itself, because importing and asking
 `importlib.metadata` takes many times as long. `make bench NAME=hook-overhead` measures both.
@@ -148,7 +148,10 @@ class Installer:
 
     @guarded
     def _report_failure(self, name: str, framework: str, error: BaseException) -> None:
-        """Report an adapter's error, and expect no more steps or saves from it. Their absence would look like a hang."""
+        """Report an adapter's error, and expect no more steps or saves from it.
+
+        Their absence would look like a hang.
+        """
         message = f"The adapter {name} raised {error!r:.300}, so the program continues without it."
         log(message)
         self._report(name, AdapterState.FAILED, message)

@@ -99,7 +99,10 @@ def _may_be_smoke_test(directory: Path) -> bool:
 
 
 def check_world_size(directory: Path, topology: Topology, world_size: int) -> None:
-    """Record the world size of a worker. This does not return if the operator must restart or fail the job because of it."""
+    """Record the world size of a worker.
+
+    This does not return if the operator must restart or fail the job because of it.
+    """
     _record_world_size(directory, topology, world_size)
     if world_size == topology.world_size:
         return
@@ -124,7 +127,10 @@ def _needs_other_mode(directory: Path, world_size: int) -> bool:
 
 @cache
 def _wait_for_rank_files(directory: Path, count: int) -> None:
-    """Wait once for the agent to give the pod this many ranks. After the timeout, the worker runs without its own rank."""
+    """Wait once for the agent to give the pod this many ranks.
+
+    After the timeout, the worker runs without its own rank.
+    """
     deadline = time.monotonic() + RANK_FILES_TIMEOUT_SECONDS
     while len(read_rank_environs(directory)) != count and time.monotonic() < deadline:
         time.sleep(processes.REPLY_POLL_SECONDS)
@@ -186,7 +192,8 @@ def install(directory: Path) -> None:
 
 
 def configure_torchrun(topology: Topology, config: Any) -> None:
-    """Adjust torchrun's LaunchConfig, so that each pod has the same ranks in every attempt and finds their checkpoints."""
+    """Adjust torchrun's LaunchConfig, so that each pod has the same ranks in every attempt and finds their
+    checkpoints."""
     if topology.nodes == 1 and config.max_nodes == 1:
         return
     if config.rdzv_endpoint.startswith("localhost") or config.max_nodes == 1:
@@ -194,7 +201,8 @@ def configure_torchrun(topology: Topology, config: Any) -> None:
         _make_standalone(config)
     elif config.rdzv_backend != "static" and config.min_nodes <= topology.nodes <= config.max_nodes:
         log(
-            f"using static rendezvous instead of {config.rdzv_backend}, so that this pod keeps its ranks after a restart"
+            f"using static rendezvous instead of {config.rdzv_backend}, so that this pod keeps its ranks after a"
+            " restart"
         )
         host = f"[{topology.master_addr}]" if ":" in topology.master_addr else topology.master_addr
         config.min_nodes = config.max_nodes = topology.nodes
@@ -230,7 +238,8 @@ def set_accelerate_topology(topology: Topology, options: Any) -> None:
 
 
 def select_accelerate_mode(options: Any) -> None:
-    """Make Accelerate start its workers through torchrun, instead of through SSH or as one independent process per pod."""
+    """Make Accelerate start its workers through torchrun, instead of through SSH or as one independent process per
+    pod."""
     if options.deepspeed_multinode_launcher in (None, "pdsh"):
         options.deepspeed_multinode_launcher = "standard"
     if any(getattr(options, mode, None) for mode in ACCELERATE_MODES):
@@ -257,7 +266,8 @@ def configure_deepspeed(topology: Topology, directory: Path, options: Any) -> No
 
 
 def run_trl_script(run: Callable[..., Any], /, args: Any, *positional: Any, **options: Any) -> Any:
-    """Wrap `subprocess.run` in TRL's front end, which skips torchrun in a pod with one device even if there are more pods."""
+    """Wrap `subprocess.run` in TRL's front end, which skips torchrun in a pod with one device even if there are more
+    pods."""
     if isinstance(args, list) and len(args) > 1 and args[0] == sys.executable and "/trl/scripts/" in str(args[1]):
         args = [args[0], "-m", "torch.distributed.run", *args[1:]]
     return run(args, *positional, **options)
@@ -275,7 +285,10 @@ def redirect_output(directory: Path, local_rank: int) -> None:
 
 
 def _poll_child(directory: Path, original: Callable[[Any], int | None], child: Any) -> int | None:
-    """Record a worker's exit. During a graceful stop, hide it, or the launcher would kill workers that are still saving."""
+    """Record a worker's exit.
+
+    During a graceful stop, hide it, or the launcher would kill workers that are still saving.
+    """
     exit_code = original(child)
     if exit_code is None or child.pid not in {worker.pid for worker in processes.read_workers(directory).values()}:
         return exit_code

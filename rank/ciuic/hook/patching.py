@@ -81,7 +81,8 @@ def find_distributed() -> Any:
 
 @contextmanager
 def passing_errors() -> Iterator[None]:
-    """Let the errors of a block or a decorated function through `wrap`, because the caller must not continue after them."""
+    """Let the errors of a block or a decorated function through `wrap`, because the caller must not continue after
+    them."""
     try:
         yield
     except Exception as error:
@@ -90,7 +91,8 @@ def passing_errors() -> Iterator[None]:
 
 
 def _is_for_program(error: Exception) -> bool:
-    """Return whether an error comes from `passing_errors`, or from a signal handler, which can run within any wrapper."""
+    """Return whether an error comes from `passing_errors`, or from a signal handler, which can run within any
+    wrapper."""
     handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
     frames = traceback.walk_tb(error.__traceback__)
     return _PASS_MARK in vars(error) or any(frame.f_code in handlers for frame, _ in frames)
@@ -133,7 +135,8 @@ class _Original:
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
     """Replace a function or method with `around(original, *args, **kwargs)`, if this version of the library has it.
 
-    The caller gets the errors of the original. After an error of `around`, the original is called unless it has been already.
+    The caller gets the errors of the original. After an error of `around`, the original is called unless it has been
+    already.
     """
     attribute: Any = inspect.getattr_static(owner, name, None)
     is_decorated = inspect.isclass(owner) and isinstance(attribute, (classmethod, staticmethod))
@@ -178,7 +181,8 @@ def before_call(owner: Any, name: str, callback: Callable[..., object]) -> None:
 
 
 def after_call(owner: Any, name: str, callback: Callable[..., object]) -> None:
-    """Pass the arguments of each call of a function or method to a guarded callback, once it has returned without an error."""
+    """Pass the arguments of each call of a function or method to a guarded callback, once it has returned without an
+    error."""
     notify = guarded(callback)
 
     def around(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -204,7 +208,8 @@ def replace_argument(
 
 
 def after_fork(callback: Callable[[], object]) -> None:
-    """Call a function in each forked child, including the workers of a fork point, where `os.register_at_fork` has no effect."""
+    """Call a function in each forked child, including the workers of a fork point, where `os.register_at_fork` has no
+    effect."""
     os.register_at_fork(after_in_child=callback)
     _fork_callbacks.append(callback)
 

@@ -1,8 +1,8 @@
 """Makes a process wait for restored files that the agent fetches while the ranks are already running.
 
-The script does not know where an automatic save is, so it is enough to wait before an adapter loads that. The script's own older
-checkpoint is in its directory, where any code may read it. Its large files are absent until they are complete, and a process waits
-for them as soon as it opens or lists anything in that checkpoint.
+The script does not know where an automatic save is, so it is enough to wait before an adapter loads that. The script's
+own older checkpoint is in its directory, where any code may read it. Its large files are absent until they are
+complete, and a process waits for them as soon as it opens or lists anything in that checkpoint.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ class PendingFiles:
         self._report_activity: Callable[[], object] = lambda: None
 
     def install(self, report_activity: Callable[[], object]) -> None:
-        """Watch this process's use of files. `report_activity` is called during a wait, which must not be taken for a hang."""
+        """Watch this process's use of files.
+
+        `report_activity` is called during a wait, which must not be taken for a hang.
+        """
         self._report_activity = report_activity
         self._watch()
         after_fork(self._watch)

@@ -2,11 +2,11 @@
 
 Lifecycle
 ---------
-1. Starting a node creates the directory of `ipc.ray_cluster`, which tells the agent that this pod is part of a cluster. It
-   also sets a variable that all processes of the node inherit.
+1. Starting a node creates the directory of `ipc.ray_cluster`, which tells the agent that this pod is part of a cluster.
+   It also sets a variable that all processes of the node inherit.
 2. Such a process registers when it connects to Ray, or else when it joins a process group or takes a step.
-3. Its steps go to a progress file of its own. An actor's steps are only counted, and its saves are only files, because it
-   is one of several roles. A driver speaks for the job, and so does an actor that calls `run_in_all_pods`.
+3. Its steps go to a progress file of its own. An actor's steps are only counted, and its saves are only files, because
+   it is one of several roles. A driver speaks for the job, and so does an actor that calls `run_in_all_pods`.
 
 A rank that uses Ray for itself, for example to load data, remains a rank, and its cluster is not the job's.
 """
@@ -210,7 +210,8 @@ _relays: list[Any] | None = None
 def run_in_all_pods(function: Callable[..., Any], *args: Any) -> list[Any]:
     """Call a module-level function in this process and in one process of every other pod, on behalf of the whole job.
 
-    Returns the results, with the local one first. A pod that fails or does not answer in time is left out with a warning.
+    Returns the results, with the local one first. A pod that fails or does not answer in time is left out with a
+    warning.
     """
     checkpoints.lead()
     ray = sys.modules.get("ray")
@@ -225,7 +226,8 @@ def run_in_all_pods(function: Callable[..., Any], *args: Any) -> list[Any]:
         except ray.exceptions.RayError as error:  # noqa: PERF203 - each pod fails separately
             relays.remove(relay)
             checkpoints.warn(
-                f"One pod no longer learns of the trainer's saves, because its relay actor failed ({type(error).__name__}).",
+                "One pod no longer learns of the trainer's saves, because its relay actor failed"
+                f" ({type(error).__name__}).",
                 "Restart the job if no new checkpoints appear.",
             )
     return results

@@ -1,8 +1,9 @@
 """Decides whether this process is the worker of a rank, and keeps its registration up to date.
 
-A command that runs once per pod has RANK and WORLD_SIZE as PyTorchJob sets them, and no LOCAL_RANK. A Python program in it may
-prepare data, or it may be a worker without a launcher. It shows that it is a worker by connecting to the job's rendezvous
-address, by beginning to train, or by crashing for lack of LOCAL_RANK. The operator then starts the command once per rank.
+A command that runs once per pod has RANK and WORLD_SIZE as PyTorchJob sets them, and no LOCAL_RANK. A Python program in
+it may prepare data, or it may be a worker without a launcher. It shows that it is a worker by connecting to the job's
+rendezvous address, by beginning to train, or by crashing for lack of LOCAL_RANK. The operator then starts the command
+once per rank.
 """
 
 from __future__ import annotations
@@ -165,7 +166,8 @@ class Registration:
         self._report_launcher_above(launchers.MPI_LAUNCHER)
 
     def prepare_to_join(self, host: str, rank: int, world_size: int) -> None:
-        """Check a process group before its rendezvous, which may never complete if the command was started incorrectly."""
+        """Check a process group before its rendezvous, which may never complete if the command was started
+        incorrectly."""
         if self._topology is None:
             return
         if self._is_spawned_worker(rank, world_size):
@@ -277,7 +279,10 @@ class Registration:
             hold_worker(f"every rank of this pod starts its own workers with {name}")
 
     def _name_launcher(self, name: str) -> None:
-        """Record the launcher of the attempt's first workers. A later one, such as for an evaluation, changes nothing."""
+        """Record the launcher of the attempt's first workers.
+
+        A later one, such as for an evaluation, changes nothing.
+        """
         if not Fact.WORLD_SIZE.read(self._directory):
             Fact.LAUNCHER.record(self._directory, name)
 
@@ -347,7 +352,8 @@ class Registration:
 
 
 def _get_multiprocessing_target() -> str | None:
-    """Return the module of the function that `multiprocessing` runs in this process, or None if it has not started it."""
+    """Return the module of the function that `multiprocessing` runs in this process, or None if it has not started
+    it."""
     module = sys.modules.get("multiprocessing.process")
     if module is None or module.parent_process() is None:
         return None

@@ -1,7 +1,7 @@
 """Reads the shell scripts above this process, to learn what they will do after it has ended.
 
-A running shell does not reveal whether `||` or `;` follows a command, or whether a launcher comes next. This is not a complete
-parser: it evaluates nothing, and a word with a variable matches any text.
+A running shell does not reveal whether `||` or `;` follows a command, or whether a launcher comes next. This is not a
+complete parser: it evaluates nothing, and a word with a variable matches any text.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _PREFIX = r"(\w+=\S* |(env|exec|time|nohup|timeout \S+|uv run|\S*python\S*|-u|-m
 _PYTHON = re.compile(_PREFIX + r"(\S*/)?python[\d.]* (?!-c|-V|--version|-m pip)|" + _PREFIX + r"\S+\.py($| )")
 _LAUNCHER = re.compile(
     _PREFIX + r"(\w+=|\S*/)?"
-    r"(torchrun|torch\.distributed\.(run|launch)|accelerate[ -]launch|deepspeed(?= )|mpirun|(llamafactory-cli|axolotl) train"
+    r"(torchrun|torch\.distributed\.(run|launch)|accelerate[ -]launch|deepspeed(?= )|mpirun|(llamafactory-cli"
+    r"|axolotl) train"
     r"|(trl|swift|megatron) (sft|pt|rlhf|dpo|grpo|kto))($| (?!--help|--version))"
 )
 _CHANGING_VALUE = re.compile(r"(\$\((?!\()|`)(?!\s*(dirname|basename|cd|pwd|nproc)\b)\s*\w+|\$\{?(S?RANDOM|EPOCH\w+)")
@@ -60,7 +61,10 @@ def _parse_script(text: str) -> list[_Command]:
 
 
 def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Command]]) -> list[_Command]:
-    """Consume the tokens up to `end`, and return their commands. The definitions of functions are added to `functions`."""
+    """Consume the tokens up to `end`, and return their commands.
+
+    The definitions of functions are added to `functions`.
+    """
     commands: list[_Command] = []
     words: list[str] = []
     list_start = previous_start = 0
@@ -106,7 +110,8 @@ def _mark_tolerated(commands: list[_Command], checked: range) -> None:
 
 
 def _measure_match(command: _Command, arguments: list[str]) -> int:
-    """Return how many literal characters of a command match the arguments of a process, or -1 if it is another command."""
+    """Return how many literal characters of a command match the arguments of a process, or -1 if it is another
+    command."""
     programs = [argument.rpartition("/")[2] for argument in arguments[:2]]  # The first may be a script's interpreter.
     words = list(command.words)
     while words and re.match(r"\w+=", words[0]):
@@ -140,7 +145,8 @@ def _read_arguments(pid: int) -> list[str]:
 
 @functools.cache
 def _list_scripts() -> dict[str, list[str]]:
-    """Return the script of each shell of the command above this process, with the arguments of the child that leads here."""
+    """Return the script of each shell of the command above this process, with the arguments of the child that leads
+    here."""
     scripts: dict[str, list[str]] = {}
     child = _read_arguments(os.getpid())
     for pid in procfs.list_ancestors(os.getpid()):

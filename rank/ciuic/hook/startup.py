@@ -2,11 +2,11 @@
 
 Lifecycle
 ---------
-1. The agent puts `site/sitecustomize.py` on the PYTHONPATH, so every Python process below the job's command calls `install`
-   before it runs its own code.
-2. The process finds out what it is. A launcher, such as torchrun, is fitted to the job. A process with LOCAL_RANK, or one that
-   joins a process group, registers as a worker. A child of a training process, such as a data loader, gets no hook.
-   Workers that were started incorrectly are held before they train. Each process records how it ends.
+1. The agent puts `site/sitecustomize.py` on the PYTHONPATH, so every Python process below the job's command calls
+   `install` before it runs its own code.
+2. The process finds out what it is. A launcher, such as torchrun, is fitted to the job. A process with LOCAL_RANK, or
+   one that joins a process group, registers as a worker. A child of a training process, such as a data loader, gets no
+   hook. Workers that were started incorrectly are held before they train. Each process records how it ends.
 3. When the script imports a library that we know, the hook wraps the functions that show steps, phases and saves.
 4. At its fork point, a worker becomes a parent, and a child continues as the worker. See `fork_point`.
 5. The wrappers write to the rank's progress record, until the script calls `ciuic.progress` itself.
@@ -68,7 +68,8 @@ def install() -> None:
 
 
 def find_program(arguments: Sequence[str]) -> str | None:
-    """Return the name of the script or module that an interpreter with these arguments runs, or None if it gets code."""
+    """Return the name of the script or module that an interpreter with these arguments runs, or None if it gets
+    code."""
     remaining = iter(arguments)
     for argument in remaining:
         program = re.sub(r"^-[BOPqsu]*m", "", argument)
@@ -158,7 +159,8 @@ def _install(directory: Path) -> None:
         return
 
     if is_in_ray:
-        # A launcher in an actor starts that actor's workers, not the job's. Ray also decides how many actors share a GPU.
+        # A launcher in an actor starts that actor's workers, not the job's. Ray also decides how many actors share a
+        # GPU.
         if not ray_support.is_below_node():
             _register_command_line(process)
         _watch_libraries(is_in_ray=True)

@@ -1,15 +1,16 @@
 """Records a digest of the training state at each save, and compares it before the first update after a restart.
 
-A digest has one entry for each optimizer. It covers every element of the weights and of the optimizer's state, which parameters are
-frozen, and the learning rates. Only equal digests are a match. A few signs of each tensor then tell one that was never loaded from
-one that was rounded, quantized or clipped, because those operations reverse no sign.
+A digest has one entry for each optimizer. It covers every element of the weights and of the optimizer's state, which
+parameters are frozen, and the learning rates. Only equal digests are a match. A few signs of each tensor then tell one
+that was never loaded from one that was rounded, quantized or clipped, because those operations reverse no sign.
 
 Lifecycle
 ---------
-1. At each save, `StateTracker.begin_save` reads the state, and `describe_save` returns it as text. The agent stores that text
-   with the checkpoint.
-2. After a restart, a new `StateTracker` gets the text. Before each optimizer's first update, `begin_update` reads the state
-   again, and `compare` gives the verdict. The second update shows whether the learning rate schedule has started again.
+1. At each save, `StateTracker.begin_save` reads the state, and `describe_save` returns it as text. The agent stores
+   that text with the checkpoint.
+2. After a restart, a new `StateTracker` gets the text. Before each optimizer's first update, `begin_update` reads the
+   state again, and `compare` gives the verdict. The second update shows whether the learning rate schedule has started
+   again.
 
 Invariants
 ----------
@@ -94,7 +95,8 @@ def _parse_digest(entry: dict[str, Any]) -> OptimizerDigest:
 
 
 def find_wrong_tensors(saved: OptimizerDigest, current: OptimizerDigest) -> tuple[list[int], str]:
-    """Return the indexes of the tensors that provably have diverged or have not been restored, and what is wrong with them."""
+    """Return the indexes of the tensors that provably have diverged or have not been restored, and what is wrong with
+    them."""
     diverged, stale, replaced, similar, certain = [], [], [], [], []
     known = set(saved.tensors.values())  # A script that collects its parameters in a set changes their order.
     for index, now in current.tensors.items():
@@ -249,7 +251,10 @@ def _unwrap(optimizer: Any) -> Any:
 
 
 def _name_tensors(tensors: Sequence[Any]) -> str:
-    """Return the names of tensors by searching all objects for their model. This is slow, but only follows a mismatch."""
+    """Return the names of tensors by searching all objects for their model.
+
+    This is slow, but only follows a mismatch.
+    """
     module_class, names = sys.modules["torch"].nn.Module, dict[int, str]()
     modules = [item for item in gc.get_objects() if issubclass(type(item), module_class) and "_modules" in vars(item)]
     for module in sorted(modules, key=lambda item: len(list(item.modules()))):  # The outermost one has the full name.
@@ -370,7 +375,8 @@ class StateTracker:
     def begin_update(self, optimizer: Any, model: Any = None) -> Comparison | None:
         """Call this before each update. Returns the verdict on the restored state whenever there is news.
 
-        An engine passes its model. The calls of the optimizer within its step, one for each partition, are then ignored.
+        An engine passes its model. The calls of the optimizer within its step, one for each partition, are then
+        ignored.
         """
         self._has_updated = True
         if model is not None:

@@ -1,17 +1,21 @@
-"""Measures how much of a step is a rank's own work, so that the operator can tell a straggler from the ranks that wait for it.
+"""Measures how much of a step is a rank's own work, so that the operator can tell a straggler from the ranks that wait
+for it.
 
 Lifecycle
 ---------
-1. When a step completes and a sample is due, module hooks and wrappers of communication calls are installed for one step.
-2. They split the step into segments. A segment that communicates or updates the weights is not the rank's own work. Of the
-   others, those that lead up to a forward pass are data time, and the rest is compute time.
-3. When that step completes, everything is removed. On a GPU, the sample is read at a later step, once the device has finished.
-4. The medians of recent samples are published with a description of the work, by which the operator finds equivalent ranks.
+1. When a step completes and a sample is due, module hooks and wrappers of communication calls are installed for one
+   step.
+2. They split the step into segments. A segment that communicates or updates the weights is not the rank's own work. Of
+   the others, those that lead up to a forward pass are data time, and the rest is compute time.
+3. When that step completes, everything is removed. On a GPU, the sample is read at a later step, once the device has
+   finished.
+4. The medians of recent samples are published with a description of the work, by which the operator finds equivalent
+   ranks.
 
 Invariants
 ----------
-- The device is never synchronized. GPU segments are bounded by events on the script's stream, which are only queried. The
-  host's clock would blame a rank that waits in `loss.item()`, so it is used only if the model runs on the CPU.
+- The device is never synchronized. GPU segments are bounded by events on the script's stream, which are only queried.
+  The host's clock would blame a rank that waits in `loss.item()`, so it is used only if the model runs on the CPU.
 - Nothing is installed while compiled code or a CUDA graph runs. A sample ends at the first such call.
 - A step that cannot be interpreted gives no sample, and without enough samples nothing is published.
 """
@@ -39,7 +43,8 @@ from .patching import after_fork, guarded, is_compiling
 WINDOW_SAMPLES, MIN_SAMPLES = 9, 5
 MIN_INTERVAL_SECONDS = 0.5
 INTERVAL_SECONDS_PER_CALL = 0.005
-"""Observing a call takes about 25 microseconds, so this pause between samples keeps their cost near 0.5% of the host's time."""
+"""Observing a call takes about 25 microseconds, so this pause between samples keeps their cost near 0.5% of the host's
+time."""
 MAX_CALLS, MAX_SEGMENTS = 20_000, 2048
 """The rest of a longer step is not observed."""
 MAX_SPLIT_DEPTH = 3
@@ -126,7 +131,10 @@ def _list_blocking_calls(torch: Any) -> Iterator[tuple[Any, str]]:
 
 
 def _has_python_backend(torch: Any) -> bool:
-    """Return whether a library subclasses the process group in Python. It would mistake a wrapper for its own override."""
+    """Return whether a library subclasses the process group in Python.
+
+    It would mistake a wrapper for its own override.
+    """
     c10d = torch._C._distributed_c10d
     subclasses = (*c10d.ProcessGroup.__subclasses__(), *c10d.Work.__subclasses__())
     return any(not subclass.__module__.startswith("torch.") for subclass in subclasses)
@@ -190,7 +198,10 @@ class _Sample:
         return event
 
     def _end_segment(self, kind: _Kind | None = None) -> None:
-        """End the current segment. Without `kind`, that follows from where the step is. One that has waited is excluded."""
+        """End the current segment.
+
+        Without `kind`, that follows from where the step is. One that has waited is excluded.
+        """
         if kind is None and self._depth:
             kind = _Kind.COMPUTE
         elif kind is None:  # Sharded optimizers divide their work unevenly.
@@ -205,7 +216,8 @@ class _Sample:
             self.stop()
 
     def _begin_operation(self, name: str, preceding: _Kind) -> None:
-        """End the current segment, and decide the kind of the time outside of the model that led up to this operation."""
+        """End the current segment, and decide the kind of the time outside of the model that led up to this
+        operation."""
         self._end_segment()
         self.operations[name] = None
         for index in range(self._first_undecided, len(self._kinds)):
@@ -339,7 +351,8 @@ class TimingWindow:
         self._usual: Measurement | None = None
 
     def add(self, sample: Measurement | None) -> tuple[float, StepTiming] | None:
-        """Return the median compute seconds and timing, or None unless most of the recent samples show the same work."""
+        """Return the median compute seconds and timing, or None unless most of the recent samples show the same
+        work."""
         self._samples.append(sample)
         counts = Counter(entry.workload for entry in self._samples if entry is not None)
         workload, count = max(counts.items(), key=lambda item: item[1], default=(0, 0))
@@ -401,7 +414,8 @@ class StepTimer:
 
     @guarded
     def complete_step(self) -> None:
-        """End the sample of the step that has just completed, publish an earlier one, and start the next if it is due."""
+        """End the sample of the step that has just completed, publish an earlier one, and start the next if it is
+        due."""
         if self._is_compiled and _is_below_compiled_call():
             return
         if self._sample is not None:

@@ -3,15 +3,17 @@
 Lifecycle
 ---------
 1. The operator gives each training run an ID, which the ranks receive in CIUIC_RUN_ID.
-2. When the script creates a tracker run, a wrapper derives that run's ID from it, the rank, the project and the run's name.
-3. Weights & Biases and SwanLab accept this ID. An MLflow server chooses its own, so there the ID is a tag that we search for.
+2. When the script creates a tracker run, a wrapper derives that run's ID from it, the rank, the project and the run's
+   name.
+3. Weights & Biases and SwanLab accept this ID. An MLflow server chooses its own, so there the ID is a tag that we
+   search for.
 
 Invariants
 ----------
 - A script that chooses an ID or forbids resuming is left alone.
 - Two tracker runs of one attempt never get the same ID. If nothing tells them apart, only the first one is continued.
-- A continued run accepts what a new one would. Both libraries raise an error when a recorded setting gets another value,
-  such as the checkpoint to resume from, and that would fail every restart.
+- A continued run accepts what a new one would. Both libraries raise an error when a recorded setting gets another
+  value, such as the checkpoint to resume from, and that would fail every restart.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ _RESUMING_MODES = ("", "allow", "auto", "true")
 
 
 def install(*, has_stable_rank: bool = True) -> None:
-    """Wrap each library when the script imports it. Pass `has_stable_rank=False` if the process may move between pods."""
+    """Wrap each library when the script imports it.
+
+    Pass `has_stable_rank=False` if the process may move between pods.
+    """
     ids = _RunIds(has_stable_rank)
     after_import("wandb", _WeightsAndBiases(ids).attach)
     after_import("swanlab", _SwanLab(ids).attach)
@@ -47,7 +52,8 @@ class _RunIds:
         self._has_stable_rank = has_stable_rank
 
     def reserve(self, library: str, project: object, name: object) -> str | None:
-        """Return the ID of a tracker run, or None if there is no training run or this attempt has used the ID before."""
+        """Return the ID of a tracker run, or None if there is no training run or this attempt has used the ID
+        before."""
         if not os.environ.get(RUN_ID):
             return None
         position = [os.environ.get(variable, "0") for variable in ("NODE_RANK", "RANK") if self._has_stable_rank]

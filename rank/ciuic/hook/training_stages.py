@@ -1,8 +1,8 @@
 """Recognizes a script's training stages after a restart, and decides whether one may be resumed for the script.
 
-A stage is one training loop. Its identity is a checksum of its framework, directory and settings, followed by the number of
-*twins*: earlier stages of this attempt with the same checksum. The agent stores the identities with each checkpoint, and hands
-them back in the `Briefing`. A stage that finds its identity there continues that stage.
+A stage is one training loop. Its identity is a checksum of its framework, directory and settings, followed by the
+number of *twins*: earlier stages of this attempt with the same checksum. The agent stores the identities with each
+checkpoint, and hands them back in the `Briefing`. A stage that finds its identity there continues that stage.
 
 Three kinds of records complete the picture:
 
@@ -47,7 +47,8 @@ IS_OFF = (
 )
 IS_NOT_EXACT = "The job does not resume from such a save, because checkpoint.automaticResume is ExactOnly."
 IN_SEARCH = (
-    "A hyperparameter search starts its trials and later trainings from the beginning, since they may get other values.",
+    "A hyperparameter search starts its trials and later trainings from the beginning, since they may get other"
+    " values.",
     "Keep the study in a storage that survives a restart, or run each trial as a job.",
 )
 IS_REPLACED = (
@@ -125,7 +126,10 @@ class NewStage:
         return None
 
     def find_resume_obstacle(self, begun: Sequence[TrainingStage]) -> CauseAndRemedy | None:
-        """Return why no checkpoint of this stage is ever loaded for the script. `begun` are the stages of this process."""
+        """Return why no checkpoint of this stage is ever loaded for the script.
+
+        `begun` are the stages of this process.
+        """
         if self._briefing.automatic_resume is AutomaticResume.DISABLED:
             return IS_OFF
         if any(stage.framework.endswith(TRIAL_SUFFIX) for stage in (*self._finished, *begun)):

@@ -1,10 +1,11 @@
-"""The directory through which the agent and the startup hook communicate during one attempt. See docs/design/scripts.md.
+"""The directory through which the agent and the startup hook communicate during one attempt.
 
-Besides the mapped progress records, it has three kinds of files. Each holds a complete state, so a missed update is harmless,
-and each outlives a process that hangs or is killed.
+See docs/design/scripts.md. Besides the mapped progress records, it has three kinds of files. Each holds a complete
+state, so a missed update is harmless, and each outlives a process that hangs or is killed.
 
 - A *record* is what one process says about itself. See `processes.py`.
-- An *instruction* is what the agent says, to all processes or to one. It is a dataclass, and its file is named after its type.
+- An *instruction* is what the agent says, to all processes or to one. It is a dataclass, and its file is named after
+  its type.
 - A *fact* is a short value about the whole attempt, on which several processes must agree.
 """
 
@@ -27,7 +28,8 @@ MAX_FACT_CHARACTERS = 64
 
 @dataclass(frozen=True)
 class RankVariables:
-    """An instruction with the CIUIC_ variables of each local rank, because a launcher gives all workers the same ones."""
+    """An instruction with the CIUIC_ variables of each local rank, because a launcher gives all workers the same
+    ones."""
 
     environs: tuple[dict[str, str], ...] = ()
 
@@ -51,7 +53,10 @@ def _get_instruction_file(directory: Path, kind: type, pid: int) -> Path:
 
 
 class Fact(enum.Enum):
-    """The first process that records a fact decides its value. It is a symbolic link, which is created with its content."""
+    """The first process that records a fact decides its value.
+
+    It is a symbolic link, which is created with its content.
+    """
 
     LAUNCHER = "launcher"
     """The name of the launcher of the attempt's first workers."""

@@ -1,7 +1,8 @@
 """The variables and types with which a script's processes and their agent agree on checkpoints.
 
-The agent writes a `Briefing` instruction before the ranks start. Each process that an adapter observes keeps the `Observations`
-in its record up to date, and asks the agent for an acknowledgment when it must not continue before the agent has acted on them.
+The agent writes a `Briefing` instruction before the ranks start. Each process that an adapter observes keeps the
+`Observations` in its record up to date, and asks the agent for an acknowledgment when it must not continue before the
+agent has acted on them.
 
 Steps in these records are the job's steps: a framework's own step plus the offset of its stage.
 """
@@ -180,7 +181,8 @@ class Briefing:
     remote_files: tuple[str, ...] = ()
     """The files that were not downloaded. Parts of them are fetched on request."""
     automatic_directory: str | None = None
-    """The directory with the restored checkpoint if that is an automatic save. It is outside the script's directories."""
+    """The directory with the restored checkpoint if that is an automatic save. It is outside the script's
+    directories."""
     automatic_resume: AutomaticResume = AutomaticResume.ENABLED
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
@@ -205,5 +207,6 @@ def find_loaded_steps(loaded: Iterable[str], saved_steps: Mapping[str, int]) -> 
 
 
 def mask_timestamps(path: str) -> str:
-    """Replace the timestamps in a path, because a script that names its directory after the time gets a new one each start."""
+    """Replace the timestamps in a path, because a script that names its directory after the time gets a new one each
+    start."""
     return _TIMESTAMP.sub("#", path)

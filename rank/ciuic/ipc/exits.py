@@ -1,4 +1,5 @@
-"""The files that keep the exit code of a process which is not a child of the agent, so that the agent cannot wait for it.
+"""The files that keep the exit code of a process which is not a child of the agent, so that the agent cannot wait for
+it.
 
 They cannot be part of its record: one is written by another process, and the other when no Python code can run anymore.
 """

@@ -1,8 +1,8 @@
 """Injects faults into ranks for testing, if the chart allows it.
 
-The agent writes each rank's PID to a file, which is enough for faults that are plain signals. For other faults, the rank
-installs a signal handler and creates a marker file. The handler reads the fault type from a request file and runs it in the
-middle of the rank's own code, like a real bug.
+The agent writes each rank's PID to a file, which is enough for faults that are plain signals. For other faults, the
+rank installs a signal handler and creates a marker file. The handler reads the fault type from a request file and runs
+it in the middle of the rank's own code, like a real bug.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ with contextlib.suppress(ProcessLookupError):
         os.kill(rank, signal.SIGCONT)
         time.sleep(0.001)
 """
-"""This script slows a rank down by stopping it for 4 of every 5 ms. As a separate process, it also delays native code."""
+"""This script slows a rank down by stopping it for 4 of every 5 ms. As a separate process, it also delays native
+code."""
 SIGNAL_FAULTS = {
     Chaos.KILL: signal.SIGKILL,
     Chaos.SEGFAULT: signal.SIGSEGV,

@@ -1,12 +1,14 @@
 """Stores dataclasses in JSON files that any process in the pod can overwrite.
 
-A dataclass is its own schema: `read_json` follows its annotations, so a new field needs no parser. A field may be a bool, a
-number, a string, an enum, a `tuple[X, ...]`, a `dict[str, X]` or another dataclass. It may be `X | None` if None is its default.
+A dataclass is its own schema: `read_json` follows its annotations, so a new field needs no parser. A field may be a
+bool, a number, a string, an enum, a `tuple[X, ...]`, a `dict[str, X]` or another dataclass. It may be `X | None` if
+None is its default.
 
 Invariants
 ----------
 - A reader never blocks, never raises an error and never sees a part of a write.
-- Every number that it returns fits in a report, and every text can be encoded. Texts are neither shortened nor redacted.
+- Every number that it returns fits in a report, and every text can be encoded. Texts are neither shortened nor
+  redacted.
 - An invalid field gets its default. Without a default, the object that has the field is invalid in turn.
 """
 
@@ -41,7 +43,10 @@ def write_json(path: Path, value: object) -> None:
 
 
 def read_json(path: Path, kind: type[Value]) -> Value | None:
-    """Return the content of a file, or None if it is missing or invalid. Polling an unchanged file costs one system call."""
+    """Return the content of a file, or None if it is missing or invalid.
+
+    Polling an unchanged file costs one system call.
+    """
     try:
         status = path.stat()
     except OSError:

@@ -1,7 +1,7 @@
 """Collects a rank's recent collectives from the PyTorch flight recorder.
 
-During a stall, the agent opens a named pipe, and a thread in the rank responds by writing a dump file. A rank cannot respond
-while another thread holds the GIL.
+During a stall, the agent opens a named pipe, and a thread in the rank responds by writing a dump file. A rank cannot
+respond while another thread holds the GIL.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ def _serve_dumps(file: Path) -> None:
 
 
 def _collect_dumps() -> list[bytes]:
-    """Return one JSON flight recorder dump for each backend in use. Since torch 2.15, the NCCL backend is named nccl2."""
+    """Return one JSON flight recorder dump for each backend in use.
+
+    Since torch 2.15, the NCCL backend is named nccl2.
+    """
     torch: Any = sys.modules.get("torch._C._distributed_c10d")
     world: Any = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
     if torch is None or world is None:  # not imported, or only in part

@@ -1,7 +1,8 @@
-"""The files and messages with which the agent and the parents at their fork points work together. See docs/design/scripts.md.
+"""The files and messages with which the agent and the parents at their fork points work together.
 
-A parent listens on a socket in the pod's parent directory, which outlives the attempts. To get a worker, the agent connects,
-sends a `Request` and wakes the parent with a signal. The new worker replies with its PID, and names its parent in its record.
+See docs/design/scripts.md. A parent listens on a socket in the pod's parent directory, which outlives the attempts. To
+get a worker, the agent connects, sends a `Request` and wakes the parent with a signal. The new worker replies with its
+PID, and names its parent in its record.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ STANDBY_ENV = "CIUIC_STANDBY_DIR"
 STANDBY = "standby"
 """The name of that parent's files. Any other parent's files are named after its local rank."""
 WARM_UP_ENV = "CIUIC_WARM_UP"
-"""With this variable, a custom command runs before its attempt. No worker may pass its fork point without a `Request`."""
+"""With this variable, a custom command runs before its attempt. No worker may pass its fork point without a
+`Request`."""
 PROCESS_NAME = "fork-parent"
 WAKE_SIGNAL = signal.SIGIO
 MAX_MESSAGE_BYTES = 1 << 20

@@ -15,7 +15,8 @@ OUTPUT_INODE = "CIUIC_OUTPUT_INODE"
 """This variable identifies the pipe from which the agent reads the output of a command that runs once per pod."""
 MPI_LAUNCHER = "mpirun"
 FRONT_ENDS = frozenset({"trl", "swift", "llamafactory-cli", "axolotl"})
-"""These programs start a launcher, but would first join the process group themselves if they saw RANK and WORLD_SIZE."""
+"""These programs start a launcher, but would first join the process group themselves if they saw RANK and
+WORLD_SIZE."""
 _MPI_VARIABLES = (("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"), ("PMI_RANK", "PMI_SIZE"))
 """The rank and the world size, as Open MPI and MPICH name them."""
 
@@ -52,7 +53,8 @@ def get_output_pipe(attempt_dir: Path, local_rank: int) -> Path:
 
 
 def list_command_files(attempt_dir: Path, pids: Iterable[int]) -> list[Path]:
-    """Return the files that belong to a command and its running processes, and therefore outlive an attempt with them."""
+    """Return the files that belong to a command and its running processes, and therefore outlive an attempt with
+    them."""
     shared = {Fact.LAUNCHER.value, Fact.WORLD_SIZE.value, Fact.SEVERAL_LAUNCHERS.value}
     paths = [path for path in attempt_dir.iterdir() if path.name in shared or path.name.startswith("output-")]
     for pid in pids:

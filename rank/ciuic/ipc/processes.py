@@ -1,11 +1,13 @@
-"""The record that each Python process of a custom command keeps about itself, and the requests that it makes through it.
+"""The record that each Python process of a custom command keeps about itself, and the requests that it makes through
+it.
 
-A record is one JSON file in the attempt's directory, and only its own process writes it. It has a section for each part of the
-startup hook. To report something new, add a field with a default, and pass it to `publish`; see `files.py` for the types.
-The agent deletes the record of a process that has ended, unless it still matters.
+A record is one JSON file in the attempt's directory, and only its own process writes it. It has a section for each part
+of the startup hook. To report something new, add a field with a default, and pass it to `publish`; see `files.py` for
+the types. The agent deletes the record of a process that has ended, unless it still matters.
 
-A process that must wait for the agent calls `ask`, which puts a numbered `Request` into its record. The agent answers with a
-`Reply` instruction. A request stays open until the reply has its number, so the agent needs no memory of what it has answered.
+A process that must wait for the agent calls `ask`, which puts a numbered `Request` into its record. The agent answers
+with a `Reply` instruction. A request stays open until the reply has its number, so the agent needs no memory of what it
+has answered.
 """
 
 from __future__ import annotations
@@ -69,7 +71,10 @@ class Evidence(enum.IntEnum):
 
 @dataclass(frozen=True)
 class Worker:
-    """A registration for one rank. The latest one holds, and one with `Evidence.NONE` leaves the rank without a worker."""
+    """A registration for one rank.
+
+    The latest one holds, and one with `Evidence.NONE` leaves the rank without a worker.
+    """
 
     evidence: Evidence = Evidence.NONE
     local_rank: int = 0
@@ -123,13 +128,17 @@ class FatalError:
 
 @dataclass(frozen=True)
 class ProcessRecord:
-    """Everything that one process has published in the current attempt. Times are monotonic, and texts are not redacted."""
+    """Everything that one process has published in the current attempt.
+
+    Times are monotonic, and texts are not redacted.
+    """
 
     pid: int = 0
     program: Program = field(default_factory=Program)
     worker: Worker = field(default_factory=Worker)
     trains_for: int = 0
-    """The PID of the program that has started this worker as a child process. Only it knows whether the work has failed."""
+    """The PID of the program that has started this worker as a child process. Only it knows whether the work has
+    failed."""
     is_tolerated: bool = False
     """Whether a shell or a program above the process handles its failure, as with `|| echo skipped`."""
     group_timeout_seconds: float = 0.0
@@ -192,7 +201,10 @@ def read_workers(directory: Path) -> dict[int, ProcessRecord]:
 
 
 def read_adapters(directory: Path) -> tuple[AdapterUse, ...]:
-    """Return the pod's adapters. Only a worker can show that one is unknown, since a tool may run in another environment."""
+    """Return the pod's adapters.
+
+    Only a worker can show that one is unknown, since a tool may run in another environment.
+    """
     uses: list[AdapterUse] = []
     for record in read_records(directory):
         uses += [use for use in record.adapters if record.worker.evidence or use.state is not AdapterState.UNKNOWN]
@@ -236,7 +248,10 @@ def publish(directory: Path, **sections: Any) -> None:
 
 
 def ask(directory: Path, timeout_seconds: float, **details: Any) -> Reply | None:
-    """Make a `Request` with these fields and wait for its reply, or return None after the timeout. Threads take turns."""
+    """Make a `Request` with these fields and wait for its reply, or return None after the timeout.
+
+    Threads take turns.
+    """
     with _request_lock:
         number = read_record(directory, os.getpid()).request.number + 1
         deadline = time.monotonic() + timeout_seconds

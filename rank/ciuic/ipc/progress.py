@@ -1,11 +1,11 @@
 """A per-rank record in shared memory with the rank's phase, step and time of last progress.
 
-The rank writes the record, and the agent reads it once per second. The file is memory-mapped, so it remains readable if the
-rank holds the GIL, hangs in a collective or is killed. Writes alternate between two slots, each with a sequence number and a
-checksum. Readers use the newest valid slot, so they never see a partially written record.
+The rank writes the record, and the agent reads it once per second. The file is memory-mapped, so it remains readable if
+the rank holds the GIL, hangs in a collective or is killed. Writes alternate between two slots, each with a sequence
+number and a checksum. Readers use the newest valid slot, so they never see a partially written record.
 
-The script's named values follow in two more slots, which are written only when a value is reported. The activity counters
-precede all of them, and the phase durations come last.
+The script's named values follow in two more slots, which are written only when a value is reported. The activity
+counters precede all of them, and the phase durations come last.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ class _DoubleBuffer:
         mapping[offset : offset + len(slot)] = slot
 
     def read(self, mapping: mmap.mmap) -> tuple[int, bytes]:
-        """Return the sequence number and the content of the newest valid slot. They are 0 and empty if there is none."""
+        """Return the sequence number and the content of the newest valid slot.
+
+        They are 0 and empty if there is none.
+        """
         valid: list[tuple[int, bytes]] = []
         for _ in range(8):  # Both slots can be torn if the reader is descheduled between reading them.
             for offset in self._offsets:
@@ -125,7 +128,10 @@ class ActivityWriter:
 
 
 class StepTiming(NamedTuple):
-    """The medians of the steps that the startup hook has sampled. The wire message of the same name describes the fields."""
+    """The medians of the steps that the startup hook has sampled.
+
+    The wire message of the same name describes the fields.
+    """
 
     workload: int = 0
     size: float = 0.0
@@ -162,7 +168,8 @@ class Progress:
     skipped_steps: int = 0
     """The number of completed steps whose optimizer update was skipped by a numerical guard."""
     compute_seconds: float = 0.0
-    """This rank's compute time per micro-step, or per step with `timing`, excluding waits for other ranks, or 0 if unknown."""
+    """This rank's compute time per micro-step, or per step with `timing`, excluding waits for other ranks, or 0 if
+    unknown."""
     source: Source = Source.EXPLICIT
     first_step: int = 0
     """The number of steps that were already completed when this process began to train."""
@@ -200,8 +207,8 @@ class ProgressWriter:
     def within(self, phase: Phase, *, is_typical: bool = True) -> Iterator[None]:
         """Enter `phase` for the duration of a block. The previous phase and its timer resume afterward.
 
-        With `is_typical=False`, the phase's timeout is not learned from the block. A fast save to memory would otherwise
-        make the script's own save to a slow volume look like a hang.
+        With `is_typical=False`, the phase's timeout is not learned from the block. A fast save to memory would
+        otherwise make the script's own save to a slow volume look like a hang.
         """
         before, since_seconds = self._current.phase, self._interval_start_seconds
         self._write(replace(self._current, phase=phase), record_duration=False)
@@ -259,7 +266,10 @@ class ProgressWriter:
             self._current = replace(current, learning_rate=rate, gradient_norm=norm)
 
     def set_values(self, values: Mapping[str, float], step: int) -> list[str]:
-        """Publish metrics with valid names. Others keep their last value. Returns the new names that exceed the limit."""
+        """Publish metrics with valid names.
+
+        Others keep their last value. Returns the new names that exceed the limit.
+        """
         dropped = []
         for name, value in values.items():
             if name in self._packed_values or len(self._packed_values) < MAX_VALUES:
@@ -277,8 +287,8 @@ class ProgressWriter:
     def _record_duration(self, before: Progress, updated: Progress) -> None:
         """Record a duration sample when a phase or training step ends.
 
-        For a step, the sample is the longest interval between progress updates, because the optimizer update can take much
-        longer than a micro-step.
+        For a step, the sample is the longest interval between progress updates, because the optimizer update can take
+        much longer than a micro-step.
         """
         advanced = before.phase is Phase.STEP and (before.step, before.micro_step) != (updated.step, updated.micro_step)
         if not advanced and updated.phase is before.phase:

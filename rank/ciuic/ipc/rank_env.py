@@ -1,6 +1,7 @@
 """The environment variables that pass a rank's identity, settings and file locations from the agent to the rank.
 
-Scripts get the standard torchrun variables and a few of ours. The built-in trainer reads the whole `RankEnv` from one variable.
+Scripts get the standard torchrun variables and a few of ours. The built-in trainer reads the whole `RankEnv` from one
+variable.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ class RankEnv:
     memory_tier_dir: Path
     """The directory that holds this rank's in-memory snapshot buffers."""
     memory_tier_bytes: int = 0
-    """The size of the snapshot volume that all ranks of the pod share. It counts toward the container's memory limit."""
+    """The size of the snapshot volume that all ranks of the pod share. It counts toward the container's memory
+    limit."""
     memory_peers: int = 0
     """The number of other pods whose snapshots this pod also holds."""
     memory_limit_bytes: int = 0

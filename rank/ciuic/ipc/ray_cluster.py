@@ -1,7 +1,7 @@
 """The section of a record with which a process of a Ray cluster registers with its pod's agent, and its other files.
 
-These processes are not ranks: several roles may use the same RANK, and actors come and go. Each one therefore has a progress
-file of its own.
+These processes are not ranks: several roles may use the same RANK, and actors come and go. Each one therefore has a
+progress file of its own.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from pathlib import Path
 MEMBER_ENV = "CIUIC_IN_RAY"
 """This variable is set in every process that belongs to the job's Ray cluster and is therefore not a rank."""
 NODE, COMMAND = "node", "command"
-"""The value tells whether a Ray node has started the process, or whether it is part of a command whose result counts."""
+"""The value tells whether a Ray node has started the process, or whether it is part of a command whose result
+counts."""
 JOB_SUPERVISOR = "JobSupervisor"
 """This actor runs the command of `ray job submit`."""
 MAX_NAME_CHARACTERS = 64

@@ -13,14 +13,19 @@ from ciuic.protocol.records import StopSave as StopSave
 from .checkpoint_directory import Digest
 
 MIN_INTERVAL_ENV = "CIUIC_MIN_SAVE_INTERVAL_SECONDS"
-"""Overrides the shortest time between automatic saves. The overhead budget then no longer applies, so only tests set it."""
+"""Overrides the shortest time between automatic saves. The overhead budget then no longer applies, so only tests set
+it."""
 OWN_PREFIX, RECORD_FILE, POOL_DIR = "own-", "record.json", "pool"
-"""Beside `Orders.automatic_directory` are the pod's saves, `own-<slot>/<checkpoint>/record.json`, and the files for reuse."""
+"""Beside `Orders.automatic_directory` are the pod's saves, `own-<slot>/<checkpoint>/record.json`, and the files for
+reuse."""
 
 
 @dataclass(frozen=True)
 class Orders:
-    """The saves that the agent wants from the pod's ranks. There are no orders if the job has no checkpoint directory."""
+    """The saves that the agent wants from the pod's ranks.
+
+    There are no orders if the job has no checkpoint directory.
+    """
 
     request_id: str = ""
     """Identifies a request from a user. The ranks answer each one once."""

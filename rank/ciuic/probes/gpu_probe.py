@@ -1,8 +1,8 @@
 """A script that tests the first COUNT NVIDIA GPUs: `python gpu_probe.py COUNT`.
 
-It runs in the Python and the environment of the job's image, so that it loads the same driver libraries as the ranks. It needs
-only the standard library. It prints one JSON object with what it has observed, and leaves out what it could not read.
-`ciuic_agent.preflight.gpus` describes the fields and judges them.
+It runs in the Python and the environment of the job's image, so that it loads the same driver libraries as the ranks.
+It needs only the standard library. It prints one JSON object with what it has observed, and leaves out what it could
+not read. `ciuic_agent.preflight.gpus` describes the fields and judges them.
 """
 
 from __future__ import annotations

@@ -55,10 +55,11 @@ VENDORS: dict[str, Vendor] = {
         interface_env=(("NCCL_SOCKET_IFNAME", "="), ("GLOO_SOCKET_IFNAME", "")),
     ),
 }
-"""The built-in accelerator vendors. The `=` prefix makes NCCL and HCCL match an interface name exactly; without it, `ib1`
-also matches `ib10`. Gloo always matches exactly."""
+"""The built-in accelerator vendors. The `=` prefix makes NCCL and HCCL match an interface name exactly; without it,
+`ib1` also matches `ib10`. Gloo always matches exactly."""
 TRANSPORT_BACKENDS = ("nccl", "gloo")
-"""These backends use RDMA only through libibverbs, so the agent can check it. Others may use a NIC on the accelerator."""
+"""These backends use RDMA only through libibverbs, so the agent can check it. Others may use a NIC on the
+accelerator."""
 CUSTOM = "custom"
 """The value of `spec.accelerator` for jobs that define their own vendor settings."""
 

@@ -1,4 +1,7 @@
-"""The limits of the metrics that a script names itself, such as `accuracy`. Every part of the system applies the same ones."""
+"""The limits of the metrics that a script names itself, such as `accuracy`.
+
+Every part of the system applies the same ones.
+"""
 
 from __future__ import annotations
 

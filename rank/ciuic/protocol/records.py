@@ -1,7 +1,7 @@
 """The parts of the protocol that also exist inside a user's process, where only the standard library is available.
 
-msgspec encodes and validates these dataclasses like the structs that contain them. The field names of `CheckpointId` and `Skip`
-are part of the checkpoint format.
+msgspec encodes and validates these dataclasses like the structs that contain them. The field names of `CheckpointId`
+and `Skip` are part of the checkpoint format.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ class AutomaticResume(str, enum.Enum):
 
 
 class StateVerdict(enum.IntEnum):
-    """The result of comparing the training state after a restart with that at the save. The highest one of all ranks counts."""
+    """The result of comparing the training state after a restart with that at the save.
+
+    The highest one of all ranks counts.
+    """
 
     MATCH = 1
     UNKNOWN = 2
@@ -80,7 +83,8 @@ class RestoreFailure:
     checkpoint: CheckpointId
     message: str
     is_local_copy: bool = False
-    """True if only this pod's copy was corrupt. That copy has been discarded, and other copies may still be restored."""
+    """True if only this pod's copy was corrupt. That copy has been discarded, and other copies may still be
+    restored."""
 
     def __post_init__(self) -> None:
         _truncate(self, "message", MAX_MESSAGE_CHARACTERS)
@@ -88,7 +92,8 @@ class RestoreFailure:
 
 @dataclass(frozen=True)
 class Rollback:
-    """The trainer's request to roll back, because training diverged and would do so again from the latest checkpoint."""
+    """The trainer's request to roll back, because training diverged and would do so again from the latest
+    checkpoint."""
 
     message: str
     to_step: int | None = None
@@ -112,7 +117,8 @@ class Divergence:
     has_nan_weights: bool = False
     """Whether weights that were finite have become NaN."""
     is_fatal: bool = False
-    """Whether the same model still trains with them after ten minutes, or the command's only model has ended with them."""
+    """Whether the same model still trains with them after ten minutes, or the command's only model has ended with
+    them."""
 
     def __post_init__(self) -> None:
         _require_int64(self.step or 0, self.finite_step or 0)

@@ -7,7 +7,8 @@ from collections.abc import Iterable
 DIRECTORY_ENV = "CIUIC_CHECKPOINT_DIR"
 """Holds `checkpoint.directory`, or an empty string if the directory is discovered."""
 RESUME_ENV = "CIUIC_RESUME_FROM"
-"""Holds the path of the restored save if it was declared, or an empty string. It is unset unless the job uses a directory."""
+"""Holds the path of the restored save if it was declared, or an empty string. It is unset unless the job uses a
+directory."""
 RESUME_STEP_ENV = "CIUIC_RESUME_STEP"
 """Holds the step of that checkpoint as the script counts it, or an empty string if there is none or it is unknown."""
 

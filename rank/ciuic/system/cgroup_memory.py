@@ -13,7 +13,8 @@ ROOT = Path("/sys/fs/cgroup")
 UNLIMITED_BYTES = 1 << 60
 """Memory limits above this value mean unlimited, which cgroup v1 reports as a number near 2^63."""
 AT_LIMIT_FRACTION = 0.9
-"""An OOM kill is attributed to the memory limit if peak usage reached this fraction of it. The margin covers pod overhead."""
+"""An OOM kill is attributed to the memory limit if peak usage reached this fraction of it. The margin covers pod
+overhead."""
 
 
 @dataclass(frozen=True)
@@ -30,7 +31,10 @@ class MemoryStats:
 
 
 def find_own_cgroup(root: Path = ROOT, groups: Path = Path("/proc/self/cgroup")) -> Path:
-    """Return this container's cgroup directory. On cgroup v2, a privileged container sees the node's whole hierarchy."""
+    """Return this container's cgroup directory.
+
+    On cgroup v2, a privileged container sees the node's whole hierarchy.
+    """
     path = next((line[3:] for line in _read(groups).splitlines() if line.startswith("0::")), "/")
     directory = root / path.strip("/")
     return directory if (directory / "memory.events").exists() else root
@@ -73,7 +77,8 @@ def _read_used_bytes(file: Path) -> int:
 
 
 def measure_capacity_bytes(pod_limit_bytes: int) -> int:
-    """Return the lowest of the node's memory, the container's limit and the pod's limit, which is 0 if there is none."""
+    """Return the lowest of the node's memory, the container's limit and the pod's limit, which is 0 if there is
+    none."""
     physical_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return min(filter(None, (physical_bytes, read_memory_stats().limit_bytes, pod_limit_bytes)))
 

@@ -1,6 +1,7 @@
 """Binds a rank to the CPUs of its GPU's NUMA node, so that its threads and its new memory pages are close to that GPU.
 
-The rank binds itself when it selects its GPU. Only then is the GPU known, whatever launcher and CUDA_VISIBLE_DEVICES it has.
+The rank binds itself when it selects its GPU. Only then is the GPU known, whatever launcher and CUDA_VISIBLE_DEVICES it
+has.
 
 Invariants
 ----------
@@ -37,7 +38,10 @@ def parse_cpu_list(text: str) -> set[int]:
 
 
 def list_gpu_addresses() -> list[str]:
-    """Return the PCI addresses of the visible GPUs by CUDA index. CUDA must be initialized. Raises OSError if that fails."""
+    """Return the PCI addresses of the visible GPUs by CUDA index.
+
+    CUDA must be initialized. Raises OSError if that fails.
+    """
     driver, count, device = ctypes.CDLL("libcuda.so.1"), ctypes.c_int(), ctypes.c_int()
     if error := driver.cuDeviceGetCount(ctypes.byref(count)):
         raise OSError(f"CUDA error {error} while counting the GPUs")
@@ -54,7 +58,10 @@ def list_gpu_addresses() -> list[str]:
 def select_cpus(
     gpu: int, addresses: Sequence[str], allowed: set[int], *, ranks: int, usable_cpus: int, sysfs: Path
 ) -> set[int] | None:
-    """Return the CPUs for the rank that uses a GPU, or None if it must not be bound. Raises OSError if sysfs lacks a GPU."""
+    """Return the CPUs for the rank that uses a GPU, or None if it must not be bound.
+
+    Raises OSError if sysfs lacks a GPU.
+    """
     nodes = [int((sysfs / "bus/pci/devices" / address / "numa_node").read_text()) for address in addresses]
     if min(nodes) < 0:  # Virtual machines often hide where a device is.
         return None

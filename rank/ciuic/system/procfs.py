@@ -2,8 +2,8 @@
 
 psutil is not available in a user's process, and it hides the wait status and the threads of a zombie.
 
-Reading `stat` and `status` does not wait for the process. Reading `cmdline`, `environ`, `maps` or `io` can wait for as long
-as the process is blocked in the kernel, so the agent does that only in worker threads.
+Reading `stat` and `status` does not wait for the process. Reading `cmdline`, `environ`, `maps` or `io` can wait for as
+long as the process is blocked in the kernel, so the agent does that only in worker threads.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ class Stat(NamedTuple):
     """The fields of /proc/PID/stat that are used here. See proc_pid_stat(5)."""
 
     state: str
-    """The state of the main thread: R (running), S (sleeping), D (waiting for I/O), T (stopped), Z (zombie) or X (dead)."""
+    """The state of the main thread: R (running), S (sleeping), D (waiting for I/O), T (stopped), Z (zombie) or X
+    (dead)."""
     parent: int
     group: int
     threads: int
@@ -74,7 +75,10 @@ def read_stat(pid: int) -> Stat | None:
 
 
 def read_executable_name(pid: int) -> str:
-    """Return the file name of a process's executable. For a script this is the interpreter, unlike in /proc/PID/comm."""
+    """Return the file name of a process's executable.
+
+    For a script this is the interpreter, unlike in /proc/PID/comm.
+    """
     return Path(read_link(pid, "exe") or "").name
 
 

@@ -1,7 +1,7 @@
 """Allows py-spy to read a rank's stack traces.
 
-If `kernel.yama.ptrace_scope` is 1, as on Ubuntu, only ancestors may trace a process, and py-spy is not one. Ranks therefore
-allow tracing by any process of the same user. All such processes in the pod belong to the job.
+If `kernel.yama.ptrace_scope` is 1, as on Ubuntu, only ancestors may trace a process, and py-spy is not one. Ranks
+therefore allow tracing by any process of the same user. All such processes in the pod belong to the job.
 """
 
 import ctypes
@@ -12,7 +12,10 @@ ANY = ctypes.c_ulong(-1)
 
 
 def allow_tracing() -> None:
-    """Allow tracing of this process and its forked children, such as data loader workers. Has no effect without Yama."""
+    """Allow tracing of this process and its forked children, such as data loader workers.
+
+    Has no effect without Yama.
+    """
     _set_ptracer()
     os.register_at_fork(after_in_child=_set_ptracer)
 

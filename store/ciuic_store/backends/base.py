@@ -25,7 +25,8 @@ PART_BYTES = 8 * 1024**2
 MAX_PARTS = 10_000
 """S3 accepts at most this many parts, so larger objects use a multiple of PART_BYTES."""
 PART_ATTEMPTS = 7
-"""Each part is tried this many times. One failed part fails the whole shard, and a busy store may throttle 10% of requests."""
+"""Each part is tried this many times. One failed part fails the whole shard, and a busy store may throttle 10% of
+requests."""
 PART_BACKOFF_SECONDS = (0.5, 4.0)
 """The initial and maximum delay of the exponential backoff between attempts to transfer a part."""
 
@@ -39,7 +40,8 @@ class StoreUnreachableError(StoreError):
 
 
 class StoreRejectedError(StoreError):
-    """The request cannot succeed until the user fixes the credentials, the bucket or the object store's configuration."""
+    """The request cannot succeed until the user fixes the credentials, the bucket or the object store's
+    configuration."""
 
 
 class StoreAuthenticationError(StoreRejectedError):
@@ -68,7 +70,10 @@ class ObjectInfo:
 
 @dataclass(frozen=True)
 class IncompleteUpload:
-    """A multipart upload that was neither completed nor aborted. Its parts are billed but do not appear in object listings."""
+    """A multipart upload that was neither completed nor aborted.
+
+    Its parts are billed but do not appear in object listings.
+    """
 
     key: str
     upload_id: str
@@ -184,8 +189,8 @@ class Store(ABC):
     def upload(self, key: str, body: RangeReader | IO[bytes]) -> None:
         """Upload a whole seekable file.
 
-        If reading it raises an exception, an existing object is left unchanged. That exception is passed on as it is, so
-        an OSError always concerns the file and never the store.
+        If reading it raises an exception, an existing object is left unchanged. That exception is passed on as it is,
+        so an OSError always concerns the file and never the store.
         """
         source = as_range_reader(body)
 
@@ -223,9 +228,9 @@ class Store(ABC):
         return tuple(self._pool.map(write_part, list_blocks(body.size_bytes, part_bytes), weight=weight, stop=stop))
 
     def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
-        """Download byte ranges of objects concurrently and yield them in order. A range is cut short at the end of its object.
+        """Download byte ranges of objects concurrently and yield them in order.
 
-        Raises TransferCanceledError when the data is no longer needed.
+        A range is cut short at the end of its object. Raises TransferCanceledError when the data is no longer needed.
         """
         with closing(self._pool.map(lambda part: self._read_range(*part, is_needed), parts)) as results:
             for _ in parts:

@@ -69,7 +69,10 @@ class Provider(ABC):
 
 
 def create_session(keys: Mapping[str, str] | None = None, region: str | None = None) -> tuple[Any, Provider]:
-    """Create a boto3 session and return it with its provider. `keys` has the content of a Secret that is not mounted."""
+    """Create a boto3 session and return it with its provider.
+
+    `keys` has the content of a Secret that is not mounted.
+    """
     core = botocore.session.get_session()
     if region:
         core.set_config_variable("region", region)  # An AWS role is then assumed in the same region.
@@ -114,8 +117,8 @@ class _BotocoreKeys(Provider):
     """Fixed keys, or temporary ones that botocore refreshes."""
 
     advice = (
-        "correct the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of the Secret in checkpoint.secretName or, without"
-        " one, the keys or the role that the environment provides"
+        "correct the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of the Secret in checkpoint.secretName or,"
+        " without one, the keys or the role that the environment provides"
     )
 
     def __init__(self, credentials: Credentials | None) -> None:
@@ -131,8 +134,8 @@ class _MountedSecret(Provider):
     """Follows the kubelet's updates of the Secret, so that keys can be rotated or corrected while a job runs."""
 
     advice = (
-        "correct the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of the Secret in checkpoint.secretName; pods reload"
-        " them within two minutes"
+        "correct the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of the Secret in checkpoint.secretName;"
+        " pods reload them within two minutes"
     )
 
     def __init__(self, directory: Path) -> None:
@@ -268,8 +271,8 @@ class _AlibabaRole(_TemporaryKeys):
         if status >= 500 or not response.code or response.code.startswith("Throttling"):
             raise StoreUnreachableError(f"Alibaba Cloud STS at {self._url} returned no credentials ({detail})")
         raise StoreAuthenticationError(
-            f"Alibaba Cloud STS refused the role {role} ({detail}): check that its trust policy names this cluster's OIDC"
-            " provider and the job's service account"
+            f"Alibaba Cloud STS refused the role {role} ({detail}):"
+            " check that its trust policy names this cluster's OIDC provider and the job's service account"
         )
 
     def _post(self, form: Mapping[str, str]) -> tuple[int, bytes]:
@@ -295,7 +298,8 @@ class _ProcessOutput(msgspec.Struct, rename="pascal"):
 
 
 class _Process(_TemporaryKeys):
-    """Runs a `credential_process`. botocore's own provider has no timeout, and never recovers from a failed first run."""
+    """Runs a `credential_process`. botocore's own provider has no timeout, and never recovers from a failed first
+    run."""
 
     advice = "check the keys that the credential_process prints"
 

@@ -2,9 +2,9 @@
 
 Each object is written to a temporary file, synced and then renamed, so readers never see part of an object.
 
-Other users of the volume may create symbolic links in it at any time. Each access therefore opens one directory after the
-other, from the mount point and without following links, and then works relative to the last descriptor. The only link
-that is honored is one from an object to another file of the same run, and only for reading.
+Other users of the volume may create symbolic links in it at any time. Each access therefore opens one directory after
+the other, from the mount point and without following links, and then works relative to the last descriptor. The only
+link that is honored is one from an object to another file of the same run, and only for reading.
 """
 
 import errno
@@ -148,7 +148,10 @@ class DirectoryStore(Store):
             os.close(directory)
 
     def _follow_link(self, key: str) -> Sequence[str]:
-        """Return the path of a link's target. It is opened like any other, so a change of the link cannot redirect it."""
+        """Return the path of a link's target.
+
+        It is opened like any other, so a change of the link cannot redirect it.
+        """
         root, target = self._root.resolve(), Path(os.path.realpath(self._root / key))
         if root / self._run.relative_to(self._root) not in target.parents:
             raise self._refuse_link(key)
@@ -189,7 +192,10 @@ class DirectoryStore(Store):
                 os.close(readable)
 
     def _walk(self, prefix: str, depth: int = 0) -> Iterator[ObjectInfo]:
-        """Yield the files below a prefix. A link counts as a file, so that it can be deleted and is not silently missing."""
+        """Yield the files below a prefix.
+
+        A link counts as a file, so that it can be deleted and is not silently missing.
+        """
         directory, slash, start = prefix.rpartition("/")
         for entry in self._scan(directory):
             if not entry.name.startswith(start):
@@ -240,7 +246,10 @@ class DirectoryStore(Store):
         return create()
 
     def _link_if_absent(self, directory: int, temporary: str, key: str) -> bool:
-        """Publish a file with a hard link. Without hard links, return False, like a store that ignores the condition."""
+        """Publish a file with a hard link.
+
+        Without hard links, return False, like a store that ignores the condition.
+        """
         name = key.rpartition("/")[2]
         try:
             os.link(temporary, name, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=False)
@@ -269,8 +278,8 @@ class DirectoryStore(Store):
             return StoreFullError(f"{self.location} is full ({error.strerror}): free up space or expand the volume")
         if isinstance(error, PermissionError):
             return StoreRejectedError(
-                f"{self.location} denies user {os.getuid()} access to {key}: make the directory writable for this user, or"
-                " set runAsUser or fsGroup in podTemplate.spec.securityContext"
+                f"{self.location} denies user {os.getuid()} access to {key}: make the directory writable for this user,"
+                " or set runAsUser or fsGroup in podTemplate.spec.securityContext"
             )
         if error.errno in (errno.EROFS, errno.ENOTDIR, errno.EISDIR, errno.ENAMETOOLONG, errno.EFBIG, errno.ELOOP):
             return StoreRejectedError(

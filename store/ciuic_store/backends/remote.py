@@ -1,11 +1,12 @@
 """Serves a store over a byte stream, so that a client outside the cluster can use a volume or a private bucket.
 
-The kubectl plugin creates a pod whose main process is `wait`, starts `serve` in it or in a pod of the job with exec, and talks to
-its standard input and output. Each message is a 4-byte length followed by MessagePack. A request is a method name with its
-arguments, and a response is an error name (or None) with a value. One request is answered at a time.
+The kubectl plugin creates a pod whose main process is `wait`, starts `serve` in it or in a pod of the job with exec,
+and talks to its standard input and output. Each message is a 4-byte length followed by MessagePack. A request is a
+method name with its arguments, and a response is an error name (or None) with a value. One request is answered at a
+time.
 
-The pod must not outlive its client, which may be killed or lose its network. The client therefore sends a request at least every
-KEEPALIVE_SECONDS, and `wait` exits when there has been none for IDLE_SECONDS.
+The pod must not outlive its client, which may be killed or lose its network. The client therefore sends a request at
+least every KEEPALIVE_SECONDS, and `wait` exits when there has been none for IDLE_SECONDS.
 """
 
 import builtins
@@ -211,7 +212,8 @@ def print_owner(run: Path) -> None:
 
 
 def yield_to_training() -> None:
-    """Give this process the lowest priority, and make it the first that the kernel kills if its pod runs out of memory."""
+    """Give this process the lowest priority, and make it the first that the kernel kills if its pod runs out of
+    memory."""
     os.nice(19)
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")

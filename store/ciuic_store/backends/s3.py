@@ -47,7 +47,8 @@ CONNECT_ATTEMPTS = 2
 PART_RESPONSE_SECONDS = 60
 """The response to a part can take this long, because concurrent parts queue up on a slow link or disk."""
 COMPLETE_UPLOAD_SECONDS = 300
-"""The timeout for CompleteMultipartUpload. Some stores take minutes, and timing out means uploading everything again."""
+"""The timeout for CompleteMultipartUpload. Some stores take minutes, and timing out means uploading everything
+again."""
 AUTHENTICATION_CODES = frozenset(
     {
         "InvalidAccessKeyId",
@@ -136,7 +137,10 @@ class S3Store(Store):
         self._call("put_object", Key=key, Body=data, ExtraHeaders=self._create_headers if new else {})
 
     def detect_create_if_absent(self, key: str) -> None:
-        """Select the first header that works. Stores ignore or reject the others, and versioned OSS buckets ignore all."""
+        """Select the first header that works.
+
+        Stores ignore or reject the others, and versioned OSS buckets ignore all.
+        """
         for headers in CREATE_IF_ABSENT_HEADERS:
             create = partial(self._call, "put_object", Key=key, Body=b"probe", ExtraHeaders=headers)
             try:
@@ -262,8 +266,8 @@ class S3Store(Store):
             raise self._translate_error(error, str(arguments.get("Key", ""))) from error
         except ResponseParserError as error:  # A proxy can also cause this during an outage.
             raise StoreUnreachableError(
-                f"{self.location} did not return an S3 response: check that checkpoint.s3.endpoint is the store's S3 API"
-                " and not its web console"
+                f"{self.location} did not return an S3 response:"
+                " check that checkpoint.s3.endpoint is the store's S3 API and not its web console"
             ) from error
 
     def _translate_error(self, error: Exception, key: str) -> StoreError:

@@ -62,7 +62,10 @@ def as_range_reader(file: RangeReader | IO[bytes]) -> RangeReader:
 
 
 class RequestBody(io.RawIOBase):
-    """The bytes of one request as a file object. Reading raises TransferCanceledError once they are no longer needed."""
+    """The bytes of one request as a file object.
+
+    Reading raises TransferCanceledError once they are no longer needed.
+    """
 
     def __init__(self, data: memoryview, is_needed: Callable[[], bool] = lambda: True) -> None:
         self._data = data
@@ -99,8 +102,9 @@ class RequestBody(io.RawIOBase):
 def bypass_socket_wrappers(response: Any) -> None:
     """Make the body of an `http.client` response go from OpenSSL to its buffer without any Python code.
 
-    The standard library runs several Python functions for each TLS record of 16 KiB, so the GIL limits all connections together:
-    https://github.com/python/cpython/issues/81536. A response without TLS or these private attributes is left as it is.
+    The standard library runs several Python functions for each TLS record of 16 KiB, so the GIL limits all connections
+    together: https://github.com/python/cpython/issues/81536. A response without TLS or these private attributes is left
+    as it is.
     """
     with suppress(AttributeError):
         if response.length:  # Otherwise the body may end with the connection, which the wrappers handle.
@@ -148,7 +152,8 @@ def count_copy_threads() -> int:
 class TransferPool:
     """Shares `concurrency` parts equally among the running transfers. A part counts until its result is consumed.
 
-    The budget shrinks with the free memory. Every transfer may have one part beyond it, so a stalled consumer cannot block others.
+    The budget shrinks with the free memory. Every transfer may have one part beyond it, so a stalled consumer cannot
+    block others.
     """
 
     def __init__(self, concurrency: int) -> None:

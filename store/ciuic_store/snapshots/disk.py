@@ -9,9 +9,11 @@ from pathlib import Path
 from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES
 
 DISK_MARGIN_FRACTION = 0.2
-"""Snapshots leave this share of the disk free. The kubelet evicts pods when less than 15% of the node's disk is free."""
+"""Snapshots leave this share of the disk free. The kubelet evicts pods when less than 15% of the node's disk is
+free."""
 ABANDONED_SECONDS = 3600
-"""A pod holds no lock while its container restarts, so snapshots must also be this old before another pod deletes them."""
+"""A pod holds no lock while its container restarts, so snapshots must also be this old before another pod deletes
+them."""
 
 
 def measure_disk_room(directory: Path | None, limit_bytes: int, reserved_bytes: int = 0) -> int:
@@ -32,7 +34,10 @@ def measure_disk_room(directory: Path | None, limit_bytes: int, reserved_bytes: 
 
 
 def claim_directory(directory: Path) -> int:
-    """Create a pod's directory on a disk that outlives pods, and return the descriptor that locks it. Raises OSError."""
+    """Create a pod's directory on a disk that outlives pods, and return the descriptor that locks it.
+
+    Raises OSError.
+    """
     directory.mkdir(0o700, parents=True, exist_ok=True)
     descriptor = os.open(directory, os.O_RDONLY)
     fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

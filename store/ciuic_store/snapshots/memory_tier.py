@@ -1,19 +1,20 @@
 """The memory tier of one rank: a directory of two or three preallocated buffers in a memory-backed volume.
 
 A rank writes a snapshot of its shard to a free buffer and continues. The agent uploads it from there. Training never
-waits for a reader: if no buffer is free, the snapshot is skipped. A buffer's commit marker is written last, so a rank that
-dies while writing leaves a buffer that is recognizably incomplete. The newest complete snapshot is never overwritten.
-A reader pins a buffer with a shared flock, which is released if its process dies.
+waits for a reader: if no buffer is free, the snapshot is skipped. A buffer's commit marker is written last, so a rank
+that dies while writing leaves a buffer that is recognizably incomplete. The newest complete snapshot is never
+overwritten. A reader pins a buffer with a shared flock, which is released if its process dies.
 
 A checkpoint is only usable if every rank has it, so all ranks must make the same decision. Before writing, the trainer
 all-reduces the results of `reserve` and `upload_pending`, and takes or uploads a snapshot only if every rank can.
 
-A restart verifies a snapshot once. The agent and the rank both call `verify`: the first computes the checksum and records the
-result in the buffer's header, and the second waits for that result. A corrupt snapshot is no longer listed.
+A restart verifies a snapshot once. The agent and the rank both call `verify`: the first computes the checksum and
+records the result in the buffer's header, and the second waits for that result. A corrupt snapshot is no longer listed.
 
-If memory is short, the built-in trainer moves the buffers to the pod's disk. Each is then a symbolic link, so readers and writers
-work as before. The links vanish with the memory volume, so a file that a reboot has left incomplete is never read.
-If the disk is short too, the tier is bypassed: it has no buffers, and its rank reads and writes the store itself.
+If memory is short, the built-in trainer moves the buffers to the pod's disk. Each is then a symbolic link, so readers
+and writers work as before. The links vanish with the memory volume, so a file that a reboot has left incomplete is
+never read. If the disk is short too, the tier is bypassed: it has no buffers, and its rank reads and writes the store
+itself.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ from ciuic_store.snapshots.checksum import compute_crc32
 BUFFERS = 3
 HEADER_BYTES = 4096
 GROWTH_BYTES = 64 * 1024
-"""Buffers are allocated with this much extra space, because the length of a shard's JSON header varies between steps."""
+"""Buffers are allocated with this much extra space, because the length of a shard's JSON header varies between
+steps."""
 REPLICAS = "replicas"
 """This directory next to the tiers of a pod's ranks has the tiers for the snapshots of a peer."""
 BYPASSED = "bypassed"
@@ -146,7 +148,10 @@ class Reservation(Buffer):
         return os.fstat(self._descriptor)
 
     def map_buffer(self) -> mmap.mmap:
-        """Map the whole buffer into memory. The mapping may be reused, but only written while the buffer is reserved."""
+        """Map the whole buffer into memory.
+
+        The mapping may be reused, but only written while the buffer is reserved.
+        """
         return mmap.mmap(self._descriptor, 0)
 
     def write(self, chunk: memoryview, offset_bytes: int) -> None:
@@ -211,7 +216,8 @@ class MemoryTier:
         self.world_size = world_size
         self._max_buffers = max_buffers
         self._paths = tuple(directory / f"buffer-{number}" for number in range(BUFFERS))
-        """The buffer paths are built once, because building them at every step makes CPython's interned string table grow."""
+        """The buffer paths are built once, because building them at every step makes CPython's interned string table
+        grow."""
 
     def list_buffer_files(self) -> list[Path]:
         return [path for path in self._paths if path.exists()]
@@ -273,8 +279,8 @@ class MemoryTier:
     def prepare(self, payload_bytes: int, ranks: int) -> int:
         """Allocate the snapshot buffers and return their number. Raises MemoryTierFull if fewer than two fit.
 
-        A third buffer is only allocated if all `ranks` that share the volume can have one. Otherwise the first rank could
-        leave too little space for the others.
+        A third buffer is only allocated if all `ranks` that share the volume can have one. Otherwise the first rank
+        could leave too little space for the others.
         """
         self._directory.mkdir(parents=True, exist_ok=True)
         buffer_bytes = HEADER_BYTES + payload_bytes + GROWTH_BYTES
@@ -311,9 +317,10 @@ class MemoryTier:
         return any(header.pending for header in self.list_snapshots())
 
     def reserve(self, *, persist: bool) -> Reservation | None:
-        """Lock a buffer for writing. Returns None if every buffer is pinned, holds the newest snapshot or awaits upload.
+        """Lock a buffer for writing.
 
-        A snapshot that awaits upload is only replaced if `persist` is true, meaning that the new one will be uploaded too.
+        Returns None if every buffer is pinned, holds the newest snapshot or awaits upload. A snapshot that awaits
+        upload is only replaced if `persist` is true, meaning that the new one will be uploaded too.
         """
         newest = next(iter(self.list_snapshots()), None)
 
@@ -350,7 +357,10 @@ class MemoryTier:
         expected_crc32: int | None = None,
         may_replace_pending: bool = False,
     ) -> bool:
-        """Write chunks that total `size_bytes` without coordinating with other ranks. Returns False if no buffer is free."""
+        """Write chunks that total `size_bytes` without coordinating with other ranks.
+
+        Returns False if no buffer is free.
+        """
         reservation = self.reserve(persist=persist or may_replace_pending)
         if reservation is None:
             return False
@@ -387,7 +397,10 @@ class MemoryTier:
         )
 
     def pin(self, checkpoint: CheckpointId) -> tuple[PinnedBuffer, SnapshotHeader]:
-        """Protect a snapshot from being overwritten, without verifying it. Raises SnapshotNotFoundError if it is not in memory."""
+        """Protect a snapshot from being overwritten, without verifying it.
+
+        Raises SnapshotNotFoundError if it is not in memory.
+        """
         for path in self._find_buffers(checkpoint):
             try:
                 buffer = PinnedBuffer(path)
@@ -410,7 +423,8 @@ class MemoryTier:
         raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in memory")
 
     def verify(self, checkpoint: CheckpointId, attempt: int) -> None:
-        """Verify the snapshot that an attempt restores, unless another process has done so or is doing so for that attempt.
+        """Verify the snapshot that an attempt restores, unless another process has done so or is doing so for that
+        attempt.
 
         Raises SnapshotNotFoundError if the snapshot is not in memory, or ShardCorrupt if its checksum is wrong.
         """
@@ -457,7 +471,8 @@ class MemoryTier:
         return all(header.checkpoint != checkpoint for header in self.list_snapshots())
 
     def _find_buffers(self, checkpoint: CheckpointId) -> list[Path]:
-        """Find the buffers that hold a checkpoint without taking locks, which would make other snapshots appear missing."""
+        """Find the buffers that hold a checkpoint without taking locks, which would make other snapshots appear
+        missing."""
         return [
             path
             for path in self._paths
@@ -465,7 +480,10 @@ class MemoryTier:
         ]
 
     def _matches_rank(self, header: SnapshotHeader) -> bool:
-        """Return whether a snapshot was written for this rank and world size. Any other shard holds different partitions."""
+        """Return whether a snapshot was written for this rank and world size.
+
+        Any other shard holds different partitions.
+        """
         return (header.rank, header.world_size) == (self._rank, self.world_size)
 
 

@@ -107,7 +107,10 @@ def find_nearest_rank(rank: int, world_size: int, saved_world_size: int) -> int:
 
 
 def plan_reshard(saved: ShardHeader, rank: int, world_size: int, kinds: Sequence[str] = PARTITIONED) -> ReshardPlan:
-    """Plan the shard of `rank` at a new world size. `saved` can be the header of any shard, since all have the same layout."""
+    """Plan the shard of `rank` at a new world size.
+
+    `saved` can be the header of any shard, since all have the same layout.
+    """
     saved_world = saved.identity.world_size
     new_groups, saved_groups = (_group_partitions(saved.state["layout"], size) for size in (world_size, saved_world))
     specs: list[TensorSpec] = []
@@ -154,7 +157,10 @@ def _group_partitions(groups: Layout, world_size: int) -> list[list[Partition]]:
 def _iter_source_ranges(
     new_partition: Partition, saved_partition: Partition, rank: int, start: int
 ) -> Iterator[SourceRange]:
-    """Yield the byte ranges that form a rank's new partition of one parameter. `start` is the sub-group's data offset."""
+    """Yield the byte ranges that form a rank's new partition of one parameter.
+
+    `start` is the sub-group's data offset.
+    """
     elements = new_partition.element_range(rank)
     position = elements.start
     while position < elements.stop:

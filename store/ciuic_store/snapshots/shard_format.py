@@ -1,7 +1,7 @@
 """The format of one rank's checkpoint shard: a safetensors file that can be written directly into a buffer.
 
-A shard consists of an 8-byte little-endian header length, a JSON header padded to a multiple of 8 bytes, and the raw tensor
-data. The shard's identity and all non-tensor state are stored as strings in the header's `__metadata__`.
+A shard consists of an 8-byte little-endian header length, a JSON header padded to a multiple of 8 bytes, and the raw
+tensor data. The shard's identity and all non-tensor state are stored as strings in the header's `__metadata__`.
 """
 
 from __future__ import annotations
@@ -62,7 +62,10 @@ class ShardLayout:
 
 
 def build_layout(identity: ShardIdentity, specs: Sequence[TensorSpec], state: Mapping[str, Any]) -> ShardLayout:
-    """Build a shard's header and tensor order. `state` is JSON-serializable trainer state; floats are preserved exactly."""
+    """Build a shard's header and tensor order.
+
+    `state` is JSON-serializable trainer state; floats are preserved exactly.
+    """
     ordered = sorted(specs, key=lambda spec: (-ITEM_BYTES[spec.dtype], spec.name))  # keeps every tensor aligned
     if len({spec.name for spec in ordered}) != len(ordered):
         raise ShardFormatError("two tensors have the same name")

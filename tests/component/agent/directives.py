@@ -33,7 +33,8 @@ async def quiesce(agent_server: FakeAgentServer, agent: AgentProcess, attempt: i
 
 
 async def request_start(agent_server: FakeAgentServer, agent: AgentProcess, attempt: int = 1) -> Report:
-    """Direct the agent to start its ranks without waiting, because short-lived ranks may never be reported as running."""
+    """Direct the agent to start its ranks without waiting, because short-lived ranks may never be reported as
+    running."""
     ready = await quiesce(agent_server, agent, attempt)
     await agent_server.send_directive(agent.incarnation, start_directive(attempt, ready.rendezvous))
     return ready

@@ -26,7 +26,10 @@ PASSWORD = "index-password"
 
 @dataclass
 class Image:
-    """Imitates an image that is a virtual environment without pip. It has torch 2.0, six 1.0 and the script `launch`."""
+    """Imitates an image that is a virtual environment without pip.
+
+    It has torch 2.0, six 1.0 and the script `launch`.
+    """
 
     root: Path
     index_dir: Path

@@ -89,7 +89,8 @@ IMPORTS = {
     "swift.megatron": "swift_workarounds, swift.megatron.trainers.base",
     "verl": "verl.trainer.ppo.ray_trainer",
 }
-"""These frameworks do not train in one process on a CPU, so they are only imported. Other tests of the suite resume them."""
+"""These frameworks do not train in one process on a CPU, so they are only imported. Other tests of the suite resume
+them."""
 
 
 @pytest.mark.suite("frameworks")

@@ -1,7 +1,8 @@
-"""The agent with Debian's arm64 Python and the locked arm64 packages, under QEMU. Run with `make test SUITE=integrations`.
+"""The agent with Debian's arm64 Python and the locked arm64 packages, under QEMU.
 
-QEMU is called directly, so no binfmt handler is registered. The programs that the agent starts are therefore the host's own.
-This does not build the agent's image, so it covers neither `launcher.c` nor `bundle.py`.
+Run with `make test SUITE=integrations`. QEMU is called directly, so no binfmt handler is registered. The programs that
+the agent starts are therefore the host's own. This does not build the agent's image, so it covers neither `launcher.c`
+nor `bundle.py`.
 """
 
 import hashlib

@@ -50,7 +50,8 @@ report.with_suffix(".partial").write_text(json.dumps({
 report.with_suffix(".partial").rename(report)
 signal.pause()
 """
-"""A script sets `value`, which must be equal under fork and exec, and optionally `draws`, which must differ between attempts.
+"""A script sets `value`, which must be equal under fork and exec, and optionally `draws`, which must differ between
+attempts.
 
 It may set `late` to the PID of an import that must not be repeated either.
 """
@@ -81,7 +82,9 @@ getenv = ctypes.CDLL(None).getenv
 getenv.restype = ctypes.c_char_p
 value = repr(getenv(b"SETTING"))
 """,
-    "site-packages/generators.py": "import random\nrandom.seed(1)\nseeded, unseeded = random.Random(1), random.Random()",
+    "site-packages/generators.py": (
+        "import random\nrandom.seed(1)\nseeded, unseeded = random.Random(1), random.Random()"
+    ),
     "site-packages/finder.py": "import pathlib\nvalue = sorted(path.name for path in pathlib.Path('saved').glob('*'))",
     "site-packages/opened.py": "file = open('lines.txt', 'rb', 0)\nfile.read(6)",
     "site-packages/openrlhf/trainer/ppo_trainer.py": "",

@@ -1,7 +1,7 @@
 """Restores the committed run in golden/directory-checkpoint-v2. CONTRIBUTING.md says when and how to write it again.
 
-Two pods with one rank each wrote it, in the layout of the Hugging Face Trainer with ZeRO-3 and to pod-local directories.
-Attempt 2 resumed from step 10 and saved step 20, which keeps step 10 as the best checkpoint.
+Two pods with one rank each wrote it, in the layout of the Hugging Face Trainer with ZeRO-3 and to pod-local
+directories. Attempt 2 resumed from step 10 and saved step 20, which keeps step 10 as the best checkpoint.
 """
 
 import shutil

@@ -1,4 +1,7 @@
-"""Tests how the agent supervises its part of a Ray cluster. An imitation has the functions of Ray that the hook wraps."""
+"""Tests how the agent supervises its part of a Ray cluster.
+
+An imitation has the functions of Ray that the hook wraps.
+"""
 
 import os
 import signal

@@ -1,4 +1,5 @@
-"""Tests that real trainers continue exactly from a requested or automatic save at any step at which their adapter allows one."""
+"""Tests that real trainers continue exactly from a requested or automatic save at any step at which their adapter
+allows one."""
 
 import json
 import re

@@ -189,7 +189,10 @@ def test_multipart_upload_to_a_stopped_store_raises_unreachable(
 
 
 def make_fake_store(monkeypatch: pytest.MonkeyPatch, answer: Callable[[Any], AWSResponse], **fields: Any) -> S3Store:
-    """Return a client for a fake HTTPS store. The responses in these tests are based on user reports about real stores."""
+    """Return a client for a fake HTTPS store.
+
+    The responses in these tests are based on user reports about real stores.
+    """
     send = URLLib3Session.send  # threads of other tests may still call their stores
 
     def fake_send(self: URLLib3Session, request: Any) -> Any:

@@ -1,4 +1,5 @@
-"""Tests with the real frameworks that automatic saves call none of a script's own save hooks, and that stock code gets them."""
+"""Tests with the real frameworks that automatic saves call none of a script's own save hooks, and that stock code gets
+them."""
 
 import json
 import sys

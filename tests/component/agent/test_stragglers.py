@@ -1,4 +1,5 @@
-"""Tests that slow and stopped ranks of unmodified scripts are named, with a real agent and Gloo, and healthy ones are not."""
+"""Tests that slow and stopped ranks of unmodified scripts are named, with a real agent and Gloo, and healthy ones are
+not."""
 
 import asyncio
 import os

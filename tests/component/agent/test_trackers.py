@@ -1,4 +1,5 @@
-"""A restarted job is one run in the real clients of Weights & Biases, MLflow and SwanLab, with local or offline backends."""
+"""A restarted job is one run in the real clients of Weights & Biases, MLflow and SwanLab, with local or offline
+backends."""
 
 import json
 import os

@@ -1,4 +1,5 @@
-"""Counts the bytes, checksums and connections of automatic saves and snapshots, with simulated pods and real servers."""
+"""Counts the bytes, checksums and connections of automatic saves and snapshots, with simulated pods and real
+servers."""
 
 import asyncio
 import os

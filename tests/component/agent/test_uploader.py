@@ -134,7 +134,8 @@ async def test_outage_does_not_count_toward_the_shard_timeout(
 async def test_upload_fails_only_while_it_stands_still_on_a_blocked_volume(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise an evicted job would keep its quota for an hour, or give up a large upload because of another volume."""
+    """Otherwise an evicted job would keep its quota for an hour, or give up a large upload because of another
+    volume."""
     put_shard, has_recovered, now = run.put_shard, threading.Event(), [0.0]
     monkeypatch.setattr(run, "put_shard", lambda *arguments: has_recovered.wait(60) and put_shard(*arguments))
     tier = make_filled_tier(tmp_path)

@@ -19,7 +19,8 @@ def prefork() -> bool:
 async def train_to_the_end(
     job: Job, run: CheckpointRepository, last: CheckpointId, restore: CheckpointId | None
 ) -> Any:
-    """Run the attempt that ends with the checkpoint `last`, and return the digests of each rank's state in the store."""
+    """Run the attempt that ends with the checkpoint `last`, and return the digests of each rank's state in the
+    store."""
     (agent,), attempt = job.agents, last.attempt
     await job.quiesce(attempt)
     ready = await job.wait_for_report(0, "a rendezvous", lambda report: report.rendezvous)

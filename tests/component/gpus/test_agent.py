@@ -1,4 +1,7 @@
-"""Runs the agent with the built-in trainer and with a plain script on simulated GPUs. This is part of every `make test`."""
+"""Runs the agent with the built-in trainer and with a plain script on simulated GPUs.
+
+This is part of every `make test`.
+"""
 
 import sys
 from pathlib import Path

@@ -69,7 +69,8 @@ def save(name, state, is_allowed=True):
 
 def build(tensor, placement):  # The second rank's shard of the bias is empty.
     return {
-        "weight": distribute_tensor(tensor, mesh, [placement]), "bias": distribute_tensor(tensor[1, :1], mesh, [Shard(0)])
+        "weight": distribute_tensor(tensor, mesh, [placement]),
+        "bias": distribute_tensor(tensor[1, :1], mesh, [Shard(0)])
     }
 
 state = build(values, Shard(0))

@@ -39,7 +39,8 @@ def test_v3_resumes_exactly_and_rarely_waits_for_the_device(tmp_path: Path, expe
         return sum(places.pop(place) for place in list(places) if re.search(pattern, place))
 
     take(r"^Event.* at zero/")  # These limit how far prefetching and reduction run ahead, and do not drain the device.
-    # Experts that only one rank holds need no gathering. DeepSpeed then waits for its gather stream, which runs no kernels.
+    # Experts that only one rank holds need no gathering. DeepSpeed then waits for its gather stream, which runs no
+    # kernels.
     assert take(r"^Stream.* at zero/partition_parameters\.py") <= exchanges
     assert take(r"expert_parallel\.py") == exchanges
     assert take(r"^Stream.* at zero/stage3\.py") <= MICRO_STEPS

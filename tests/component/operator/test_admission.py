@@ -1,6 +1,7 @@
 """Test that the API server rejects invalid jobs with a message that names the field and the remedy.
 
-The tests share a private API server with the chart. The operator serves only its webhook and manages none of their jobs.
+The tests share a private API server with the chart. The operator serves only its webhook and manages none of their
+jobs.
 """
 
 import copy
@@ -76,7 +77,8 @@ REFUSED: dict[str, tuple[Json, str]] = {
     "too many ranks": (job(ranksPerNode=65), "ranksPerNode in body should be less than or equal to 64"),
     "command and training": (
         job(command=["python", "train.py"]),
-        "exactly one of training and command must be given: training for the built-in trainer, command for a custom script",
+        "exactly one of training and command must be given:"
+        " training for the built-in trainer, command for a custom script",
     ),
     "neither": (job(training=None), "exactly one of training and command must be given"),
     "unknown model field": (

@@ -1,4 +1,5 @@
-"""A run's log, curves and summary outlive its pods and its job, with the real operator, real agents and a real store."""
+"""A run's log, curves and summary outlive its pods and its job, with the real operator, real agents and a real
+store."""
 
 import asyncio
 import sys

@@ -21,7 +21,10 @@ def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def render(*settings: str, release: str = "deepseekjob", capabilities: str = "v1/Pod") -> list[dict[str, Any]]:
-    """Render the chart. The CRDs are left out unless a setting asks for them, because parsing them takes most of the time."""
+    """Render the chart.
+
+    The CRDs are left out unless a setting asks for them, because parsing them takes most of the time.
+    """
     values = [word for setting in ("crds.install=false", *settings) for word in ("--set", setting)]
     result = helm("template", release, str(CHART), "-n", "here", "--api-versions", capabilities, *values)
     assert result.returncode == 0, result.stderr

@@ -81,7 +81,8 @@ async def report_unschedulable(job: LiveJob, pods: Pods) -> None:
 async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
-    """Slot 0 is lost, so that a peer commits its replica and a pod changes its slot. 3 samples do not divide by 2 ranks."""
+    """Slot 0 is lost, so that a peer commits its replica and a pod changes its slot. 3 samples do not divide by 2
+    ranks."""
     (tmp_path / "manual.txt").write_text("\n".join(pydoc_data.topics.topics.values()))
     tokenize([tmp_path / "manual.txt"], tmp_path / "tokens", Options(held_out_every=10))
     logs, s3 = tmp_path / "logs", S3Server(tmp_path / "s3")

@@ -1,7 +1,8 @@
-"""The chart, install.yaml and every example apply on the oldest supported Kubernetes version. Other tests use a newer one.
+"""The chart, install.yaml and every example apply on the oldest supported Kubernetes version.
 
-Each test starts a real API server. The operator runs as a local process with the service account and the environment of the
-installed Deployment. Set DEEPSEEKJOB_KUBERNETES to test a single version, for example `newest`.
+Other tests use a newer one. Each test starts a real API server. The operator runs as a local process with the service
+account and the environment of the installed Deployment. Set DEEPSEEKJOB_KUBERNETES to test a single version, for
+example `newest`.
 """
 
 import json

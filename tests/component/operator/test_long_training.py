@@ -1,4 +1,7 @@
-"""Faults during 2,000 steps must not change the training result. The test uses real ranks, agents, operator and S3 server."""
+"""Faults during 2,000 steps must not change the training result.
+
+The test uses real ranks, agents, operator and S3 server.
+"""
 
 import asyncio
 import json

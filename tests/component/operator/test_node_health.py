@@ -1,4 +1,7 @@
-"""Flags nodes in each monitor's format, with the real API server, operator, agents and store. Scheduling is imitated."""
+"""Flags nodes in each monitor's format, with the real API server, operator, agents and store.
+
+Scheduling is imitated.
+"""
 
 import asyncio
 import json

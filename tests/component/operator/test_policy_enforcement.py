@@ -1,7 +1,7 @@
 """Tests the NetworkPolicies of the chart and of a job under kube-network-policies. Run `make test SUITE=integrations`.
 
-The API server, the operator and the enforcer run in a private network namespace, which routes between one namespace per pod.
-This requires root.
+The API server, the operator and the enforcer run in a private network namespace, which routes between one namespace per
+pod. This requires root.
 """
 
 import json
@@ -69,7 +69,8 @@ def run_enforcer(executable: Path, api: ApiServer, directory: Path) -> Iterator[
     account = "/var/run/secrets/kubernetes.io/serviceaccount"
     script = (
         f"mount -t tmpfs tmpfs /var/run && mkdir -p {account} && printf {api_server.TOKEN} > {account}/token"
-        f" && cp {directory}/certs/apiserver.crt {account}/ca.crt && exec {executable} --disable-nri --hostname-override=node"
+        f" && cp {directory}/certs/apiserver.crt {account}/ca.crt"
+        f" && exec {executable} --disable-nri --hostname-override=node"
     )
     address = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": api.url.rpartition(":")[2]}
     # The enforcer's own nftables rule needs CONFIG_NFT_QUEUE. This one sends it the same packets on any kernel.

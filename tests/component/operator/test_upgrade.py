@@ -1,4 +1,5 @@
-"""Upgrades from the baseline commit and rolls back, with a real API server, real operators, real agents and running jobs.
+"""Upgrades from the baseline commit and rolls back, with a real API server, real operators, real agents and running
+jobs.
 
 The target of the upgrade is the working tree plus new fields in the spec, the status and both wire messages, as a next
 release would have. Both operators run with the permissions of the working tree. The upgrade starts from

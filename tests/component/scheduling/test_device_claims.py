@@ -1,4 +1,7 @@
-"""GPUs from DRA claims, with the real API server, claim controller and scheduler. The test publishes a driver's devices."""
+"""GPUs from DRA claims, with the real API server, claim controller and scheduler.
+
+The test publishes a driver's devices.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path

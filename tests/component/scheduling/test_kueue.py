@@ -1,4 +1,7 @@
-"""Jobs with the real Kueue controller, kube-scheduler, operator, agents and S3 server. Run with `make test SUITE=integrations`."""
+"""Jobs with the real Kueue controller, kube-scheduler, operator, agents and S3 server.
+
+Run with `make test SUITE=integrations`.
+"""
 
 import asyncio
 import json

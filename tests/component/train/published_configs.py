@@ -1,7 +1,8 @@
 """Shrunken copies of published configurations. They keep the features, but have tiny sizes and random fp32 weights.
 
 V3.1, V4-Flash and R1-0528-Qwen3 were compared with copies of their config.json in other projects. V2-Lite and V3.2 were
-compared with the values that transformers and other implementations use. The others were not compared with a published file.
+compared with the values that transformers and other implementations use. The others were not compared with a published
+file.
 """
 
 import json

@@ -24,7 +24,8 @@ THREE_RANK_OVERRIDES = {
     "microBatchSize": "auto",
     "deepspeed": {"zero_optimization": {"stage": 1, "overlap_comm": True}},
 }
-"""The three-rank job uses these settings, because ZeRO stage and micro-batch size must not affect losses or checkpoints."""
+"""The three-rank job uses these settings, because ZeRO stage and micro-batch size must not affect losses or
+checkpoints."""
 
 
 def training(data: Path, world_size: int) -> dict[str, Any]:

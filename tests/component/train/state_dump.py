@@ -35,7 +35,10 @@ def write_state(directory: Path, before_step: int) -> None:
 
 
 def walk(roots: dict[str, Any]) -> dict[str, str]:
-    """Flatten the object graph and the global RNG states. Breadth-first order gives shared objects their shortest path."""
+    """Flatten the object graph and the global RNG states.
+
+    Breadth-first order gives shared objects their shortest path.
+    """
     import numpy as np
     import torch
 

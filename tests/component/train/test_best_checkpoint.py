@@ -32,7 +32,8 @@ def test_best_checkpoint_must_be_evaluated_at_its_own_step(context: ForkServerCo
 
 
 def imitate_run(best_steps: set[int], busy_steps: set[int]) -> None:
-    """Let the evaluation loss improve only at `best_steps`, and an earlier upload be in progress only at `busy_steps`."""
+    """Let the evaluation loss improve only at `best_steps`, and an earlier upload be in progress only at
+    `busy_steps`."""
     from ciuic import progress
     from ciuic_store.snapshots.memory_tier import MemoryTier
     from ciuic_trainer.checkpoints import manager

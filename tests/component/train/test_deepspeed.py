@@ -190,7 +190,8 @@ def print_collectives() -> None:
 def test_communication_settings_do_not_change_the_result(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    """Stage 1 reduces once per step. hpZ gathers within its groups, and must not reuse weights from before a restore."""
+    """Stage 1 reduces once per step. hpZ gathers within its groups, and must not reuse weights from before a
+    restore."""
     attempts = {}
     for name, zero in {"plain": {}, "stage 1": {"stage": 1}, "hpZ": {"zero_hpz_partition_size": 2}}.items():
         zero = zero | {"stage3_max_reuse_distance": 0} if name == "hpZ" else zero

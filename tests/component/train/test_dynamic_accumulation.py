@@ -31,7 +31,8 @@ BUSY = """
 85 85 90 87 86 83
 """
 RECORDED: list[Reading] = [(int(percent), 90) for percent in BUSY.split()]
-"""These readings were recorded once per second on two CPUs, from the end of one training run to the start of the next."""
+"""These readings were recorded once per second on two CPUs, from the end of one training run to the start of the
+next."""
 IDLE, FULL = (35, 38), (97, 1)
 QUERIES = {
     "utilization": "avg(DCGM_FI_DEV_GPU_UTIL)",

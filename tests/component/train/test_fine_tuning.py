@@ -168,7 +168,8 @@ def name_dataset(directory: Path) -> str:
 
 
 def test_name_of_the_stored_tokens_never_changes(context: ForkServerContext, tmp_path: Path) -> None:
-    """With another name, a newer trainer would tokenize the data of an existing run again, and might get other tokens."""
+    """With another name, a newer trainer would tokenize the data of an existing run again, and might get other
+    tokens."""
     assert call(context, name_dataset, tmp_path) == "7b62b3f705fc9e6eb1843976"
 
 

@@ -193,7 +193,10 @@ def read_cursors(attempt: Attempt) -> list[int]:
 def test_non_finite_weights_cause_a_rollback_that_skips_samples(
     context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    """Step 3 is the suspect update. The next attempt skips the samples of steps 3 and 4, and its checkpoints preserve that."""
+    """Step 3 is the suspect update.
+
+    The next attempt skips the samples of steps 3 and 4, and its checkpoints preserve that.
+    """
     with job(context, tmp_path, training(data, steps=9), memory_every=2) as running:
         attempt = running.start(1, patch=partial(print_cursors, {4: "weight"}))
         receiver = messages.bind(attempt.directory / "messages")

@@ -28,7 +28,8 @@ END = 0
 
 
 def compare_gradients(config: dict[str, Any] | None, kernel: str) -> float | str:
-    """Return the largest relative difference that a kernel makes to the loss or a gradient, or why it is unavailable."""
+    """Return the largest relative difference that a kernel makes to the loss or a gradient, or why it is
+    unavailable."""
     import torch
 
     from ciuic_trainer.kernels.checks import UnavailableError

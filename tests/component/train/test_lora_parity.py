@@ -1,4 +1,5 @@
-"""Compares the first LoRA losses of a published model with those of TRL's SFTTrainer, which tokenizes the chats itself."""
+"""Compares the first LoRA losses of a published model with those of TRL's SFTTrainer, which tokenizes the chats
+itself."""
 
 import json
 from multiprocessing.context import ForkServerContext

@@ -148,7 +148,10 @@ def compiled_fp8() -> None:
 
 @pytest.mark.suite("soak")
 def test_fp8_is_compiled(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """Eager FP8 is slower than bf16 on a GPU. This compiles it for the CPU, under ZeRO-3 and activation checkpointing."""
+    """Eager FP8 is slower than bf16 on a GPU.
+
+    This compiles it for the CPU, under ZeRO-3 and activation checkpointing.
+    """
     fields = training(data, **SHORT_RUN | {"steps": 3, "precision": "fp8"})
     plain = run_training(context, tmp_path / "plain", fields, with_fp8).losses()
     attempt = run_training(context, tmp_path / "compiled", fields, compiled_fp8)
@@ -257,7 +260,10 @@ def test_unmatched_layer_pattern_is_reported(context: ForkServerContext) -> None
 def test_no_gathered_weight_is_kept_for_the_backward_pass(
     context: ForkServerContext, data: Path, tmp_path: Path, ranks: int, expert_parallel: int
 ) -> None:
-    """Views saved by autograd would keep the whole model gathered on every rank. Activation checkpointing prevents that."""
+    """Views saved by autograd would keep the whole model gathered on every rank.
+
+    Activation checkpointing prevents that.
+    """
     release_immediately = {"stage": 3, "stage3_max_live_parameters": 0, "stage3_max_reuse_distance": 0}
     fields = training(
         data,

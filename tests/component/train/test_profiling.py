@@ -1,4 +1,7 @@
-"""Tests profiling, and compares the memory estimate with the profile. The job uses a CPU declared as a custom accelerator."""
+"""Tests profiling, and compares the memory estimate with the profile.
+
+The job uses a CPU declared as a custom accelerator.
+"""
 
 import gzip
 import json

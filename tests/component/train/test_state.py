@@ -15,7 +15,8 @@ from tests.component.train.state_dump import write_state
 from tests.support.processes.ranks import job
 
 RESTORED, STEPS = 6, 8
-"""The comparison runs one step after the restore, when missing state has had an effect and transient state exists again."""
+"""The comparison runs one step after the restore, when missing state has had an effect and transient state exists
+again."""
 FP16 = {"enabled": True, "initial_scale_power": 22}
 """The loss scale stabilizes before the checkpoint."""
 MAY_DIFFER = {
@@ -26,7 +27,9 @@ MAY_DIFFER = {
     r"evaluation\._order|sources\.\d+\._(tokens|expected|verified)": "read when an evaluation needs it",
     r"checkpoints\._writer\._(commit_task|mapped)": "progress and buffer of the latest snapshot",
     r"stepper\.step_hook\._classify": "guard state from before the previous step",
-    r"is_legacy_moe|stepper\.balance\._counts_padding": "a run without padding or published routers stores the old version",
+    r"is_legacy_moe|stepper\.balance\._counts_padding": (
+        "a run without padding or published routers stores the old version"
+    ),
 }
 """These attribute paths may differ. Each value explains why training does not depend on them."""
 

@@ -96,7 +96,8 @@ def compare_with_export_command(run: Path, export: Path) -> None:
 
 def build_training(directory: Path) -> dict[str, Any]:
     write_tokenizer(directory / "model", get_template("llama3"))
-    # Only one record fills a 128-token window of DeepSeek-V4, so one rank has a gradient for its compressor and one has none.
+    # Only one record fills a 128-token window of DeepSeek-V4, so one rank has a gradient for its compressor and one has
+    # none.
     questions = (f"Double {n}." * (1 if n else 14) for n in range(20))
     lines = (json.dumps({"messages": make_messages(question, "Done.")}) for question in questions)
     (directory / "chat.jsonl").write_text("\n".join(lines))
@@ -148,7 +149,8 @@ def compare_packed_documents(config: dict[str, Any]) -> None:
 
     from ciuic_trainer.model.document_mask import isolate_documents
 
-    # With few heads, many scores of the indexer are exactly 0, and the sequence length decides which of them are selected.
+    # With few heads, many scores of the indexer are exactly 0, and the sequence length decides which of them are
+    # selected.
     reference, model = (build_model(config | {"index_n_heads": 32}) for _ in range(2))
     isolate_documents(model, end_token=0)
     rows = [[torch.randint(1, 264, (length,)) for length in lengths] for lengths in ((5, 1, 150, 30), (141, 45))]

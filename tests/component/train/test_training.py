@@ -214,7 +214,10 @@ def test_disabling_reduce_on_plateau_restores_the_scheduled_rate(context: ForkSe
 
 
 def collect_source_positions() -> list[tuple[int, ...]]:
-    """Change the source weights. Return the source positions before, after and twelve samples later, and the baseline size."""
+    """Change the source weights.
+
+    Return the source positions before, after and twelve samples later, and the baseline size.
+    """
     from ciuic_trainer.checkpoints.state import TrainState
     from ciuic_trainer.data.mixture import Mixture
     from ciuic_trainer.optim.guards import GuardState
@@ -262,7 +265,10 @@ def test_checkpoint_of_other_data_is_rejected(
 def test_only_the_rank_with_a_damaged_shard_reports_it(
     clean: tuple[Job, Attempt], context: ForkServerContext, data: Path, tmp_path: Path
 ) -> None:
-    """The report prevents restoring the same shard again. The other ranks send none, because their nodes are healthy."""
+    """The report prevents restoring the same shard again.
+
+    The other ranks send none, because their nodes are healthy.
+    """
     newest = clean[0].newest()
     payloads = read_shards(clean[0], newest)
     corrupt_moment(memoryview(payloads[1]))

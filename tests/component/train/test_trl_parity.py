@@ -40,12 +40,14 @@ FORMATS: dict[str, list[dict[str, Any]]] = {
     "text": [{"text": "<|im_start|>user\n2 plus 2?<|im_end|>\n"}],
 }
 KNOWN_DIFFERENCES = {
-    # TRL trains on one sample even if a server would render its earlier turns differently, and opens no empty reasoning block.
+    # TRL trains on one sample even if a server would render its earlier turns differently, and opens no empty reasoning
+    # block.
     "deepseekv3": {"single turn", "several turns", "reasoning", "message lists"},
     "deepseek_r1_distill": {"single turn", "several turns", "reasoning", "message lists"},
     "deepseekv3_v2": {"reasoning"},
     "qwen3": {"several turns", "reasoning"},
-    # The test's tokenizer merges the prompt's two final newlines only at the end of a text, so TRL counts them as answer.
+    # The test's tokenizer merges the prompt's two final newlines only at the end of a text, so TRL counts them as
+    # answer.
     "llama3": {"message lists"},
     "llama3_1": {"message lists"},
 }

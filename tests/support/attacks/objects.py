@@ -1,7 +1,7 @@
 """The most expensive objects that a tenant can store in the API server, and functions that store them.
 
-An object has at most 1.5 MiB in etcd. Two kinds of content grow on the way to the operator: JSON escapes "<" in a pod as six
-bytes, and a small value such as `[]` takes 25 times its size when Python decodes it.
+An object has at most 1.5 MiB in etcd. Two kinds of content grow on the way to the operator: JSON escapes "<" in a pod
+as six bytes, and a small value such as `[]` takes 25 times its size when Python decodes it.
 """
 
 import itertools

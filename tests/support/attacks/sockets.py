@@ -1,4 +1,7 @@
-"""Attacks on the operator's ports. They run in their own process, so that they do not delay the test's honest agents."""
+"""Attacks on the operator's ports.
+
+They run in their own process, so that they do not delay the test's honest agents.
+"""
 
 import asyncio
 import multiprocessing
@@ -31,7 +34,8 @@ class Ports:
 
 @contextmanager
 def attacking(ports: Ports, agents: list[FakeAgent]) -> Iterator[None]:
-    """Flood all ports without credentials, and send expensive reports as the stopped `agents`, until the context ends."""
+    """Flood all ports without credentials, and send expensive reports as the stopped `agents`, until the context
+    ends."""
     process = multiprocessing.get_context("spawn").Process(target=_run, args=(ports, agents), daemon=True)
     process.start()
     try:
@@ -81,7 +85,10 @@ async def _send_request(source: str, port: int, tls: ssl.SSLContext | None, data
 
 
 async def _flood_with_reports(agent: FakeAgent, tls: ssl.SSLContext, values: dict[str, Any]) -> None:
-    """Claim a stall, and send the largest diagnostics as fast as the operator reads them. Each report wakes the planner."""
+    """Claim a stall, and send the largest diagnostics as fast as the operator reads them.
+
+    Each report wakes the planner.
+    """
     headers = {
         "Authorization": f"Bearer {agent.token}",
         messages.HEADER_NAMESPACE: agent.config.namespace,

@@ -22,7 +22,10 @@ def fresh_namespace(kubectl: Command) -> str:
 
 
 def remove_pods(kubectl: Command, namespace: str) -> None:
-    """Remove jobs and pods at once. A namespace that is deleted with a running pod stays for half of its grace period."""
+    """Remove jobs and pods at once.
+
+    A namespace that is deleted with a running pod stays for half of its grace period.
+    """
     for kind in ("dsj", "pods"):
         kubectl("delete", kind, "--all", "-n", namespace, "--wait=false", "--grace-period=0", "--force", check=False)
 

@@ -325,7 +325,8 @@ def checkpoint(run: str) -> dict[str, Any]:
 
 
 def fake_training(name: str, run: str, program: str, steps: int = STEPS, **changes: Any) -> dict[str, Any]:
-    """Build a job in which a `program` from the ConfigMap, with its arguments, takes the place of the built-in trainer."""
+    """Build a job in which a `program` from the ConfigMap, with its arguments, takes the place of the built-in
+    trainer."""
     mounts = [{"name": "scripts", "mountPath": "/scripts"}]
     container = {"name": "trainer", "volumeMounts": mounts, "workingDir": "/scripts"}
     volume = {"name": "scripts", "configMap": {"name": "scripts"}}
@@ -347,7 +348,10 @@ def counting(name: str, run: str, steps: int = STEPS, holds: Sequence[int] = (),
 
 
 def counting_forever(name: str, run: str) -> dict[str, Any]:
-    """Build a counting job that does not finish. It saves only when it is stopped, because checkpoints use the most CPU time."""
+    """Build a counting job that does not finish.
+
+    It saves only when it is stopped, because checkpoints use the most CPU time.
+    """
     intervals = {"checkpointEverySteps": ENDLESS_STEPS, "snapshots": {"everySteps": ENDLESS_STEPS}}
     return counting(name, run, steps=ENDLESS_STEPS, training=intervals)
 

@@ -107,7 +107,10 @@ def _is_stopped(process: Path) -> bool:
 
 
 def _is_rank(process: Path) -> bool:
-    """Return whether a process is a rank. The built-in trainer's ranks are identified by name, others by environment."""
+    """Return whether a process is a rank.
+
+    The built-in trainer's ranks are identified by name, others by environment.
+    """
     try:
         name, environment = (process / "comm").read_text(), (process / "environ").read_bytes()
     except OSError:  # The process has exited.

@@ -1,8 +1,8 @@
 """The programs of the differential suite.
 
-To add one, put a script into `programs/` and an entry into `CURRENT_PROGRAMS`. The script runs in an empty volume with a directory
-`out`, and the files that it leaves there are its results. It calls `workload.work` for each unit of its work, and knows
-nothing of this project.
+To add one, put a script into `programs/` and an entry into `CURRENT_PROGRAMS`. The script runs in an empty volume with
+a directory `out`, and the files that it leaves there are its results. It calls `workload.work` for each unit of its
+work, and knows nothing of this project.
 """
 
 from collections.abc import Mapping
@@ -26,7 +26,8 @@ class Fault(Enum):
     EVICTED_POD = "an evicted pod"
     """The pod has its grace period."""
     LOST_POD = "a lost pod"
-    """The pod vanishes once `Program.stored_step` is in the store. Nothing could bring back a save before its upload."""
+    """The pod vanishes once `Program.stored_step` is in the store. Nothing could bring back a save before its
+    upload."""
 
 
 class Storage(Enum):
@@ -58,15 +59,18 @@ class Program:
     varying: tuple[str, ...] = ()
     """Glob patterns of files whose names or contents differ between two plain runs. Only their number is compared."""
     can_gain: bool = False
-    """Whether DeepSeekJob resumes the program where a plain Job does not. Its results may then be those without a fault."""
+    """Whether DeepSeekJob resumes the program where a plain Job does not. Its results may then be those without a
+    fault."""
     warning: str = ""
-    """A part of the warning that the finished job must have, if its resume cannot be exact. Its results may then differ."""
+    """A part of the warning that the finished job must have, if its resume cannot be exact. Its results may then
+    differ."""
     extra_restarts: int = 0
     """The additional restarts that a kill may cost. docs/guides/own-script.md lists each such difference."""
     may_lack: tuple[str, ...] = ()
     """The files that a new disk does not get back. That guide lists this difference too."""
     days: int = 1
-    """How often the same job is submitted. The file `day` counts from 1, and the directory `pod` begins empty each time."""
+    """How often the same job is submitted. The file `day` counts from 1, and the directory `pod` begins empty each
+    time."""
     ranks: int = 1
     pods: int = 1
     storage: Storage = Storage.VOLUME

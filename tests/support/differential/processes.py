@@ -1,4 +1,5 @@
-"""Runs both kinds of job as local processes: a restart loop for the plain Job, and real agents under the real operator."""
+"""Runs both kinds of job as local processes: a restart loop for the plain Job, and real agents under the real
+operator."""
 
 import asyncio
 import json
@@ -76,7 +77,10 @@ async def _run_plain_pods(run: Run, output: TextIO) -> bool:
 
 
 async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = None) -> JobEnd:
-    """Run the job with a volume as its store, or with `BUCKET`. The submissions of a run have one namespace and name."""
+    """Run the job with a volume as its store, or with `BUCKET`.
+
+    The submissions of a run have one namespace and name.
+    """
     job = LiveJob(api, f"test-{uuid.uuid5(uuid.NAMESPACE_URL, str(run.directory)).hex[:12]}")
     store = run.directory / "store"
     if not store.exists():

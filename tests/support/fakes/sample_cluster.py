@@ -250,7 +250,10 @@ class SampleCluster(Cluster):
 
 
 def attach_store(cluster: SampleCluster, directory: Path, monkeypatch: pytest.MonkeyPatch) -> list[RunLocation]:
-    """Let the dashboard read a sample store in a directory. Returns a list that holds an entry for each open connection."""
+    """Let the dashboard read a sample store in a directory.
+
+    Returns a list that holds an entry for each open connection.
+    """
     store = DirectoryStore(StoreConfig(bucket="shared", prefix="", directory=str(directory)))
     connections: list[RunLocation] = []
 

@@ -19,7 +19,8 @@ import pytest
 
 SLOWEST_COUNT = 10
 MIN_SCAN_SECONDS = 0.25
-"""Listing processes takes milliseconds, which is longer than most tests. Faster tests are charged only their own CPU time."""
+"""Listing processes takes milliseconds, which is longer than most tests. Faster tests are charged only their own CPU
+time."""
 MAX_MESSAGE_CHARACTERS = 3000
 
 

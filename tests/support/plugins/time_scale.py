@@ -1,10 +1,11 @@
 """A pytest plugin that shortens real waits: `@pytest.mark.time_scale(4)`.
 
 In the operators, agents and ranks that such a test starts, time passes 4 times as fast. The clock itself is scaled (see
-`fakes/time_scale.c`), so every interval and timeout keeps its proportion, and the product has no setting for tests. The test
-process, the API server and S3 stay in real time.
+`fakes/time_scale.c`), so every interval and timeout keeps its proportion, and the product has no setting for tests. The
+test process, the API server and S3 stay in real time.
 
-Computation also appears 4 times as slow. Choose a scale at which a busy host cannot trigger a timeout that fails the test.
+Computation also appears 4 times as slow. Choose a scale at which a busy host cannot trigger a timeout that fails the
+test.
 """
 
 from pathlib import Path

@@ -1,7 +1,7 @@
 """Real agents in their own network namespaces, driven by the real planner. This requires root.
 
-Each pod has two links: eth0, with the pod's IP address, and net1. The namespaces have no names and no link to the host, so
-nothing remains after the test process exits.
+Each pod has two links: eth0, with the pod's IP address, and net1. The namespaces have no names and no link to the host,
+so nothing remains after the test process exits.
 """
 
 import ctypes

@@ -95,7 +95,10 @@ def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, world_s
 
 
 def file(s3: S3Server, name: str) -> Path:
-    """Return the path of an object of the run. The writer's UID is added after a checkpoint or attempt that lacks it."""
+    """Return the path of an object of the run.
+
+    The writer's UID is added after a checkpoint or attempt that lacks it.
+    """
     return s3.bucket_path / PREFIX / re.sub(r"^\w+/(\d+\.a)?\d+(?=/|\.json|$)", rf"\g<0>.{JOB_UID}", name)
 
 

@@ -110,7 +110,8 @@ def run_kueue(api: ApiServer, directory: Path) -> Iterator[None]:
 
 @contextmanager
 def run_volcano(api: ApiServer, directory: Path) -> Iterator[None]:
-    """Build and run Volcano's scheduler with the configuration of its chart, but without its controllers and webhooks."""
+    """Build and run Volcano's scheduler with the configuration of its chart, but without its controllers and
+    webhooks."""
     binary = binaries.install(Layout.from_environment(), VOLCANO) / "scheduler"
     source = go_build.download_source((VOLCANO_MODULE, VOLCANO.version), directory)
     api.kubectl("create", "-f", str(source / "config/crd/volcano/bases"))

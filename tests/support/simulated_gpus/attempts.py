@@ -61,7 +61,10 @@ def run_attempt(
     variables: Mapping[str, str] | None = None,
     automatic_directory: Path | None = None,
 ) -> Attempt:
-    """Run both ranks to their successful end. `remote_files` maps each file that is only in the store to its content."""
+    """Run both ranks to their successful end.
+
+    `remote_files` maps each file that is only in the store to its content.
+    """
     directory.mkdir()
     hooked, attempt, remote_files = HookedAttempt(directory), Attempt(), remote_files or {}
     briefing = Briefing("uid", (restored,) if restored else (), tuple(map(str, remote_files)), digests=tuple(digests))

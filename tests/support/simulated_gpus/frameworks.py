@@ -84,7 +84,10 @@ def prepare_swift(directory: Path) -> Program:
 
 
 def prepare_bridge(directory: Path) -> Program:
-    """Return Megatron-Bridge's `pretrain` with a tiny GPT. Add settings such as `train.train_iters=6` to its arguments."""
+    """Return Megatron-Bridge's `pretrain` with a tiny GPT.
+
+    Add settings such as `train.train_iters=6` to its arguments.
+    """
     python = environments.install("megatron-bridge", sys.executable) / "bin/python"
     return Program(python, (str(SCRIPTS / "pretrain_bridge.py"),), prepare_megatron(directory).variables)
 

@@ -2,8 +2,8 @@
 
 Usage: automatic_saves.py CONTROL_DIRECTORY. It trains up to the step in the file `until`, and waits there.
 The pods have no process group, so each waits
-until its agent is ready for the next save. With the file `large`, its own save has a large file for each rank, and with `read`, it
-reads that before it trains. With `finish`, it ends its loop and keeps running.
+until its agent is ready for the next save. With the file `large`, its own save has a large file for each rank, and with
+`read`, it reads that before it trains. With `finish`, it ends its loop and keeps running.
 """
 
 import os

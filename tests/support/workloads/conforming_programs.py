@@ -1,4 +1,7 @@
-"""A small program for each built-in adapter whose framework trains in one process on a CPU. The argument names the adapter."""
+"""A small program for each built-in adapter whose framework trains in one process on a CPU.
+
+The argument names the adapter.
+"""
 
 # mypy: ignore-errors
 

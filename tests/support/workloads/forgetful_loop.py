@@ -1,4 +1,7 @@
-"""A plain loop in which each rank saves its own model once. In the third attempt, rank 1 does not load its optimizer."""
+"""A plain loop in which each rank saves its own model once.
+
+In the third attempt, rank 1 does not load its optimizer.
+"""
 
 import itertools
 import os

@@ -39,7 +39,10 @@ def block(point: str) -> None:
 
 
 def save_or_block(state: Any, path: Any, **options: Any) -> None:
-    """Leave the last file of a checkpoint half written. Rank 0 does not wait for it before deleting the previous one."""
+    """Leave the last file of a checkpoint half written.
+
+    Rank 0 does not wait for it before deleting the previous one.
+    """
     save_file(state, path, **options)
     point = f"save-{trainer.state.global_step}"
     if "rng_state" in str(path) and should_block(point):

@@ -1,7 +1,8 @@
-"""A Hugging Face Trainer script that has no code for heartbeats, uploads or resuming, and prints a hash of its final weights.
+"""A Hugging Face Trainer script that has no code for heartbeats, uploads or resuming, and prints a hash of its final
+weights.
 
-The arguments are the number of steps, and the seconds for which each step sleeps in place of the computation of a large model.
-A third argument replaces the output directory.
+The arguments are the number of steps, and the seconds for which each step sleeps in place of the computation of a large
+model. A third argument replaces the output directory.
 """
 
 import hashlib

@@ -17,7 +17,10 @@ POISONED_PARAMETER = "model.layers.1.self_attn.o_proj.weight"
 
 
 def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = None) -> None:
-    """Make one module overflow whenever it processes `sample`. `exclusion_limit` overrides the limit on excluded samples."""
+    """Make one module overflow whenever it processes `sample`.
+
+    `exclusion_limit` overrides the limit on excluded samples.
+    """
     if exclusion_limit is not None:
         monitor: Any = importlib.import_module("ciuic_trainer.anomaly_monitor")
         monitor.MAX_EXCLUDED_SAMPLES, monitor.BAD_MICRO_BATCHES = exclusion_limit, 0
@@ -104,7 +107,10 @@ def poison_before_saving() -> None:
 
 
 def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
-    """Kill one rank just before it writes the snapshot of `step`. Scaling the gradients gives each attempt a distinct state."""
+    """Kill one rank just before it writes the snapshot of `step`.
+
+    Scaling the gradients gives each attempt a distinct state.
+    """
     writer, stepper = (
         importlib.import_module("ciuic_trainer.checkpoints.async_writer").SnapshotWriter,
         importlib.import_module("ciuic_trainer.step").Stepper,

@@ -1,4 +1,7 @@
-"""Pools saves in each format, and checks that the ordinary loaders return what was saved. Usage: `pooled_saves.py DEVICE`."""
+"""Pools saves in each format, and checks that the ordinary loaders return what was saved.
+
+Usage: `pooled_saves.py DEVICE`.
+"""
 
 import io
 import os

@@ -179,7 +179,8 @@ def train(control: str, size_bytes: str = "65536") -> None:
 
 
 def train_per_attempt(first_steps: str, more_steps: str = "1") -> None:
-    """Train up to a step that rises with each attempt, because a restart is only complete when training has advanced."""
+    """Train up to a step that rises with each attempt, because a restart is only complete when training has
+    advanced."""
     control = Path(os.environ["CIUIC_PROGRESS_FILE"]).with_suffix(".until")
     control.write_text(str(int(first_steps) + int(more_steps) * (int(os.environ["CIUIC_ATTEMPT"]) - 1)))
     train(str(control))

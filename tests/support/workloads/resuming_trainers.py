@@ -1,6 +1,7 @@
 """Checks, as one of two ranks, that a trainer continues exactly from each requested and automatic save.
 
-Usage: `resuming_trainers.py CASE...`. For each case, rank 0 prints the steps from which it has resumed and the stated limitation.
+Usage: `resuming_trainers.py CASE...`. For each case, rank 0 prints the steps from which it has resumed and the stated
+limitation.
 """
 
 # mypy: ignore-errors

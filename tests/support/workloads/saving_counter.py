@@ -1,4 +1,7 @@
-"""A loop for one rank that saves only on request and needs no PyTorch. It appends each step to the file in its argument."""
+"""A loop for one rank that saves only on request and needs no PyTorch.
+
+It appends each step to the file in its argument.
+"""
 
 import os
 import sys

@@ -1,7 +1,7 @@
 """Runs a script whose adapter is asked to save at every boundary. Usage: `saving_steps.py [-m] SCRIPT ARGUMENT...`.
 
-SAVE_KIND is `requested` or `automatic`, and the latter go to AUTOMATIC_DIRECTORY/<step>. SAVE_STEPS restricts the steps. At the
-step FULL_DISK_STEP, `torch.save` fails in rank 0.
+SAVE_KIND is `requested` or `automatic`, and the latter go to AUTOMATIC_DIRECTORY/<step>. SAVE_STEPS restricts the
+steps. At the step FULL_DISK_STEP, `torch.save` fails in rank 0.
 """
 
 import errno

@@ -1,7 +1,8 @@
-"""A training loop without PyTorch, whose ranks each save and load one shard. Usage: sharded_saves.py BYTES_OF_EACH_RANK...
+"""A training loop without PyTorch, whose ranks each save and load one shard.
 
-The script saves step 1 itself. Each attempt takes one step, two more for each SIGUSR1 and one for a drain. The pods have no
-process group, so each waits until its agent is ready for an automatic save.
+Usage: sharded_saves.py BYTES_OF_EACH_RANK... The script saves step 1 itself. Each attempt takes one step, two more for
+each SIGUSR1 and one for a drain. The pods have no process group, so each waits until its agent is ready for an
+automatic save.
 """
 
 import os

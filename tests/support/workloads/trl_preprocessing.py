@@ -1,7 +1,9 @@
-"""Writes the token IDs and labels that TRL's SFTTrainer computes: `trl_preprocessing.py MODEL RECORDS OUTPUT TEMPLATE...`.
+"""Writes the token IDs and labels that TRL's SFTTrainer computes:
+`trl_preprocessing.py MODEL RECORDS OUTPUT TEMPLATE...`.
 
-For each named template that TRL includes, OUTPUT gets a directory with a tokenizer and expected.json. The tokenizer is MODEL's,
-with the published template and its special tokens. RECORDS is a JSON file with a list of records for each format.
+For each named template that TRL includes, OUTPUT gets a directory with a tokenizer and expected.json. The tokenizer is
+MODEL's, with the published template and its special tokens. RECORDS is a JSON file with a list of records for each
+format.
 """
 
 import importlib

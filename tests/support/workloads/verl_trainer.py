@@ -1,8 +1,9 @@
 """Runs a real GRPO loop of verl in a Ray actor, with its real configuration, data loader, saves and loads.
 
-verl's workers and inference servers need GPUs, so they are imitated: one actor in each pod trains a tiny policy and writes
-files with the names of verl's FSDP checkpoints. Usage: `verl_trainer.py NODE_RANK OVERRIDE...`, where NODE_RANK selects the
-pod of the trainer. `trainer.use_v1` selects the default trainer, with a real TransferQueue, or the legacy one.
+verl's workers and inference servers need GPUs, so they are imitated: one actor in each pod trains a tiny policy and
+writes files with the names of verl's FSDP checkpoints. Usage: `verl_trainer.py NODE_RANK OVERRIDE...`, where NODE_RANK
+selects the pod of the trainer. `trainer.use_v1` selects the default trainer, with a real TransferQueue, or the legacy
+one.
 """
 
 import os

@@ -25,7 +25,10 @@ class Preempted(Exception):
 
 
 class SingleStepStore:
-    """Replays a claimant's earlier responses and then sends one new PUT or LIST. The objects that it reads never change."""
+    """Replays a claimant's earlier responses and then sends one new PUT or LIST.
+
+    The objects that it reads never change.
+    """
 
     has_create_if_absent = False
 

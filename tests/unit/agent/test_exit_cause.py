@@ -86,15 +86,16 @@ IN_A_THREAD = ["Exception in thread Thread-1 (feed):", "Traceback (most recent c
                 "Exception raised from ncclCommWatchdog at ProcessGroupNCCL.cpp:1601 (most recent call first):",
                 "frame #0: c10::Error::Error() + 0x57 (0x7f14 in libc10.so)",
             ],
-            "was killed by SIGABRT: [PG ID 0 Rank 0] Process group watchdog thread terminated with exception: CUDA error: ECC",
+            "was killed by SIGABRT: [PG ID 0 Rank 0] Process group watchdog thread terminated with exception:"
+            " CUDA error: ECC",
         ),
         (
             -6,
             [
-                "[rank0]:[E1224 13:01:51.879268736 ProcessGroupNCCL.cpp:638] [TC][rank=0][name=0] Aborting process on rank 0 due to"
-                " error - nccl hit async error: remote process exited or there was a network error",
-                "[rank0]:[E1224 13:01:51.879305431 ProcessGroupNCCL.cpp:643] [TC][rank=0][name=0] Waiting 15000ms for health check"
-                " and flight recorder dump before aborting",
+                "[rank0]:[E1224 13:01:51.879268736 ProcessGroupNCCL.cpp:638] [TC][rank=0][name=0] Aborting process on"
+                " rank 0 due to error - nccl hit async error: remote process exited or there was a network error",
+                "[rank0]:[E1224 13:01:51.879305431 ProcessGroupNCCL.cpp:643] [TC][rank=0][name=0] Waiting 15000ms for"
+                " health check and flight recorder dump before aborting",
                 "Fatal Python error: Aborted",
                 '  File "team/train.py", line 8 in <module>',
             ],

@@ -70,7 +70,10 @@ class Script:
     def train(
         self, directory: str, setting: int = 0, *, finishes: bool = True, **options: Any
     ) -> tuple[str | None, int]:
-        """Train to step 10 and save there. Return the directory of the checkpoint that was resumed, and the job's step."""
+        """Train to step 10 and save there.
+
+        Return the directory of the checkpoint that was resumed, and the job's step.
+        """
         checkpoint = self.events.begin_stage("Trainer", self.base / directory, [setting], **options)
         stage, step = TrainingStage(**self.read()["stages"][-1]), self.events.to_job_step(10)
         self.events.report_first_step(step if checkpoint else stage.offset)

@@ -1,4 +1,5 @@
-"""Someone who can write to a run's store must not be able to read or change anything outside the run or the restore root."""
+"""Someone who can write to a run's store must not be able to read or change anything outside the run or the restore
+root."""
 
 import io
 import os

@@ -12,8 +12,8 @@ from tests.support.error_texts import ABORT, FULL_GPU, OWN_GPU, make_completion,
 
 NO_DEVICE = "rank 1: accelerator 'nvidia': this pod has no cuda device"
 NOT_READY = (
-    "Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions before calling NumCudaDevices() that might"
-    " have already set an error? Error 802: system not yet initialized"
+    "Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions before calling NumCudaDevices() that"
+    " might have already set an error? Error 802: system not yet initialized"
 )
 WARNING = "/lib/torch/cuda/__init__.py:182: UserWarning: CUDA initialization: "
 NCCL_WARN = "tiny-0-1:57:98 [0] transport/net_ib.cc:1296 NCCL WARN "
@@ -80,8 +80,8 @@ def test_documented_symptoms_match_their_own_signature(signature: Signature) -> 
         (make_completion("fd00::12"), "fd00::12", "mlx5_3"),
         ("NET/IB : Got completion from peer 10.2.0.5<33092> with error 12, opcode 0, len 0", "10.2.0.5", ""),
         (
-            "Call to ibv_modify_qp failed with 110 Connection timed out, on dev mlx5_2:1, curr state INIT, next state RTR,"
-            " local GID index 3, local GID ::ffff:11.0.4.1, remote GID ::ffff:11.0.4.2",
+            "Call to ibv_modify_qp failed with 110 Connection timed out, on dev mlx5_2:1, curr state INIT, next state"
+            " RTR, local GID index 3, local GID ::ffff:11.0.4.1, remote GID ::ffff:11.0.4.2",
             "11.0.4.2",
             "mlx5_2",
         ),

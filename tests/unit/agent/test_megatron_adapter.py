@@ -1,4 +1,7 @@
-"""Tests the Megatron adapter with the shapes that older versions and forks have. The suite `frameworks` runs the real one."""
+"""Tests the Megatron adapter with the shapes that older versions and forks have.
+
+The suite `frameworks` runs the real one.
+"""
 
 import json
 import re

@@ -16,7 +16,8 @@ Update = Callable[[ProgressWriter], None]
 
 @pytest.fixture
 def measure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, tuple[int, float]]]:
-    """Provide a function that replays (delay in seconds, progress update) pairs and returns each phase's count and p99."""
+    """Provide a function that replays (delay in seconds, progress update) pairs and returns each phase's count and
+    p99."""
     clock = [100.0]
     monkeypatch.setattr("time.monotonic", lambda: clock[0])
 

@@ -1,7 +1,8 @@
 """No file is lost, whatever a script calls its saves, however long they take, and wherever it is killed.
 
 - After a success, every file that the job has written is in the store.
-- After a failure, the files of each save are from one moment and none is torn, and a surviving disk lacks no finished result.
+- After a failure, the files of each save are from one moment and none is torn, and a surviving disk lacks no finished
+  result.
 """
 
 import itertools

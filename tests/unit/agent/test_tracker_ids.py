@@ -1,4 +1,7 @@
-"""The IDs of tracker runs are equal across attempts, and never equal within one. The suite `frameworks` uses the real clients."""
+"""The IDs of tracker runs are equal across attempts, and never equal within one.
+
+The suite `frameworks` uses the real clients.
+"""
 
 from collections.abc import Callable
 from pathlib import Path

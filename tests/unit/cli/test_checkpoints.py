@@ -1,4 +1,7 @@
-"""Tests the `checkpoints` subcommands with a store in a directory. Only those that read whole checkpoints create a pod."""
+"""Tests the `checkpoints` subcommands with a store in a directory.
+
+Only those that read whole checkpoints create a pod.
+"""
 
 import json
 import shutil

@@ -263,8 +263,8 @@ def test_avoid_node_adds_and_removes_exclusions(monkeypatch: pytest.MonkeyPatch)
     text = avoid("node1")
     assert text.startswith("New pods of tiny will not run on node1.\n"), text
     assert (
-        "tiny-0-0, tiny-1-1 will stay on the node until the next restart. To restart now:  kubectl deepseek restart tiny -n x"
-        in text
+        "tiny-0-0, tiny-1-1 will stay on the node until the next restart. To restart now:"
+        "  kubectl deepseek restart tiny -n x" in text
     )
     assert avoid("node2") == "New pods of tiny will not run on node2.\n"
     assert job["metadata"]["annotations"]["ciuic.io/avoid-nodes"] == "node1,node2"
@@ -389,7 +389,8 @@ def test_owner_is_the_user_who_created_the_job(
 def test_submit_needs_a_store_or_a_default_one(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "tiny.yaml"
     file.write_text(
-        "apiVersion: ciuic.io/v1alpha1\nkind: DeepSeekJob\nmetadata: {name: tiny}\nspec: {nodes: 1, training: {steps: 1}}\n"
+        "apiVersion: ciuic.io/v1alpha1\nkind: DeepSeekJob\nmetadata: {name: tiny}\nspec: {nodes: 1, training: {steps:"
+        " 1}}\n"
     )
     api = FakeApi({f"PATCH {TINY}": (201, {})})
     assert "spec.checkpoint.path is missing" in str(run(monkeypatch, api, "run", "-d", "-f", str(file)).exception)
@@ -451,7 +452,8 @@ def test_each_document_goes_to_its_own_namespace(monkeypatch: pytest.MonkeyPatch
 def test_submit_rejects_conflicting_namespaces(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "tiny.yaml"
     file.write_text(
-        "apiVersion: ciuic.io/v1alpha1\nkind: DeepSeekJob\nmetadata: {name: tiny, namespace: y}\nspec: {nodes: 1, command: [a]}\n"
+        "apiVersion: ciuic.io/v1alpha1\nkind: DeepSeekJob\nmetadata: {name: tiny, namespace: y}\nspec: {nodes:"
+        " 1, command: [a]}\n"
     )
     result = run(monkeypatch, FakeApi({}), "run", "-d", "-f", str(file), "-n", "x")
     assert isinstance(result.exception, ClientError)
@@ -462,7 +464,9 @@ def test_submit_rejects_conflicting_namespaces(monkeypatch: pytest.MonkeyPatch, 
     ("routes", "error", "message"),
     [
         ({f"GET {JOBS}": (200, {})}, NotFoundError, "there is no DeepSeekJob tiny in namespace x"),
-        ({}, NotFoundError, "the DeepSeekJob CRD is not installed in this cluster; install the chart first: helm install"),
+        ({}, NotFoundError, (
+            "the DeepSeekJob CRD is not installed in this cluster; install the chart first: helm install"
+        )),
         ({f"GET {TINY}": (0, None)}, ApiUnreachableError, "the API server at https://api:6443 is unreachable"),
         ({f"GET {TINY}": (503, {"message": "etcd is down"})},
          ApiUnreachableError, "the API server failed: etcd is down"),

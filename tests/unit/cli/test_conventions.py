@@ -1,4 +1,5 @@
-"""Tests of the kubectl conventions: global options, output formats, `list`, `status --usage`, `version` and completion."""
+"""Tests of the kubectl conventions: global options, output formats, `list`, `status --usage`, `version` and
+completion."""
 
 import json
 import time

@@ -132,8 +132,8 @@ def test_excluded_nodes_are_shown_with_the_reason() -> None:
     text = render(summarize_job(body, []), width=200)
     assert "excluded     node node7, requested with avoid-node" in text
     assert (
-        "excluded     node node8 until 2026-12-02 12:34:56 UTC: 2 consecutive failures, most recently RankKilled in attempt 2"
-        in text
+        "excluded     node node8 until 2026-12-02 12:34:56 UTC:"
+        " 2 consecutive failures, most recently RankKilled in attempt 2" in text
     )
     assert (
         "excluded     node node9" in text

@@ -111,7 +111,8 @@ def test_other_xids_are_not_fatal(xid: int) -> None:
         (
             GpuFault(gpu=0, recovery=4),
             29.0,
-            "GPU 0 is degraded. Location: pod tiny-1-1, node node1. Reset the GPU (nvidia-smi -r) after the job finishes",
+            "GPU 0 is degraded. Location: pod tiny-1-1, node node1."
+            " Reset the GPU (nvidia-smi -r) after the job finishes",
         ),
         (
             GpuFault(gpu=0, unresponsive=True),

@@ -1,7 +1,7 @@
 """Simulated hangs with asynchronous GPU collectives must be attributed to the faulty rank or to no rank.
 
-All ranks run the same random sequence of collectives and synchronization points. Either one rank stops before a collective,
-or the network fails during one, possibly after the other ranks have completed it.
+All ranks run the same random sequence of collectives and synchronization points. Either one rank stops before a
+collective, or the network fails during one, possibly after the other ranks have completed it.
 """
 
 import random

@@ -60,14 +60,15 @@ def test_expensive_patterns_stop_being_compiled(pattern: str) -> None:
         ("RuntimeError: CUDA error: misaligned address", "cuda-fatal"),
         ("RuntimeError: CUDA error: device-side assert triggered", "cuda-fatal"),
         (
-            "[rank1]:[E1130 12:00:00.123456789 ProcessGroupNCCL.cpp:632] [Rank 1] Watchdog caught collective operation timeout:"
-            " WorkNCCL(SeqNum=42, OpType=ALLREDUCE, Timeout(ms)=600000) ran for 600351 milliseconds before timing out.",
+            "[rank1]:[E1130 12:00:00.123456789 ProcessGroupNCCL.cpp:632] [Rank 1] Watchdog caught collective operation"
+            " timeout: WorkNCCL(SeqNum=42, OpType=ALLREDUCE, Timeout(ms)=600000) ran for 600351 milliseconds before"
+            " timing out.",
             "nccl-aborted",
         ),
         ("torch.distributed.DistBackendError: NCCL communicator was aborted on rank 2.", "nccl-aborted"),
         (
-            "[rank0]:[E1224 12:39:33.673173011 ProcessGroupNCCL.cpp:638] [TC][rank=0][name=0] Aborting process on rank 0 due to"
-            " timeout - timeout watchdog detected operation timeout",
+            "[rank0]:[E1224 12:39:33.673173011 ProcessGroupNCCL.cpp:638] [TC][rank=0][name=0] Aborting process on rank"
+            " 0 due to timeout - timeout watchdog detected operation timeout",
             "nccl-aborted",
         ),
         (

@@ -148,5 +148,6 @@ def test_any_agent_report_is_handled(scenario: str, changes: list[Json]) -> None
 @given(scenario=SCENARIOS, overrides=some_fields(SCALAR_FIELDS))
 @example(scenario="checkpoints of another model", overrides={"compatibility_key": "[" * 5000})
 def test_extreme_values_in_a_realistic_report_are_handled(scenario: str, overrides: Json) -> None:
-    """The rest of the report stays consistent, so these values reach the rules that arbitrary reports rarely trigger."""
+    """The rest of the report stays consistent, so these values reach the rules that arbitrary reports rarely
+    trigger."""
     process_reports(WORLDS[scenario], lambda _, report: overwrite_fields(report, overrides))

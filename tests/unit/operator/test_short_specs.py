@@ -55,7 +55,9 @@ def test_env_and_resources_build_the_same_pod_as_the_template(monkeypatch: pytes
         ({"env": [{"name": "A", "value": 1}]}, "spec.env[0].value is 1; write a string in quotes"),
         ({"env": [{"name": "A", "vaule": "1"}]}, "did you mean value?"),
         ({"env": [{"value": "1"}]}, "spec.env[0].name is missing"),
-        ({"resources": {"memory": "1Gi"}}, "spec.resources.memory is an unknown field; write amounts below requests or limits"),
+        ({"resources": {"memory": "1Gi"}}, (
+            "spec.resources.memory is an unknown field; write amounts below requests or limits"
+        )),
         ({"resources": {"limits": {"memory": "16GB"}}}, "spec.resources.limits.memory is '16GB'; write a quantity"),
         ({"resources": {"limits": 3}}, "spec.resources.limits is 3; write a map"),
         ({"code": CODE, "podTemplate": template(workingDir="/app")}, "spec.code runs in /workspace"),

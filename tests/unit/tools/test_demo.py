@@ -1,4 +1,7 @@
-"""Test the demo's checks, commands and cleanup. Stand-ins replace kubectl, Helm, the container engines, kind and minikube."""
+"""Test the demo's checks, commands and cleanup.
+
+Stand-ins replace kubectl, Helm, the container engines, kind and minikube.
+"""
 
 import json
 import os
@@ -26,7 +29,8 @@ case "$name $*" in
   *get-contexts*) echo production mine ;;
   *"get nodes"*) echo "$NODES" ;;
   *"get deployments"*) echo "$OPERATORS" ;;
-  *"get dsj"*) echo '{"status": {"state": "Complete", "progress": {"step": 1, "totalSteps": 1, "loss": 1, "evalLoss": 1}}}' ;;
+  *"get dsj"*)
+    echo '{"status": {"state": "Complete", "progress": {"step": 1, "totalSteps": 1, "loss": 1, "evalLoss": 1}}}' ;;
   *tiny.yaml) echo '{"apiVersion": "v1", "spec": {"checkpoint": {"path": "", "secretName": "", "s3": {}}}}' ;;
   *"create -f -"*) echo pod/loader ;;
   helm*--pending*) echo [] ;;

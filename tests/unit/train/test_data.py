@@ -154,7 +154,8 @@ class FakeRemoteFiles:
 
 @pytest.mark.parametrize("prefetch_next_window", [True, False])
 def test_only_prefetched_shards_are_read(prefetch_next_window: bool) -> None:
-    """This includes batches that span a short window, and the replacement for an excluded sample at the end of an epoch."""
+    """This includes batches that span a short window, and the replacement for an excluded sample at the end of an
+    epoch."""
     files = FakeRemoteFiles([3] * 2 * WINDOW + [1])
     samples = TokenSplit([files], Split.TRAIN, LENGTH)
     order = replace(build_sample_order(samples.sizes, 1, Mixture()), prefetch_next_window=prefetch_next_window)

@@ -1,4 +1,7 @@
-"""Runs an NFS server. For each connection from `relay_mount.py`, it makes a new mount and does file operations there."""
+"""Runs an NFS server.
+
+For each connection from `relay_mount.py`, it makes a new mount and does file operations there.
+"""
 
 import os
 import sys
@@ -13,7 +16,8 @@ from typing import Any
 from tests.vm.guest.shell import require_guest, run
 
 MOUNT_OPTIONS = "nosharecache,acdirmin=3600,acdirmax=3600"
-"""A mount remembers a missing file for an hour instead of 30 s, so a wait for that cache cannot pass for slow emulation."""
+"""A mount remembers a missing file for an hour instead of 30 s, so a wait for that cache cannot pass for slow
+emulation."""
 EXPORTS = {"3": "127.0.0.1:/run/export", "4.1": "127.0.0.1:/"}
 START_SERVER = """
 mkdir -p /run/export /run/rpcbind /var/lib/nfs/v4recovery

@@ -1,6 +1,7 @@
 """Runs a node for an API server on the host, inside the virtual machine, until the host ends the machine.
 
-The guest's network device joins the pod bridge, so the kubelet and the pods reach the host's loopback ports without NAT.
+The guest's network device joins the pod bridge, so the kubelet and the pods reach the host's loopback ports without
+NAT.
 """
 
 import sys

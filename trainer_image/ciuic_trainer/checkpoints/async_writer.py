@@ -1,12 +1,14 @@
 """Writes each rank's snapshot to the memory tier.
 
-Training blocks only while tensors are copied to the buffer. A background thread then computes the checksum and commits the
-snapshot, and the agent uploads it. The next snapshot waits for that thread, so thread timing never changes which steps are saved.
+Training blocks only while tensors are copied to the buffer. A background thread then computes the checksum and commits
+the snapshot, and the agent uploads it. The next snapshot waits for that thread, so thread timing never changes which
+steps are saved.
 
-A snapshot is usable only if every rank has its shard, so the ranks vote before writing. Collectives run on the main thread only,
-which keeps their order the same on all ranks.
+A snapshot is usable only if every rank has its shard, so the ranks vote before writing. Collectives run on the main
+thread only, which keeps their order the same on all ranks.
 
-If the pods have no room for buffers, the ranks pause and upload their live tensors, and the agent only commits the checkpoint.
+If the pods have no room for buffers, the ranks pause and upload their live tensors, and the agent only commits the
+checkpoint.
 """
 
 from __future__ import annotations
@@ -83,15 +85,16 @@ class BackgroundTask:
 class MappedBuffers:
     """Keeps a memory mapping of each snapshot buffer, because the first page faults cost as much as several copies.
 
-    A thread creates the mappings and pins them for CUDA, which takes seconds for large buffers. Training never waits for it:
-    a snapshot that comes earlier uses a temporary mapping.
+    A thread creates the mappings and pins them for CUDA, which takes seconds for large buffers. Training never waits
+    for it: a snapshot that comes earlier uses a temporary mapping.
     """
 
     def __init__(self, tier: MemoryTier, device: torch.device) -> None:
         self._tier = tier
         self._device = device
         self._areas: dict[int, torch.Tensor] = {}
-        """The mappings that are ready. They are keyed by inode, because a buffer file can be recreated under the same name."""
+        """The mappings that are ready. They are keyed by inode, because a buffer file can be recreated under the same
+        name."""
         self._thread: threading.Thread | None = None
         self._is_exiting = False
         atexit.register(self._stop)  # Python aborts if a daemon thread returns from PyTorch during shutdown.
@@ -109,7 +112,10 @@ class MappedBuffers:
             self._thread.join()
 
     def payload(self, reservation: Reservation) -> torch.Tensor:
-        """Return a buffer's whole payload area as a flat uint8 tensor. The reservation must have allocated its pages."""
+        """Return a buffer's whole payload area as a flat uint8 tensor.
+
+        The reservation must have allocated its pages.
+        """
         file = reservation.stat()
         area = self._areas.get(file.st_ino)
         if area is None or area.numel() < file.st_size:
@@ -145,7 +151,10 @@ class MappedBuffers:
                 return  # Before Linux 5.14, the first copy faults the pages in.
 
     def _pin(self, area: torch.Tensor, previous: torch.Tensor | None) -> None:
-        """Pin host memory for faster copies. A failure only makes copies slower, and CUDA reports it only to this thread."""
+        """Pin host memory for faster copies.
+
+        A failure only makes copies slower, and CUDA reports it only to this thread.
+        """
         torch.cuda.set_device(self._device)  # A new thread would create a context on the first GPU.
         with suppress(OSError, AttributeError):  # By default, this thread would invalidate the capture of a CUDA graph.
             ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED_CAPTURE)))
@@ -156,9 +165,10 @@ class MappedBuffers:
 
 
 def verify_restored_shard(env: RankEnv) -> None:
-    """Wait until this rank's shard of the attempt's checkpoint, if any, is verified. Raises RestoreError if it is corrupt.
+    """Wait until this rank's shard of the attempt's checkpoint, if any, is verified.
 
-    The agent begins the verification before it starts the ranks, so it is often finished by now.
+    Raises RestoreError if it is corrupt. The agent begins the verification before it starts the ranks, so it is often
+    finished by now.
     """
     tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size)
     if env.restore is None or tier.is_bypassed():
@@ -175,7 +185,8 @@ def verify_restored_shard(env: RankEnv) -> None:
 def open_restored_shard(env: RankEnv, checkpoint: CheckpointId) -> Iterator[ShardCursor]:
     """Open this rank's shard in the memory tier, or in the store if the pod has no room for it.
 
-    Damage that is found inside the context is reported to the agent, so that the next attempt does not restore the same shard.
+    Damage that is found inside the context is reported to the agent, so that the next attempt does not restore the same
+    shard.
     """
     tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size)
     try:
@@ -316,7 +327,8 @@ class SnapshotWriter:
     def upload(self, step: int, state: Snapshot, *, final: bool) -> int:
         """Upload `state` without a buffer, and return its size in bytes. All ranks must call this.
 
-        If any rank fails, all return 0 and training continues. A `final` upload is retried, and then raises ResourceError.
+        If any rank fails, all return 0 and training continues. A `final` upload is retried, and then raises
+        ResourceError.
         """
         checkpoint, layout = CheckpointId(step, self._env.attempt), self._layout(state, step)
         problem = self._try_upload(checkpoint, layout, state)
@@ -356,7 +368,10 @@ class SnapshotWriter:
         return problem or "the upload of another rank has failed"
 
     def all_ranks_agree(self, value: bool) -> bool:
-        """Return whether the value is true on every rank. All ranks must call this; a single rank needs no process group."""
+        """Return whether the value is true on every rank.
+
+        All ranks must call this; a single rank needs no process group.
+        """
         if self._env.world_size == 1:
             return value
         vote = torch.tensor(int(value), dtype=torch.int32, device=self._device)
@@ -380,7 +395,8 @@ class SnapshotWriter:
     def _commit(self, pending: PendingSnapshot, checkpoint: CheckpointId, payload: torch.Tensor) -> None:
         """Checksum and commit a snapshot on the background thread.
 
-        The live tensors have changed by now, so the checksum covers the buffer. Tensor digests detect copy errors on restore.
+        The live tensors have changed by now, so the checksum covers the buffer. Tensor digests detect copy errors on
+        restore.
         """
         with pending.reservation:
             crc32 = zlib.crc32((ctypes.c_char * payload.numel()).from_address(payload.data_ptr()))

@@ -1,7 +1,7 @@
 """Saves and restores the checkpoints of the built-in trainer, and checks that all ranks have the same replicated state.
 
-ZeRO-3 shards parameters and Adam moments, but every rank has its own persistent buffers, loop state and configuration. If those
-differ, for example after a bit flip or with mixed versions, the ranks silently train different models.
+ZeRO-3 shards parameters and Adam moments, but every rank has its own persistent buffers, loop state and configuration.
+If those differ, for example after a bit flip or with mixed versions, the ranks silently train different models.
 """
 
 import hashlib
@@ -90,9 +90,9 @@ class CheckpointManager:
             self._writer.prepare(take_snapshot(engine, TrainState(), device, run))
 
     def restore(self, checkpoint: CheckpointId) -> tuple[TrainState, bool]:
-        """Load the attempt's checkpoint and return the loop state and whether the RNG state was restored. Raises RestoreError.
+        """Load the attempt's checkpoint and return the loop state and whether the RNG state was restored.
 
-        The RNG state is not restored after a change of world size.
+        Raises RestoreError. The RNG state is not restored after a change of world size.
         """
         started = time.monotonic()
         with self._writer.read() as shard:
@@ -126,8 +126,8 @@ class CheckpointManager:
             return restore_snapshot(run.open_shard(run.wait_for_best(best)), self._engine, self._device, self._run).step
         except (DamagedCheckpointError, ConfigurationError, ExportError) as error:
             raise ResourceError(
-                f"training.export.checkpoint: the best checkpoint, of step {best.step}, cannot be read: {error}; set the field"
-                " to Last, or export another step with `kubectl deepseek checkpoints export`"
+                f"training.export.checkpoint: the best checkpoint, of step {best.step}, cannot be read: {error};"
+                " set the field to Last, or export another step with `kubectl deepseek checkpoints export`"
             ) from error
 
     def save(self, train: TrainState, *, final: bool, stopping: bool, scheduled: bool = False) -> None:

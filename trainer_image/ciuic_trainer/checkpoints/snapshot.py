@@ -1,11 +1,11 @@
 """Converts a rank's mutable training state to and from the tensors and JSON of a checkpoint shard.
 
-This module defines the content of a shard. A test compares a restored rank with an uninterrupted one, attribute by attribute, to
-catch any state that is missing here.
+This module defines the content of a shard. A test compares a restored rank with an uninterrupted one, attribute by
+attribute, to catch any state that is missing here.
 
-The tensors are `parameters.<i>`, `exp_avg.<i>` and `exp_avg_sq.<i>` (this rank's flat fp32 partition of ZeRO sub-group i),
-`buffer.<name>` and `rng.<generator>`. The `layout` section lists the parameters of each sub-group. The grouping may differ on
-restore, because it depends on the learning rate schedule.
+The tensors are `parameters.<i>`, `exp_avg.<i>` and `exp_avg_sq.<i>` (this rank's flat fp32 partition of ZeRO sub-group
+i), `buffer.<name>` and `rng.<generator>`. The `layout` section lists the parameters of each sub-group. The grouping may
+differ on restore, because it depends on the learning rate schedule.
 """
 
 from __future__ import annotations
@@ -96,23 +96,31 @@ def restore_engine(shard: ShardCursor, engine: Engine, device: Device) -> None:
         if restored == saved:  # Only ranks with a damaged shard report it, so that no healthy node is blamed.
             raise PeerDamagedError("the checkpoint shard of another rank differs from what was saved")
         raise DamagedError(
-            "the restored parameters or optimizer state differ from what was saved, although the shard's checksum is valid"
+            "the restored parameters or optimizer state differ from what was saved, although the shard's checksum is"
+            " valid"
         )
 
 
 def is_state_finite(engine: Engine) -> bool:
-    """Return whether this rank's parameters and Adam moments are all finite. Testing their sums avoids allocating masks."""
+    """Return whether this rank's parameters and Adam moments are all finite.
+
+    Testing their sums avoids allocating masks.
+    """
     return all(math.isfinite(float(tensor.detach().sum())) for tensor in _partitioned_tensors(engine).values())
 
 
 def _plan_partitions(shard: ShardHeader, engine: Engine) -> dict[str, list[torch.Tensor]]:
-    """Return the slices of the engine that each saved flat tensor fills, in order. There are several if the sub-groups differ."""
+    """Return the slices of the engine that each saved flat tensor fills, in order.
+
+    There are several if the sub-groups differ.
+    """
     current, saved = _layout(engine), shard.state["layout"]
     shapes, saved_shapes = dict(chain(*current)), dict(chain(*saved))
     if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
         raise RestoreError(
-            f"the checkpoint belongs to a different model: {differing[0]} has shape {saved_shapes.get(differing[0])} in the"
-            f" checkpoint and {shapes.get(differing[0])} in this job, and {len(differing) - 1} more parameters differ"
+            f"the checkpoint belongs to a different model: {differing[0]} has shape {saved_shapes.get(differing[0])} in"
+            f" the checkpoint and {shapes.get(differing[0])} in this job, and {len(differing) - 1} more parameters"
+            " differ"
         )
     tensors = _partitioned_tensors(engine)
     targets: dict[str, list[torch.Tensor]] = {name: [] for name in _partitioned_names(len(saved))}

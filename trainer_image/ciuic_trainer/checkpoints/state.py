@@ -24,8 +24,8 @@ from ciuic_trainer.optim.reduce_on_plateau import PlateauState
 class TrainState(msgspec.Struct, kw_only=True):
     """The training loop's state between two steps.
 
-    The encoded field names of this struct and the structs in it are part of the checkpoint format. To rename an attribute, keep
-    its stored name with `msgspec.field(name=...)`.
+    The encoded field names of this struct and the structs in it are part of the checkpoint format. To rename an
+    attribute, keep its stored name with `msgspec.field(name=...)`.
     """
 
     step: int = 0
@@ -35,7 +35,8 @@ class TrainState(msgspec.Struct, kw_only=True):
     order_version: Literal[3] = ORDER_VERSION
     """A checkpoint with another sample order cannot be restored, because its cursor would point at other samples."""
     trained_samples: int = 0
-    """The number of samples in all completed steps. Unlike the data cursor, it excludes samples that a rollback skipped."""
+    """The number of samples in all completed steps. Unlike the data cursor, it excludes samples that a rollback
+    skipped."""
     samples_per_step: int = 0
     """The configured global batch size, before any adjustment of gradient accumulation."""
     skipped_steps: int = 0
@@ -62,7 +63,10 @@ def take_snapshot(engine: Engine, train: TrainState, device: Device, run: RunMet
 
 
 def restore_snapshot(shard: ShardCursor, engine: Engine, device: Device, run: RunMetadata) -> TrainState:
-    """Load a checkpoint shard into the engine and return the loop state. Raises RestoreError if incompatible or damaged."""
+    """Load a checkpoint shard into the engine and return the loop state.
+
+    Raises RestoreError if incompatible or damaged.
+    """
     _require_compatible(load_section(shard.header, "run", RunMetadata), run)
     train = load_section(shard.header, "train", TrainState)
     restore_engine(shard, engine, device)
@@ -81,8 +85,8 @@ def load_section(shard: ShardHeader, name: str, struct_type: type[Stored]) -> St
         return convert_strictly(shard.state.get(name), struct_type)
     except msgspec.ValidationError as error:
         raise RestoreError(
-            f"cannot load the {name} state of checkpoint {shard.identity.checkpoint}: {error}; use the image and command that"
-            " wrote it, or choose another checkpoint.run"
+            f"cannot load the {name} state of checkpoint {shard.identity.checkpoint}: {error};"
+            " use the image and command that wrote it, or choose another checkpoint.run"
         ) from error
 
 

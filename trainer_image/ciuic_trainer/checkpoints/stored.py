@@ -82,7 +82,10 @@ class StoredRun:
         self._run.put_shard(record, RangeReader(layout.total_bytes, read))
 
     def wait_for_best(self, best: CheckpointId) -> CheckpointId:
-        """Return `best` once it is committed, or the store's best checkpoint if it was lost. All ranks must call this."""
+        """Return `best` once it is committed, or the store's best checkpoint if it was lost.
+
+        All ranks must call this.
+        """
         choice = [best]
         if self._env.rank == 0:
             choice = [self._wait_for(lambda: self._wait_for_commit(best))]

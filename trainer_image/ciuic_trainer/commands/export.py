@@ -74,7 +74,10 @@ def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Pat
 
 
 def list_weights(shard: Shard, dtype: torch.dtype) -> Iterator[Weight]:
-    """Yield the parameters in `dtype` and then the buffers as stored. The shard's memory must stay valid until they are loaded."""
+    """Yield the parameters in `dtype` and then the buffers as stored.
+
+    The shard's memory must stay valid until they are loaded.
+    """
     for partition in iter_partitions(shard.state["layout"], world_size=1):
         flat = torch.frombuffer(shard.data(f"parameters.{partition.group}"), dtype=torch.float32)
         values = flat[partition.offset : partition.offset + partition.size]
@@ -155,8 +158,9 @@ def _verify_source(source: WeightFiles, description: Description, trained: Set[s
     digest = compute_source_digest(description.model, source, block, trained, like=saved_digest)
     if digest != saved_digest:
         raise ExportError(
-            f"the weights in {source.name} are not those that the run was trained with ({saved_digest}, now {digest}), and"
-            " the checkpoint has only the trained parameters; pass the location of the original model with --pretrained"
+            f"the weights in {source.name} are not those that the run was trained with ({saved_digest}, now {digest}),"
+            " and the checkpoint has only the trained parameters;"
+            " pass the location of the original model with --pretrained"
         )
 
 

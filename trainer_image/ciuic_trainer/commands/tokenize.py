@@ -1,12 +1,13 @@
 """Convert raw data to token shards, with an existing or newly trained tokenizer: `ciuic-tokenize INPUT... DIRECTORY`.
 
-Writes the tokenizer, manifest.json and the shards to DIRECTORY, which you can then use as training.data.path. The input is
-UTF-8 text, JSON Lines or a JSON array (each optionally .gz or .zst), Parquet, Arrow, CSV, TSV, or uint16 or uint32
-tokens (.bin or .npy).
-A record holds text, messages, or a prompt and a completion. Conversations are rendered with the tokenizer's chat template, and
-only the assistant's tokens count toward the loss. One in every --held-out-every records is held out for evaluation.
+Writes the tokenizer, manifest.json and the shards to DIRECTORY, which you can then use as training.data.path. The input
+is UTF-8 text, JSON Lines or a JSON array (each optionally .gz or .zst), Parquet, Arrow, CSV, TSV, or uint16 or uint32
+tokens (.bin or .npy). A record holds text, messages, or a prompt and a completion. Conversations are rendered with the
+tokenizer's chat template, and only the assistant's tokens count toward the loss. One in every --held-out-every records
+is held out for evaluation.
 
-`ciuic-tokenize --preview --tokenizer MODEL INPUT...` checks all records and prints the first samples with their loss masks.
+`ciuic-tokenize --preview --tokenizer MODEL INPUT...` checks all records and prints the first samples with their loss
+masks.
 """
 
 import argparse

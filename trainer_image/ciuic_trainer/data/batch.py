@@ -17,7 +17,10 @@ MAX_SELECTED_FRACTION = 0.9
 
 
 def compute_position_ids(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
-    """Return each token's position within its document, which ends with `end_token`. Both tensors have shape (samples, length)."""
+    """Return each token's position within its document, which ends with `end_token`.
+
+    Both tensors have shape (samples, length).
+    """
     indices = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
     document_starts = torch.zeros_like(indices)
     document_starts[:, 1:] = torch.where(tokens[:, :-1] == end_token, indices[:, 1:], 0)
@@ -27,8 +30,9 @@ def compute_position_ids(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
 class Documents(NamedTuple):
     """Locates the documents of a flattened batch for variable-length attention, under the names that transformers uses.
 
-    cuDNN builds and keeps an execution plan for each pair of document count and longest length, so both are rounded up to a
-    power of two. One fixed pair would need the worst case of both, for which the kernel launches mostly idle blocks.
+    cuDNN builds and keeps an execution plan for each pair of document count and longest length, so both are rounded up
+    to a power of two. One fixed pair would need the worst case of both, for which the kernel launches mostly idle
+    blocks.
     """
 
     cu_seq_lens_q: torch.Tensor

@@ -1,7 +1,7 @@
 """Divides the samples of a step among the ranks, equally or in proportion to their speed.
 
-All ranks run the same number of micro-steps, and the loss is the mean over all tokens. The split does not affect which samples
-a step uses or their order.
+All ranks run the same number of micro-steps, and the loss is the mean over all tokens. The split does not affect which
+samples a step uses or their order.
 """
 
 from collections.abc import Sequence
@@ -26,8 +26,8 @@ def compute_rank_batch_sizes(training: Training, world_size: int, speeds: Sequen
 class BatchSplit:
     """Assigns each of a step's samples to exactly one micro-batch.
 
-    On the fewer ranks of a shrunk elastic job, the same samples take more micro-steps. If they do not fill the last one, they
-    are spread evenly. With a micro-batch size of 1, some micro-batches are then empty.
+    On the fewer ranks of a shrunk elastic job, the same samples take more micro-steps. If they do not fill the last
+    one, they are spread evenly. With a micro-batch size of 1, some micro-batches are then empty.
     """
 
     samples: int

@@ -2,10 +2,11 @@
 
 Ranks do not coordinate, except through the files:
 
-- One rank downloads a shard, under a lock on its `.part` file that the kernel releases if the rank dies. The file is renamed
-  when it is complete and synced.
-- A shard's modification time says until when it is needed. Ranks keep moving it into the future for the shards that they
-  will read. Eviction starts with the earliest time, and only a shard that a rank is waiting for evicts a reserved one.
+- One rank downloads a shard, under a lock on its `.part` file that the kernel releases if the rank dies. The file is
+  renamed when it is complete and synced.
+- A shard's modification time says until when it is needed. Ranks keep moving it into the future for the shards that
+  they will read. Eviction starts with the earliest time, and only a shard that a rank is waiting for evicts a reserved
+  one.
 - Deleting a file does not disturb a rank that has opened it, so reading needs no lock.
 """
 
@@ -23,7 +24,8 @@ from typing import BinaryIO, NamedTuple
 from ciuic_store.backends.base import StoreError, StoreRejectedError
 
 MIN_FREE_FRACTION = 0.1
-"""The cache keeps no unused shard while less of the disk is free, because the kubelet evicts pods below this fraction."""
+"""The cache keeps no unused shard while less of the disk is free, because the kubelet evicts pods below this
+fraction."""
 RESERVATION_SECONDS = 60.0
 CHUNK_BYTES = 8 * 1024**2
 
@@ -86,7 +88,10 @@ class ShardCache:
         return False
 
     def _download(self, shard: RemoteShard, *, is_awaited: bool) -> None:
-        """Add a shard. If another rank is doing so, wait for it if `is_awaited`, and otherwise raise BlockingIOError."""
+        """Add a shard.
+
+        If another rank is doing so, wait for it if `is_awaited`, and otherwise raise BlockingIOError.
+        """
         if 0 < self._limit_bytes < shard.size_bytes:
             raise StoreRejectedError(f"{shard.url} has {shard.size_bytes} bytes and does not fit; raise cache.size")
         self._directory.mkdir(parents=True, exist_ok=True)
@@ -170,7 +175,8 @@ def _delete_unless_locked(path: Path) -> bool:
 
 
 def _is_same_file(stream: BinaryIO, path: Path) -> bool:
-    """Return whether the path still refers to the open file, which may have been renamed or deleted before it was locked."""
+    """Return whether the path still refers to the open file, which may have been renamed or deleted before it was
+    locked."""
     try:
         return os.path.samestat(os.fstat(stream.fileno()), path.stat())
     except FileNotFoundError:

@@ -1,7 +1,8 @@
 """Reads samples from token shards.
 
-A dataset consists of manifest.json and raw little-endian uint32 shards. A sample is either one record of at most `length` tokens,
-or `length + 1` tokens that are cut from a stream of text, which gives `length` inputs and `length` next-token targets.
+A dataset consists of manifest.json and raw little-endian uint32 shards. A sample is either one record of at most
+`length` tokens, or `length + 1` tokens that are cut from a stream of text, which gives `length` inputs and `length`
+next-token targets.
 """
 
 import bisect
@@ -58,7 +59,10 @@ class Shard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Describes a dataset. Defaults are not encoded, so that a new field does not change the digest of existing datasets."""
+    """Describes a dataset.
+
+    Defaults are not encoded, so that a new field does not change the digest of existing datasets.
+    """
 
     format: str
     dtype: str
@@ -106,7 +110,8 @@ def parse_manifest(data: bytes, location: str) -> Manifest:
     if manifest.format not in (FORMAT, FLAGGED_FORMAT) or manifest.dtype != DTYPE:
         raise ConfigurationError(
             f"training.data.path: {location} has format {manifest.format!r} with {manifest.dtype!r} tokens;"
-            f" this version requires {FORMAT!r} or {FLAGGED_FORMAT!r} with {DTYPE!r}; recreate the dataset with `ciuic-tokenize`"
+            f" this version requires {FORMAT!r} or {FLAGGED_FORMAT!r} with {DTYPE!r};"
+            " recreate the dataset with `ciuic-tokenize`"
         )
     return manifest
 

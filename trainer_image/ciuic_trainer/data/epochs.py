@@ -14,7 +14,8 @@ class Epoch:
 
     samples: int
     has_records: bool
-    """If true, a step never spans two epochs, as in TRL, so the last step of each may be short. Text is an endless stream."""
+    """If true, a step never spans two epochs, as in TRL, so the last step of each may be short. Text is an endless
+    stream."""
 
     def limit_samples(self, samples: int, trained_samples: int) -> int:
         """Return how many of the `samples` that follow `trained_samples` one step may use."""

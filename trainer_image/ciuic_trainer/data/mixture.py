@@ -1,7 +1,7 @@
 """Interleaves weighted data sources deterministically, so that a single cursor describes the position in all of them.
 
-Positions are assigned to sources in a repeating, evenly spread pattern that follows the weights. When the weights change, each
-source continues from its current position.
+Positions are assigned to sources in a repeating, evenly spread pattern that follows the weights. When the weights
+change, each source continues from its current position.
 """
 
 from bisect import bisect_left

@@ -1,11 +1,12 @@
 """Arranges the samples of one step in micro-batches. Records are packed, but never across steps.
 
-The sample order alone decides which samples a step has. The arrangement only decides which rank computes them in which pass, so it
-is not stored, and it may change with the number of ranks. Every rank computes the arrangement of all ranks from the record index.
+The sample order alone decides which samples a step has. The arrangement only decides which rank computes them in which
+pass, so it is not stored, and it may change with the number of ranks. Every rank computes the arrangement of all ranks
+from the record index.
 
-Records go into as few rows as hold them, so a step of short records needs fewer passes than `accumulation.steps`. The rows are
-filled evenly, because all ranks wait for the longest one. A row never has more than `sequenceLength` tokens, and a micro-batch
-never has more than `microBatchSize` rows, which is what the memory estimate assumes.
+Records go into as few rows as hold them, so a step of short records needs fewer passes than `accumulation.steps`. The
+rows are filled evenly, because all ranks wait for the longest one. A row never has more than `sequenceLength` tokens,
+and a micro-batch never has more than `microBatchSize` rows, which is what the memory estimate assumes.
 """
 
 import heapq
@@ -103,7 +104,8 @@ class Packer:
             width = capacity if self.has_fixed_shape else min(capacity, _round_width(rows[first].tokens))
             for micro_batches in ranks:
                 micro_batches.append(MicroBatch([], width))
-            # Positions are shuffled, so no rank always gets the longest record, which could make its device look faulty.
+            # Positions are shuffled, so no rank always gets the longest record, which could make its device look
+            # faulty.
             shuffled = sorted(row.positions for row in rows[first : first + sum(sizes)])
             for rank, positions in zip(itertools.cycle(turns), shuffled):
                 ranks[rank][-1].rows.append(positions)
@@ -120,7 +122,10 @@ class _Row(NamedTuple):
 
 
 def _fill_evenly(lengths: Mapping[int, int], count: int) -> list[_Row]:
-    """Put each record into the emptiest of `count` rows, longest first (Graham, 1969). Return the used rows, fullest first."""
+    """Put each record into the emptiest of `count` rows, longest first (Graham, 1969).
+
+    Return the used rows, fullest first.
+    """
     rows = [_Row(0, []) for _ in range(min(count, len(lengths)))]
     for position in sorted(lengths, key=lengths.__getitem__, reverse=True):
         tokens, positions = rows[0]

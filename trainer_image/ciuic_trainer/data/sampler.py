@@ -1,13 +1,15 @@
 """Computes the shuffled order of samples, so that the only state is the number of samples consumed.
 
-Each epoch groups the shards into windows and shuffles the samples within each window. At most two windows need to be on the
-node's disk at a time. A window has one random shard from each of 32 consecutive parts of the dataset, so all windows have
-a similar mix even if the input is sorted. Checkpoints store only a cursor, so any change to the order needs a new ORDER_VERSION.
+Each epoch groups the shards into windows and shuffles the samples within each window. At most two windows need to be on
+the node's disk at a time. A window has one random shard from each of 32 consecutive parts of the dataset, so all
+windows have a similar mix even if the input is sorted. Checkpoints store only a cursor, so any change to the order
+needs a new ORDER_VERSION.
 
 A keyed permutation of [0, size) shuffles samples without storing their order.
-A balanced Feistel network permutes the smallest power of four that is at least `size`. An out-of-range result is permuted again
-until it is in range (cycle walking, fewer than four passes on average). A lookup takes constant time and memory and does not
-depend on the world size. Reads are sequential, so indices are computed in blocks; a block costs about ten single lookups.
+A balanced Feistel network permutes the smallest power of four that is at least `size`. An out-of-range result is
+permuted again until it is in range (cycle walking, fewer than four passes on average). A lookup takes constant time and
+memory and does not depend on the world size. Reads are sequential, so indices are computed in blocks; a block costs
+about ten single lookups.
 """
 
 import itertools

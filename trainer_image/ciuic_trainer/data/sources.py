@@ -48,8 +48,8 @@ def require_compatible_sources(sources: Sequence[TokenFiles], model: Model) -> N
             )
         if files.manifest.end_token != first.manifest.end_token:
             raise ConfigurationError(
-                f"training.data.sources: {files.name} uses a different end-of-document token than {first.name}; recreate it"
-                " with the same `--end-token`"
+                f"training.data.sources: {files.name} uses a different end-of-document token than {first.name};"
+                " recreate it with the same `--end-token`"
             )
 
 
@@ -77,7 +77,8 @@ def open_dataset(path: str, env: RankEnv) -> TokenFiles | None:
 class LocalFiles:
     """Reads token shards from a local directory.
 
-    File sizes are checked at startup. Checksums are verified on first use, so that startup does not read the whole dataset.
+    File sizes are checked at startup. Checksums are verified on first use, so that startup does not read the whole
+    dataset.
     """
 
     def __init__(self, directory: Path, name: str | None = None) -> None:

@@ -1,6 +1,7 @@
 """The typed boundary to DeepSpeed ZeRO-3. No other package touches DeepSpeed's private attributes or methods.
 
-Review this module when upgrading DeepSpeed. It imports DeepSpeed lazily, because DeepSpeed selects its accelerator on import.
+Review this module when upgrading DeepSpeed. It imports DeepSpeed lazily, because DeepSpeed selects its accelerator on
+import.
 
 ZeRO-3 partitions each parameter: rank r of n holds the r-th of n equal parts, with or without expert parallelism.
 """
@@ -117,7 +118,8 @@ class Engine:
             )
 
     def reduce_once_per_step(self) -> None:
-        """Sum the gradients on each rank in fp32, and reduce them only during the last backward pass, as ZeRO stage 1 does."""
+        """Sum the gradients on each rank in fp32, and reduce them only during the last backward pass, as ZeRO stage 1
+        does."""
         sums = self._local_sums = {}
         reduce = self._zero.reduce_ready_partitions_and_remove_grads
 
@@ -310,8 +312,8 @@ class ExpertGroups:
 def import_lazy_modules() -> None:
     """Import the modules that DeepSpeed imports on first use, so that forked ranks start faster.
 
-    ZeRO-3 always imports the Muon optimizer, whose torch.compile decorators take 2 s to import inductor. The built-in trainer does
-    not use Muon, so the decorators are disabled.
+    ZeRO-3 always imports the Muon optimizer, whose torch.compile decorators take 2 s to import inductor. The built-in
+    trainer does not use Muon, so the decorators are disabled.
     """
     from deepspeed.runtime import compiler
 
@@ -382,7 +384,8 @@ def relocate_optimizer_tensors(move: TensorFunction) -> Iterator[None]:
 
 
 EXPERT_SLICES_ATTRIBUTE = "ciuic_expert_slices"
-"""Under expert parallelism, this parameter attribute holds the number of slices into which the full weight was split."""
+"""Under expert parallelism, this parameter attribute holds the number of slices into which the full weight was
+split."""
 
 
 def full_shape(parameter: torch.nn.Parameter) -> tuple[int, ...]:

@@ -1,7 +1,8 @@
 """Replaces two DeepSpeed routines whose host time grows with the number of ranks.
 
-DeepSpeed packs and unpacks its buffers with a Python loop over every parameter and every rank. The versions here use one strided
-copy per parameter. The collectives, buffer layouts and results are the same. Review this module when upgrading DeepSpeed.
+DeepSpeed packs and unpacks its buffers with a Python loop over every parameter and every rank. The versions here use
+one strided copy per parameter. The collectives, buffer layouts and results are the same. Review this module when
+upgrading DeepSpeed.
 """
 
 from typing import Any

@@ -50,11 +50,17 @@ class Device:
 
     @property
     def benefits_from_compile(self) -> bool:
-        """Whether torch.compile pays off. It saves kernel launches on accelerators, but costs more than it saves on a CPU."""
+        """Whether torch.compile pays off.
+
+        It saves kernel launches on accelerators, but costs more than it saves on a CPU.
+        """
         return not self.is_cpu
 
     def get_nvml_uuid(self) -> str:
-        """Return the ID of this GPU in NVML, whose indexes can differ from CUDA's. Raises ConfigurationError without CUDA."""
+        """Return the ID of this GPU in NVML, whose indexes can differ from CUDA's.
+
+        Raises ConfigurationError without CUDA.
+        """
         if self.torch.type != "cuda":
             raise ConfigurationError(
                 f"the load of a {self.torch.type} device cannot be read; set training.accumulation.prometheus"
@@ -70,7 +76,8 @@ class Device:
     def empty_cache(self) -> None:
         """Release the unused memory of the caching allocator.
 
-        Call this on all ranks before allocation sizes change. Otherwise one rank may flush its cache mid-step and delay the rest.
+        Call this on all ranks before allocation sizes change. Otherwise one rank may flush its cache mid-step and delay
+        the rest.
         """
         if not self.is_cpu:
             self.module.empty_cache()

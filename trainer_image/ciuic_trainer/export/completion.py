@@ -1,4 +1,7 @@
-"""Exports the model after the last step. The ranks gather their master weights, and one rank of each pod writes files."""
+"""Exports the model after the last step.
+
+The ranks gather their master weights, and one rank of each pod writes files.
+"""
 
 import math
 from collections.abc import Iterator

@@ -1,7 +1,7 @@
 """Builds the small files of an export: config.json, the tokenizer and whatever else came with the pretrained model.
 
-The files of a pretrained model are copied, not loaded and saved again. transformers 5 would rewrite them in a format that
-transformers 4 and inference servers misread.
+The files of a pretrained model are copied, not loaded and saved again. transformers 5 would rewrite them in a format
+that transformers 4 and inference servers misread.
 """
 
 import json
@@ -82,7 +82,8 @@ class Description:
         return dict(self.model.named_parameters(remove_duplicate=False)).keys() - dict(self.model.named_parameters())
 
     def map_tensors(self, shapes: Mapping[str, Shape], stored: Collection[str] = ()) -> dict[str, list[FileTensor]]:
-        """Return the stored tensors of each weight, named as in `stored`, or else as transformers saves this type of model."""
+        """Return the stored tensors of each weight, named as in `stored`, or else as transformers saves this type of
+        model."""
         if self.model is None:
             return {name: [FileTensor(name, shape)] for name, shape in shapes.items()}
         if stored:
@@ -140,7 +141,10 @@ def encode_json(value: object) -> bytes:
 def describe_model(
     model: Model, sequence_length: int, pretrained: Path | None, dtype: ExportDtype | None
 ) -> Description:
-    """Describe a trained model. `pretrained` is the directory with the files of its source. Raises ConfigurationError."""
+    """Describe a trained model.
+
+    `pretrained` is the directory with the files of its source. Raises ConfigurationError.
+    """
     source_names = trained = built = None
     if pretrained is None:
         trained = build_transformers_config(model, sequence_length)
@@ -175,7 +179,8 @@ def require_dtype(dtype: ExportDtype | None, config: Mapping[str, Any]) -> None:
     """Raise ConfigurationError if a model with this config.json cannot be exported in `dtype`."""
     if dtype == ExportDtype.FP8 and not config.get("quantization_config"):
         raise ConfigurationError(
-            "the export's dtype is fp8, which keeps the format of an FP8 model, but this job did not start from one; use bf16"
+            "the export's dtype is fp8, which keeps the format of an FP8 model, but this job did not start from one;"
+            " use bf16"
         )
 
 
@@ -217,7 +222,10 @@ def _build_changed_config(stored: dict[str, Any], overrides: Mapping[str, Any], 
 
 
 def _convert_rope_parameters(rope: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields from which transformers 4 reads RoPE settings. It ignores `rope_parameters` without a warning."""
+    """Return the fields from which transformers 4 reads RoPE settings.
+
+    It ignores `rope_parameters` without a warning.
+    """
     if "full_attention" in rope:  # Gemma 3 has settings for each layer type.
         fields = _convert_rope_parameters(rope["full_attention"])
         if rope.get("sliding_attention"):

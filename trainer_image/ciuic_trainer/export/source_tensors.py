@@ -1,10 +1,11 @@
 """Completes the trained weights with the other tensors of the pretrained model, and reproduces its FP8 and FP4 formats.
 
-An export is its source with the trained tensors replaced. Frozen weights and the layers that transformers does not implement,
-such as those for multi-token prediction, are therefore read from the source's files.
+An export is its source with the trained tensors replaced. Frozen weights and the layers that transformers does not
+implement, such as those for multi-token prediction, are therefore read from the source's files.
 
-Reading a model from a hub is a collective operation. A `_Recipe` therefore only declares the stored tensors that it needs, and
-has no access to the files. `_bind` reads them once per entry on every rank, whether or not that rank keeps the result.
+Reading a model from a hub is a collective operation. A `_Recipe` therefore only declares the stored tensors that it
+needs, and has no access to the files. `_bind` reads them once per entry on every rank, whether or not that rank keeps
+the result.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -101,7 +102,8 @@ def _index_source(source: WeightFiles) -> dict[str, _Stored]:
         for name, entry in header.items():
             if entry["dtype"] not in STORED_DTYPES:
                 raise ConfigurationError(
-                    f"{FIELD}: {source.name} has {name} as {entry['dtype']}, which cannot be exported; convert it to BF16"
+                    f"{FIELD}: {source.name} has {name} as {entry['dtype']}, which cannot be exported;"
+                    " convert it to BF16"
                 )
             piece = ObjectRange(file, *(start + offset for offset in entry["data_offsets"]))
             stored[name] = _Stored(piece, STORED_DTYPES[entry["dtype"]], tuple(entry["shape"]))
@@ -172,7 +174,10 @@ def _describe_trained(
 
 
 def _describe_untrained(name: str, stored: Mapping[str, _Stored], description: Description) -> _Recipe:
-    """Copy a tensor. Only weights in the source's main dtype or quantized ones are converted to the dtype of the export."""
+    """Copy a tensor.
+
+    Only weights in the source's main dtype or quantized ones are converted to the dtype of the export.
+    """
     tensor, wanted = stored[name], _select_with_scales([name], stored)
     is_dequantized = _find_scale(name, stored) is not None and not description.keeps_fp8
     if not is_dequantized and tensor.dtype != description.source_dtype:
@@ -217,8 +222,8 @@ def quantize(
 def quantize_fp4(matrix: torch.Tensor, scale_dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor]:
     """Return a matrix with two E2M1 values in each byte, and a power of two as the scale of every 32 columns.
 
-    A block gets the smallest scale that covers it, or half of that if the error is lower. Otherwise, the slightest growth
-    of its largest value would double the scale, and all its other values would lose a bit.
+    A block gets the smallest scale that covers it, or half of that if the error is lower. Otherwise, the slightest
+    growth of its largest value would double the scale, and all its other values would lose a bit.
     """
     magnitudes = torch.tensor(FP4_MAGNITUDES)
     blocks = matrix.float().reshape(len(matrix), -1, FP4_BLOCK[1])

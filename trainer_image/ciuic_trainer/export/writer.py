@@ -3,8 +3,10 @@
 Lifecycle
 ---------
 1. Every rank computes the same plan, which assigns each tensor to a safetensors file.
-2. Rank 0 removes config.json and writes the small files. Weights stay only if an interrupted export had the same identity.
-3. The pods take turns to receive the missing files. Each writes its file in the background while the others receive theirs.
+2. Rank 0 removes config.json and writes the small files. Weights stay only if an interrupted export had the same
+   identity.
+3. The pods take turns to receive the missing files. Each writes its file in the background while the others receive
+   theirs.
 4. Rank 0 writes config.json when all files exist, so an incomplete export cannot be loaded.
 
 A pod holds at most one file and one parameter in memory.

@@ -1,1 +1,4 @@
-"""Faster or smaller implementations of the loss, attention and optimizer. Each is checked at startup before it is used."""
+"""Faster or smaller implementations of the loss, attention and optimizer.
+
+Each is checked at startup before it is used.
+"""

@@ -1,7 +1,8 @@
 """Computes the cross-entropy loss in chunks of tokens, so that the logits of a whole micro-batch never exist.
 
-The chunks are computed inside the forward method of the output head, where ZeRO has gathered its weight, and are recomputed in the
-backward pass. This costs one more multiplication with the head. Tied embeddings need no special handling.
+The chunks are computed inside the forward method of the output head, where ZeRO has gathered its weight, and are
+recomputed in the backward pass. This costs one more multiplication with the head. Tied embeddings need no special
+handling.
 """
 
 from collections.abc import Callable, Iterator
@@ -39,8 +40,9 @@ def compute_token_losses(logits: torch.Tensor, labels: torch.Tensor) -> torch.Te
     """Map logits of shape (tokens, vocabulary) to fp32 losses of shape (tokens,). A label of -100 gives 0."""
     log_probabilities = logits.float().log_softmax(dim=1)
     if logits.device.type == "cpu":
-        # The running sums of log_softmax round away the smallest probabilities, which makes a typical loss 2e-5 too low.
-        # `sum` adds in a cascade and is accurate. Writing to `data` also corrects the copy that the backward pass reads.
+        # The running sums of log_softmax round away the smallest probabilities, which makes a typical loss 2e-5 too
+        # low. `sum` adds in a cascade and is accurate. Writing to `data` also corrects the copy that the backward pass
+        # reads.
         values = log_probabilities.data
         values -= values.exp().sum(dim=1, keepdim=True).log()
     return nll_loss(log_probabilities, labels, reduction="none")
@@ -89,7 +91,8 @@ def enable_chunked_loss(engine: Engine, max_logits: int) -> None:
 
 
 def _build_transform(config: Any) -> TensorFunction:
-    """Return the function that transformers models apply to their logits: scaling (Cohere, Granite) or capping (Gemma)."""
+    """Return the function that transformers models apply to their logits: scaling (Cohere, Granite) or capping
+    (Gemma)."""
     factor, divisor, cap = (
         getattr(config, name, None) for name in ("logit_scale", "logits_scaling", "final_logit_softcapping")
     )
@@ -123,7 +126,8 @@ def _bypass_transform(model: torch.nn.Module, head: torch.nn.Module) -> Iterator
     def replace_logits(_model: Any, _inputs: Any, output: Any) -> None:
         (output.logits,) = outputs
 
-    # ZeRO's hooks attach its backward pass to a module's output. They must have run on the head, but not yet on the model.
+    # ZeRO's hooks attach its backward pass to a module's output. They must have run on the head, but not yet on the
+    # model.
     with (
         head.register_forward_hook(lambda _head, _inputs, output: outputs.append(output)),
         model.register_forward_hook(replace_logits, prepend=True),

@@ -85,6 +85,7 @@ def enable_kernels(engine: Engine, training: Training, device: Device, dtype: to
         except UnavailableError as error:
             size = format_bytes(memory_estimate.estimate_mask_bytes(training, dtype.itemsize))
             kernels.warnings.append(
-                f"Using a slower dense document mask of {size}, because variable-length attention is unavailable: {error}."
+                f"Using a slower dense document mask of {size}, because variable-length attention is unavailable:"
+                f" {error}."
             )
     return kernels

@@ -1,6 +1,7 @@
 """Runs attention separately for each packed document, with PyTorch's variable-length kernel (FlashAttention or cuDNN).
 
-A dense document mask needs memory and time that grow with the square of the sequence length, and it rules out FlashAttention.
+A dense document mask needs memory and time that grow with the square of the sequence length, and it rules out
+FlashAttention.
 """
 
 import itertools
@@ -44,8 +45,8 @@ class _Layout(NamedTuple):
 def enable_varlen_attention(engine: Engine) -> None:
     """Switch the model to variable-length attention. All ranks must call this, after position IDs have been set up.
 
-    Raises UnavailableError, and leaves the model unchanged, if the kernel does not reproduce the outputs and gradients of masked
-    attention for each kind of layer in the model.
+    Raises UnavailableError, and leaves the model unchanged, if the kernel does not reproduce the outputs and gradients
+    of masked attention for each kind of layer in the model.
     """
     config = engine.model_config
     _require_plain_attention(engine.module, config.get_text_config())
@@ -121,7 +122,8 @@ def _find_boundaries(position_ids: torch.Tensor) -> dict[str, Any]:
 
 
 def _require_plain_attention(model: Any, config: Any) -> None:
-    """Reject models whose mask or dropout carries information that is not among the arguments of the attention function."""
+    """Reject models whose mask or dropout carries information that is not among the arguments of the attention
+    function."""
     if not (model._supports_attention_backend and model._supports_flash_attn and getattr(config, "is_causal", True)):
         raise UnavailableError(f"transformers does not support it for {config.model_type}")
     if other_types := set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES:

@@ -1,8 +1,9 @@
 """Measures a rank's compute time per micro-step, excluding the time it waits for other ranks.
 
-Step time is the same on all ranks, because they wait for the slowest. ZeRO-3 gathers a module's parameters before it runs, so the
-forward time inside modules with parameters is local work. Expert-parallel modules communicate and are excluded. Together with the
-data loading time, this measurement distinguishes a straggler from the ranks that wait for it.
+Step time is the same on all ranks, because they wait for the slowest. ZeRO-3 gathers a module's parameters before it
+runs, so the forward time inside modules with parameters is local work. Expert-parallel modules communicate and are
+excluded. Together with the data loading time, this measurement distinguishes a straggler from the ranks that wait for
+it.
 """
 
 import statistics
@@ -22,7 +23,10 @@ MIN_STEPS = 5
 
 class ComputeTimer:
     def __init__(self, engine: Engine, device: Device) -> None:
-        """Register timing hooks. DeepSpeed's hooks must be installed first, so that parameter gathering is not timed."""
+        """Register timing hooks.
+
+        DeepSpeed's hooks must be installed first, so that parameter gathering is not timed.
+        """
         self._device = device
         self._active = False
         self._starts: list[Any] = []
@@ -49,7 +53,10 @@ class ComputeTimer:
         return sum(self._elapsed_seconds(start, end) for start, end in self._spans)
 
     def record_step(self, data_seconds: float) -> float | None:
-        """Record a step after device synchronization. Return the median seconds per micro-step, or None if it is too early."""
+        """Record a step after device synchronization.
+
+        Return the median seconds per micro-step, or None if it is too early.
+        """
         self._steps.append(data_seconds + self.seconds())
         if len(self._steps) < MIN_STEPS:
             return None

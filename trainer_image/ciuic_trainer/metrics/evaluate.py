@@ -55,7 +55,10 @@ class Evaluation:
 
     @torch.no_grad()
     def loss(self, engine: Engine, batches: int | None = None) -> float:
-        """Return the held-out loss in nats per token, optionally on the first `batches` only. All ranks must call this."""
+        """Return the held-out loss in nats per token, optionally on the first `batches` only.
+
+        All ranks must call this.
+        """
         engine.eval()
         sums = torch.zeros(2, device=self._device.torch)
         for number, part in enumerate(itertools.islice(self._list_micro_batches(), batches)):

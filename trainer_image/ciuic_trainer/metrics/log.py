@@ -1,13 +1,13 @@
 """Writes the training log: readable lines from rank 0, and JSON lines from every rank.
 
 If CIUIC_JSON_LOG_DIR is set, each rank writes a file there, such as `rank-00000.jsonl`, which rotates to
-`rank-00000.00001.jsonl`. With JsonLines in training.trackers, the same files are written to a directory that the agent uploads to
-S3. With JsonStdout, rank 0 also writes its JSON lines to stdout.
+`rank-00000.00001.jsonl`. With JsonLines in training.trackers, the same files are written to a directory that the agent
+uploads to S3. With JsonStdout, rank 0 also writes its JSON lines to stdout.
 
-Each record has `kind`, `time` (Unix seconds), `attempt` and `rank`. The kinds are start, warning, restore, step, experts,
-lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile, export and end. Each step has exactly
-one `step` record per attempt. Losses have 9 significant digits, which represent an fp32 value exactly. Non-finite values are
-written as the strings "nan" and "inf".
+Each record has `kind`, `time` (Unix seconds), `attempt` and `rank`. The kinds are start, warning, restore, step,
+experts, lr-reduced, accumulation, guard, guard-lr, eval, checkpoint, checkpoint-skipped, profile, export and end. Each
+step has exactly one `step` record per attempt. Losses have 9 significant digits, which represent an fp32 value exactly.
+Non-finite values are written as the strings "nan" and "inf".
 """
 
 import json

@@ -41,7 +41,8 @@ class UsageMeter:
         return metrics
 
     def _memory_bytes(self) -> int:
-        """Return the peak bytes allocated on the accelerator since the last call, or the current resident set size on a CPU."""
+        """Return the peak bytes allocated on the accelerator since the last call, or the current resident set size on a
+        CPU."""
         if self._device.is_cpu:
             return int(STATM_PATH.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
         peak_bytes = int(self._device.module.max_memory_allocated())

@@ -1,6 +1,7 @@
 """Profiles the steps selected by `training.profile`, producing a table in the log and a Chrome trace.
 
-Only rank 0 is profiled. The agent uploads the trace next to the checkpoints. A standalone run writes it to the working directory.
+Only rank 0 is profiled. The agent uploads the trace next to the checkpoints. A standalone run writes it to the working
+directory.
 """
 
 from pathlib import Path

@@ -12,7 +12,10 @@ PART_BYTES = 4_000_000
 
 class RotatingFile:
     def __init__(self, directory: Path, name: Callable[[int], str], header: bytes = b"") -> None:
-        """Open a rotating log file. `name` maps a part index, from 0, to a file name. Each part starts with `header`."""
+        """Open a rotating log file.
+
+        `name` maps a part index, from 0, to a file name. Each part starts with `header`.
+        """
         directory.mkdir(parents=True, exist_ok=True)
         self._directory, self._name, self._header = directory, name, header
         self._number = 0
@@ -23,7 +26,10 @@ class RotatingFile:
         return self._directory / self._name(self._number)
 
     def write(self, record: bytes) -> None:
-        """Append a record completely or not at all. Raises OSError, for example on a full disk; later writes may succeed."""
+        """Append a record completely or not at all.
+
+        Raises OSError, for example on a full disk; later writes may succeed.
+        """
         if self._size > PART_BYTES:
             self._file.close()
             self._number += 1

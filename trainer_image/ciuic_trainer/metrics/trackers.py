@@ -1,7 +1,7 @@
 """Writes training metrics to TensorBoard, Weights & Biases or MLflow files on rank 0.
 
-By default, all trackers work offline, and the agent uploads their files to S3. wandb and mlflow are imported only when they are
-enabled, and continue one run across attempts as they do in a custom script.
+By default, all trackers work offline, and the agent uploads their files to S3. wandb and mlflow are imported only when
+they are enabled, and continue one run across attempts as they do in a custom script.
 """
 
 import importlib
@@ -23,7 +23,10 @@ VERSION = "brain.Event:2"
 
 
 class EventFile:
-    """Writes TensorBoard events. The writer of tensorboardX is not used, because a full disk ends its thread and blocks it."""
+    """Writes TensorBoard events.
+
+    The writer of tensorboardX is not used, because a full disk ends its thread and blocks it.
+    """
 
     def __init__(self, directory: Path) -> None:
         start_time = round(time.time())
@@ -68,7 +71,10 @@ def extract_metrics(kind: str, fields: Mapping[str, Any]) -> dict[str, float]:
 
 
 class WeightsAndBiases:
-    """Writes a Weights & Biases run. Unless WANDB_MODE is set, it is offline, and `wandb sync DIRECTORY` can upload it."""
+    """Writes a Weights & Biases run.
+
+    Unless WANDB_MODE is set, it is offline, and `wandb sync DIRECTORY` can upload it.
+    """
 
     def __init__(self, directory: Path, job: str) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -84,7 +90,8 @@ class WeightsAndBiases:
 
 
 class Mlflow:
-    """Writes metrics to the server in MLFLOW_TRACKING_URI, or else to the database DIRECTORY/mlflow.db of this attempt."""
+    """Writes metrics to the server in MLFLOW_TRACKING_URI, or else to the database DIRECTORY/mlflow.db of this
+    attempt."""
 
     def __init__(self, directory: Path, job: str) -> None:
         self._library = _import_tracker("mlflow")

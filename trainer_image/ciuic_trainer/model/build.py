@@ -35,7 +35,8 @@ batched_mm is omitted because it copies an expert's weights for every token, whi
 def build_transformers_config(model: Model, sequence_length: int, pretrained: Path | None = None) -> Any:
     """Build the transformers configuration. `pretrained` is the directory with the config.json of the initial weights.
 
-    Raises ConfigurationError if transformers rejects `training.model.config`, or if `pretrained` describes a different model.
+    Raises ConfigurationError if transformers rejects `training.model.config`, or if `pretrained` describes a different
+    model.
     """
     if pretrained is not None:
         return _check_sequence_length(load_pretrained_config(model, pretrained), sequence_length)
@@ -46,13 +47,13 @@ def build_transformers_config(model: Model, sequence_length: int, pretrained: Pa
     values = {"max_position_embeddings": sequence_length} | model.config.model_dump()
     if model.config.model_type not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
         raise ConfigurationError(
-            f"training.model.config.model_type is {model.config.model_type!r}, for which transformers has no causal language"
-            " model; use the value from the model's config.json"
+            f"training.model.config.model_type is {model.config.model_type!r}, for which transformers has no causal"
+            " language model; use the value from the model's config.json"
         )
     if model.config.model_type == "deepseek_v4":
         raise ConfigurationError(
-            "training.model.config.model_type is 'deepseek_v4', whose routing tables exist only in published weights; set"
-            " training.model.pretrained instead"
+            "training.model.config.model_type is 'deepseek_v4', whose routing tables exist only in published weights;"
+            " set training.model.pretrained instead"
         )
     try:
         config = AutoConfig.for_model(**coerce_floats(values, CONFIG_MAPPING[values["model_type"]]))
@@ -64,18 +65,23 @@ def build_transformers_config(model: Model, sequence_length: int, pretrained: Pa
 
 
 def _check_sequence_length(config: Any, sequence_length: int) -> Any:
-    """Return `config`, or raise ConfigurationError if its position embedding table is shorter than the sequence length."""
+    """Return `config`, or raise ConfigurationError if its position embedding table is shorter than the sequence
+    length."""
     positions = getattr(config, "max_position_embeddings", None)
     rotary = getattr(config, "rope_parameters", None) is not None
     if not rotary and positions is not None and positions < sequence_length and _has_position_table(config):
         raise ConfigurationError(
-            f"training.sequenceLength is {sequence_length} and the model has {positions} positions; lower it to {positions} or less"
+            f"training.sequenceLength is {sequence_length} and the model has {positions} positions;"
+            f" lower it to {positions} or less"
         )
     return config
 
 
 def _has_position_table(config: Any) -> bool:
-    """Return whether the model has a position embedding table. Models without one may still set max_position_embeddings."""
+    """Return whether the model has a position embedding table.
+
+    Models without one may still set max_position_embeddings.
+    """
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(config)
     names = (name for tensors in (model.named_parameters(), model.named_buffers()) for name, _ in tensors)

@@ -1,8 +1,8 @@
 """Prevents attention across the documents packed into a sample by restarting the position IDs at each document.
 
-For most models, transformers derives the attention mask from such position IDs. Some models ignore them or carry recurrent state
-across documents; `require_isolation` detects those. DeepSeek-V4 compresses fixed windows of a sample, which no mask can
-undo, so its compressed attention runs once for each document.
+For most models, transformers derives the attention mask from such position IDs. Some models ignore them or carry
+recurrent state across documents; `require_isolation` detects those. DeepSeek-V4 compresses fixed windows of a sample,
+which no mask can undo, so its compressed attention runs once for each document.
 """
 
 from functools import partial
@@ -26,7 +26,8 @@ PROBE_TOKENS = 4
 MAX_LEAKAGE = 0.01
 """The allowed influence of one document on the next, relative to the influence without a document boundary.
 
-On a CPU it measured exactly 0 for models that isolate documents, and at least 0.06 for the others. The margin allows for rounding.
+On a CPU it measured exactly 0 for models that isolate documents, and at least 0.06 for the others. The margin allows
+for rounding.
 """
 
 
@@ -88,8 +89,8 @@ def join_documents(model: torch.nn.Module) -> None:
 def require_isolation(engine: Engine, model: Model, end_token: int) -> None:
     """Raise ConfigurationError on all ranks if the model's logits for a document depend on the preceding document.
 
-    The check runs one document after two different prefixes, with and without an end token between them. DeepSeek models skip it
-    to restart faster, because the test suite covers them.
+    The check runs one document after two different prefixes, with and without an end token between them. DeepSeek
+    models skip it to restart faster, because the test suite covers them.
     """
     config = engine.model_config
     if type(config) in (DeepseekV2Config, DeepseekV3Config):

@@ -1,9 +1,10 @@
-"""Implements expert parallelism: tokens are sent to the ranks that hold their experts, so no rank gathers all experts of a layer.
+"""Implements expert parallelism: tokens are sent to the ranks that hold their experts, so no rank gathers all experts
+of a layer.
 
 Only the partition groups of DeepSpeed's AutoEP are used. The router and experts come from transformers (see
 docs/design/trainer.md). The experts are split into `size` equal slices, and adjacent ranks shard each slice
-with ZeRO-3. Rank r of n therefore holds the r-th of n equal parts of each expert weight, exactly as without expert parallelism,
-so checkpoints, digests and initial values are the same.
+with ZeRO-3. Rank r of n therefore holds the r-th of n equal parts of each expert weight, exactly as without expert
+parallelism, so checkpoints, digests and initial values are the same.
 """
 
 import gc
@@ -20,7 +21,10 @@ from .parts import find_experts
 
 
 def distribute_experts(model: Any, size: int) -> None:
-    """Distribute each layer's experts over `size` ranks. This discards their weights, so call it before initialization."""
+    """Distribute each layer's experts over `size` ranks.
+
+    This discards their weights, so call it before initialization.
+    """
     ranks = torch.distributed.get_world_size()
     if ranks % size:
         raise ConfigurationError(

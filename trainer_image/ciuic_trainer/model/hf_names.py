@@ -1,7 +1,7 @@
 """Maps model parameters to the tensor names and shapes in published safetensors files.
 
-transformers 5 renames some parameters and fuses the experts of a layer, whereas the files store three weights per expert. The
-mapping is derived from the conversion that transformers itself applies when it saves a model.
+transformers 5 renames some parameters and fuses the experts of a layer, whereas the files store three weights per
+expert. The mapping is derived from the conversion that transformers itself applies when it saves a model.
 """
 
 import math
@@ -43,8 +43,8 @@ def map_file_tensors(model: Any, shapes: Mapping[str, Shape]) -> dict[str, list[
 def map_source_tensors(model: Any, shapes: Mapping[str, Shape], source: Collection[str]) -> dict[str, list[FileTensor]]:
     """Return the same as `map_file_tensors`, with the names of a published model whose tensors are named in `source`.
 
-    Saving does not restore every published name. For example, the files of GPT-2 and DeepSeek-V4 omit the base model prefix.
-    A tensor that the source lacks keeps the name under which transformers would save it.
+    Saving does not restore every published name. For example, the files of GPT-2 and DeepSeek-V4 omit the base model
+    prefix. A tensor that the source lacks keeps the name under which transformers would save it.
     """
     prefix = f"{model.base_model_prefix}."
     spellings = {name.removeprefix(prefix): name for name in source}
@@ -75,7 +75,10 @@ def _convert_shapes(model: Any, shapes: Mapping[str, Shape]) -> dict[str, Shape]
 
 
 def _find_parts(model: Any, name: str, shape: Shape, stored: Mapping[str, Shape]) -> list[FileTensor] | None:
-    """Convert a small tensor of consecutive numbers to see where its elements go. Only the first dimension keeps its size."""
+    """Convert a small tensor of consecutive numbers to see where its elements go.
+
+    Only the first dimension keeps its size.
+    """
     probe_shape = (*shape[:1], *(min(size, 4) for size in shape[1:]))
     probe = torch.arange(math.prod(probe_shape)).view(probe_shape)
     try:

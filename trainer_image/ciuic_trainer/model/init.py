@@ -1,7 +1,7 @@
 """Initializes the model's parameters and verifies the result.
 
-zero.Init leaves the fused expert weights uninitialized. Here, each value depends only on the seed, parameter name and element
-index, so each rank fills only its own partition and every world size produces the same model.
+zero.Init leaves the fused expert weights uninitialized. Here, each value depends only on the seed, parameter name and
+element index, so each rank fills only its own partition and every world size produces the same model.
 """
 
 import hashlib
@@ -30,12 +30,14 @@ def get_init_std(model: Any) -> float:
 
 
 def is_norm_scale(name: str, parameter: Any) -> bool:
-    """Return whether a parameter is the scale of a normalization layer, which keeps its default of all ones or all zeros."""
+    """Return whether a parameter is the scale of a normalization layer, which keeps its default of all ones or all
+    zeros."""
     return len(gathered_shape(parameter)) == 1 and not name.endswith("bias")
 
 
 def unify_dtypes(model: Any) -> None:
-    """Undo casts that a constructor applied to partitioned parameters, because ZeRO-3 gathers all of them in one dtype."""
+    """Undo casts that a constructor applied to partitioned parameters, because ZeRO-3 gathers all of them in one
+    dtype."""
     for parameter in model.parameters():
         parameter.data = parameter.data.to(local_partition(parameter).dtype)
 
@@ -54,8 +56,8 @@ def prepare_for_loading(model: Any) -> None:
 def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
     """Draw weight matrices from a normal distribution and set biases to zero.
 
-    If `fresh` is false, a checkpoint will overwrite the weights, so a much faster repeating pattern is used instead. The checks
-    that run the model before the restore need plausible values.
+    If `fresh` is false, a checkpoint will overwrite the weights, so a much faster repeating pattern is used instead.
+    The checks that run the model before the restore need plausible values.
     """
     deviation = get_init_std(model)
     pattern = torch.empty(_PATTERN_SIZE).normal_(0.0, 1.0, generator=torch.Generator().manual_seed(seed))
@@ -125,7 +127,8 @@ def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype, 
         if not_finite or abs(mean - expected_mean) > tolerance or abs(deviation - expected_deviation) > tolerance:
             raise TrainerError(
                 f"initialization of {name} failed: {int(not_finite)} values not finite, mean {mean:.3g}, standard"
-                f" deviation {deviation:.3g}; expected mean {expected_mean:g}, standard deviation {expected_deviation:g}"
+                f" deviation {deviation:.3g}; expected mean {expected_mean:g}, standard deviation"
+                f" {expected_deviation:g}"
             )
 
 

@@ -1,8 +1,8 @@
 """Balances the load of MoE experts with DeepSeek's two methods: a routing bias and an auxiliary loss.
 
-The routers' correction bias can be adjusted toward equal load after every optimizer step; transformers never updates it.
-The auxiliary loss is added to the language model loss. Activation checkpointing runs each router twice, so only calls inside
-`ExpertBalance.forward()` are counted. Padding is not counted.
+The routers' correction bias can be adjusted toward equal load after every optimizer step; transformers never updates
+it. The auxiliary loss is added to the language model loss. Activation checkpointing runs each router twice, so only
+calls inside `ExpertBalance.forward()` are counted. Padding is not counted.
 """
 
 from collections.abc import Iterator
@@ -46,7 +46,8 @@ class ExpertBalance:
         self._losses: list[torch.Tensor] = []
         experts = max((router.num_experts for router in self._routers), default=0)
         self._counts = torch.zeros(len(self._routers), experts, dtype=torch.int64, device=device)
-        """Routed token counts since the last update, of shape (layers, experts). They are per rank until `reduce_load`."""
+        """Routed token counts since the last update, of shape (layers, experts). They are per rank until
+        `reduce_load`."""
         self._last = self._counts
         """The last step's routed token counts over all ranks, of shape (layers, experts)."""
         for row, layer in enumerate(layers.values()):
@@ -67,7 +68,10 @@ class ExpertBalance:
             self._in_forward = False
 
     def take_loss(self) -> torch.Tensor | float:
-        """Return and clear the last forward pass's scalar auxiliary loss. Like the main loss, it is a sum over tokens."""
+        """Return and clear the last forward pass's scalar auxiliary loss.
+
+        Like the main loss, it is a sum over tokens.
+        """
         losses, self._losses = self._losses, []
         return sum(losses, 0.0)
 
@@ -88,7 +92,10 @@ class ExpertBalance:
 
     @torch.no_grad()
     def update(self, *, applied: bool) -> None:
-        """Update the routing bias after an optimizer step. The token counts of a skipped step are unreliable and discarded."""
+        """Update the routing bias after an optimizer step.
+
+        The token counts of a skipped step are unreliable and discarded.
+        """
         if applied and self.bias_update_rate:
             load = self._counts.float()
             moves = self.bias_update_rate * torch.sign(load.mean(dim=1, keepdim=True) - load)
@@ -98,12 +105,14 @@ class ExpertBalance:
         self._counts.zero_()
 
     def _collect_builtin_loss(self, model: Any, _inputs: Any, options: dict[str, Any], outputs: Any) -> None:
-        """Collect the auxiliary loss that non-DeepSeek MoE models compute themselves when `output_router_logits` is set."""
+        """Collect the auxiliary loss that non-DeepSeek MoE models compute themselves when `output_router_logits` is
+        set."""
         aux_loss = getattr(outputs, "aux_loss", None)
         has_own_loss = model.config.model_type in MODEL_TYPES.values()
         if aux_loss is None and not has_own_loss and getattr(model.config, "output_router_logits", False):
             raise ConfigurationError(
-                f"training.model.config.output_router_logits does nothing: {model.config.model_type} has no balance loss; remove it"
+                "training.model.config.output_router_logits does nothing:"
+                f" {model.config.model_type} has no balance loss; remove it"
             )
         if aux_loss is not None and self._in_forward and torch.is_grad_enabled():
             samples, tokens = options["input_ids"].shape
@@ -145,13 +154,14 @@ def compute_balance_loss(
     devices: int = 1,
     padding: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """Return the scalar MoE balance loss `sum_i f_i * P_i`, summed over samples. A perfectly balanced sample contributes 1.
+    """Return the scalar MoE balance loss `sum_i f_i * P_i`, summed over samples.
 
-    `logits` has shape (samples * length, experts) and `expert_indices` has shape (samples * length, top_k).
-    f_i is expert i's selection frequency relative to the mean, and P_i is its mean routing probability. DeepSeek-V2
-    (arXiv:2405.04434) counts the actual selections; DeepSeek-V3 (arXiv:2412.19437) counts the top-k without bias and groups.
-    If the experts are spread over several `devices`, DeepSeek-V2 adds its device-level and communication balance losses.
-    Tokens for which `padding`, of shape (samples, length), is true are left out.
+    A perfectly balanced sample contributes 1. `logits` has shape (samples * length, experts) and `expert_indices` has
+    shape (samples * length, top_k). f_i is expert i's selection frequency relative to the mean, and P_i is its mean
+    routing probability. DeepSeek-V2 (arXiv:2405.04434) counts the actual selections; DeepSeek-V3 (arXiv:2412.19437)
+    counts the top-k without bias and groups. If the experts are spread over several `devices`, DeepSeek-V2 adds its
+    device-level and communication balance losses. Tokens for which `padding`, of shape (samples, length), is true are
+    left out.
     """
 
     def average_tokens(values: torch.Tensor) -> torch.Tensor:

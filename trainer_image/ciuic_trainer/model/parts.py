@@ -1,4 +1,5 @@
-"""Finds the experts, routers, indexers and linear layers of a model by the interfaces that all models in transformers share."""
+"""Finds the experts, routers, indexers and linear layers of a model by the interfaces that all models in transformers
+share."""
 
 from typing import Any, NamedTuple
 

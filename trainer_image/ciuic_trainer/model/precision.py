@@ -1,8 +1,9 @@
 """Chooses the training precision, falling back with a warning if the device does not support the requested one.
 
 Selected linear layers can run in fp32 or FP8. They must be converted before ZeRO installs its hooks.
-A layer only casts its operands, so weights, gradients, optimizer state and checkpoints are unaffected. FP8 uses torchao with
-per-tensor scaling in the large decoder layers. Norms, routers, embeddings, the output head and routed experts never use FP8.
+A layer only casts its operands, so weights, gradients, optimizer state and checkpoints are unaffected. FP8 uses torchao
+with per-tensor scaling in the large decoder layers. Norms, routers, embeddings, the output head and routed experts
+never use FP8.
 """
 
 from collections.abc import Iterable
@@ -47,7 +48,8 @@ def choose_precision(training: Training, device: Device) -> PrecisionChoice:
     if fp8 and not device.has_fp8:
         fp8 = False
         warnings.append(
-            f"Using bf16 instead of fp8, which {device.torch} does not support. FP8 requires NVIDIA Ada, Hopper or later."
+            f"Using bf16 instead of fp8, which {device.torch} does not support."
+            " FP8 requires NVIDIA Ada, Hopper or later."
         )
     return PrecisionChoice(dtype, fp8, tuple(warnings))
 
@@ -82,8 +84,8 @@ def _match_layers(layers: list[str], patterns: Iterable[str], field: str) -> set
         matching = {name for name in layers if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")}
         if not matching:
             raise ConfigurationError(
-                f"training.linearPrecision.{field}: {pattern!r} matches no linear layer of the model; its layers include"
-                f" {', '.join(layers[:3])} and {layers[-1]}"
+                f"training.linearPrecision.{field}: {pattern!r} matches no linear layer of the model;"
+                f" its layers include {', '.join(layers[:3])} and {layers[-1]}"
             )
         selected |= matching
     return selected
@@ -106,7 +108,10 @@ def _compute_in_fp32(layer: Any, *, cast_back: bool) -> None:
 
 
 def compute_in_fp8(model: Any, *, exclude: set[str], sequence_length: int, emulate: bool) -> None:
-    """Convert the decoder's large linear layers to FP8, except those in `exclude`. `emulate` allows tests without FP8 hardware."""
+    """Convert the decoder's large linear layers to FP8, except those in `exclude`.
+
+    `emulate` allows tests without FP8 hardware.
+    """
     from torchao.float8 import CastConfig, Float8LinearConfig, convert_to_float8_training
 
     large = {name for name, layer in find_decoder_linear_layers(model).items() if _is_large(layer)}
@@ -121,7 +126,8 @@ def compute_in_fp8(model: Any, *, exclude: set[str], sequence_length: int, emula
 
 
 def get_effective_precision(precision: PrecisionChoice, model: Any) -> PrecisionChoice:
-    """Return the precision actually in use, which falls back to bf16 with a warning if no layer was converted to FP8."""
+    """Return the precision actually in use, which falls back to bf16 with a warning if no layer was converted to
+    FP8."""
     if not precision.fp8 or _find_fp8_layers(model):
         return precision
     warning = "Using bf16 instead of fp8, because no layer of the model is large enough to be faster in fp8."
@@ -137,9 +143,9 @@ def _find_fp8_layers(model: Any) -> list[Any]:
 def compile_fp8(model: Any, device: torch.device) -> str | None:
     """Compile the FP8 layers, which are slower than bf16 in eager mode. Return a warning on failure, otherwise None.
 
-    Only training is compiled: its first step has a long timeout, whereas compiling during evaluation would look like a hang.
-    One layer of each size is tested first. If any fails, none is compiled, because a compiler fallback between a forward pass
-    and its recomputation would crash the step.
+    Only training is compiled: its first step has a long timeout, whereas compiling during evaluation would look like a
+    hang. One layer of each size is tested first. If any fails, none is compiled, because a compiler fallback between a
+    forward pass and its recomputation would crash the step.
     """
     from torch._dynamo import config
     from torchao.float8.float8_linear import Float8Linear

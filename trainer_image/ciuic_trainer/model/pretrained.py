@@ -1,8 +1,9 @@
 """Loads pretrained weights from Hugging Face safetensors files.
 
-Each rank reads only the bytes of its own partitions, so no rank holds the whole model. Block-scaled FP8 weights, the format of
-DeepSeek-V3 and R1, are dequantized: each block of a matrix is multiplied by its entry in `<name>_scale_inv`. DeepSeek-V4
-names these entries `<layer>.scale`, and packs its experts as two FP4 values per byte with one scale for 32 columns.
+Each rank reads only the bytes of its own partitions, so no rank holds the whole model. Block-scaled FP8 weights, the
+format of DeepSeek-V3 and R1, are dequantized: each block of a matrix is multiplied by its entry in `<name>_scale_inv`.
+DeepSeek-V4 names these entries `<layer>.scale`, and packs its experts as two FP4 values per byte with one scale for 32
+columns.
 """
 
 from collections.abc import Iterator, Mapping
@@ -52,7 +53,10 @@ class BlockScales(NamedTuple):
     """The index at which the range starts in the flattened weight matrix."""
 
     def expand(self, data: memoryview, length: int) -> torch.Tensor:
-        """Return the fp32 scale of each element in the range, with shape (length,). `data` is the content of `piece`."""
+        """Return the fp32 scale of each element in the range, with shape (length,).
+
+        `data` is the content of `piece`.
+        """
         block_rows, block_columns = self.block
         scales = torch.frombuffer(bytearray(data), dtype=self.dtype).float().view(-1, -(-self.columns // block_columns))
         first_row, offset = divmod(self.start, self.columns)
@@ -98,7 +102,8 @@ class WeightIndex:
         return map_source_tensors(self._model, shapes, self._tensors)
 
     def plan_reads(self, parts: list[FileTensor], start: int, values: torch.Tensor) -> Iterator[TensorRead]:
-        """Yield the reads that fill the flat tensor `values` from the concatenation of `parts`, beginning at index `start`."""
+        """Yield the reads that fill the flat tensor `values` from the concatenation of `parts`, beginning at index
+        `start`."""
         part_start = 0
         for part in parts:
             low, high = max(start, part_start), min(start + len(values), part_start + part.elements)
@@ -125,8 +130,8 @@ class WeightIndex:
             )
         if stored.shape != part.shape:
             raise ConfigurationError(
-                f"{FIELD}: {self._name} has {part.name} with the shape {stored.shape}, but the model needs {part.shape}; use"
-                " weights that match its config.json"
+                f"{FIELD}: {self._name} has {part.name} with the shape {stored.shape}, but the model needs"
+                f" {part.shape}; use weights that match its config.json"
             )
         dtype, scales = dtypes[stored.dtype], None
         if stored.dtype == FP8_DTYPE:
@@ -147,7 +152,8 @@ class WeightIndex:
         ):
             if self._tensors[part.name].dtype == FP4_DTYPE:
                 raise ConfigurationError(
-                    f"{FIELD}: {self._name} has {part.name} in 4 bits, but no scale for every 32 columns; convert the model to BF16"
+                    f"{FIELD}: {self._name} has {part.name} in 4 bits, but no scale for every 32 columns;"
+                    " convert the model to BF16"
                 )
             raise ConfigurationError(
                 f"{FIELD}: {self._name} has {part.name} in FP8, but no {part.name}{SCALE_SUFFIX} that matches"
@@ -161,7 +167,10 @@ class WeightIndex:
 
 @torch.no_grad()
 def load_pretrained_weights(model: Any, files: WeightFiles, block: BlockSize | None) -> None:
-    """Load this rank's parameter partitions and all persistent buffers. Raises ConfigurationError on a missing or wrong tensor."""
+    """Load this rank's parameter partitions and all persistent buffers.
+
+    Raises ConfigurationError on a missing or wrong tensor.
+    """
     weights = WeightIndex(files, model, block)
     shapes: dict[str, tuple[int, ...]] = {}
     targets: dict[str, tuple[int, torch.Tensor]] = {}

@@ -136,7 +136,8 @@ _KNOWN_UNSUPPORTED = {
 }
 """The reason and the remedy for published models for which trustRemoteCode is not the solution."""
 _KERNEL_FIELDS = ("attn_implementation", "experts_implementation")
-"""These fields, also with an underscore prefix, can name a kernel repository that transformers would download and run."""
+"""These fields, also with an underscore prefix, can name a kernel repository that transformers would download and
+run."""
 
 
 def read_stored_config(name: str | None, directory: Path) -> dict[str, Any]:
@@ -181,13 +182,13 @@ def load_pretrained_config(model: Model, directory: Path) -> Any:
         raise ConfigurationError(f"{FIELD}: transformers cannot load {model.pretrained}: {error}") from error
     if config.get_text_config() is not config:
         raise ConfigurationError(
-            f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, whose language model is only one part of a"
-            " larger model; choose a text-only causal language model"
+            f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, whose language model is only one part"
+            " of a larger model; choose a text-only causal language model"
         )
     if missing := [name for name in REQUIRED_CONFIG_FIELDS if not hasattr(config, name)]:
         raise ConfigurationError(
-            f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, whose configuration has no {missing[0]};"
-            " choose another model"
+            f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, whose configuration has no"
+            f" {missing[0]}; choose another model"
         )
     _require_same_architecture(model, config)
     config = apply_overrides(
@@ -205,7 +206,10 @@ def _find_config_class(model: Model, stored: dict[str, Any], directory: Path) ->
     model_type = stored["model_type"]
     if is_built_in(model_type):
         return CONFIG_MAPPING[model_type]
-    problem = f"{FIELD}: {model.pretrained} has the model_type {model_type!r}, for which transformers has no causal language model"
+    problem = (
+        f"{FIELD}: {model.pretrained} has the model_type {model_type!r}, for which transformers has no causal language"
+        " model"
+    )
     if "AutoModelForCausalLM" not in stored.get("auto_map", {}):
         raise ConfigurationError(f"{problem}; choose another model")
     if not model.trust_remote_code and (reason := _KNOWN_UNSUPPORTED.get(model_type)):
@@ -227,8 +231,8 @@ def _require_same_architecture(model: Model, config: Any) -> None:
     if (model.preset or model.scoring_func) and config.model_type != MODEL_TYPES[architecture.scoring_func]:
         raise ConfigurationError(
             f"training.model.scoringFunc is {architecture.scoring_func}, which requires model_type"
-            f" {MODEL_TYPES[architecture.scoring_func]}, but {model.pretrained}/{CONFIG} has {config.model_type}; remove"
-            " scoringFunc and preset"
+            f" {MODEL_TYPES[architecture.scoring_func]}, but {model.pretrained}/{CONFIG} has {config.model_type};"
+            " remove scoringFunc and preset"
         )
     sizes = encode_sizes(architecture)
     expected |= {name: size for name, size in sizes.items() if model.preset or getattr(model, name) is not None}
@@ -236,6 +240,6 @@ def _require_same_architecture(model: Model, config: Any) -> None:
         actual = getattr(config, name, "not set")
         if actual != value:
             raise ConfigurationError(
-                f"{FIELD}: {name} is {actual} in {model.pretrained}/{CONFIG} and {value} in training.model; remove it from"
-                " training.model, because the sizes come from the pretrained model"
+                f"{FIELD}: {name} is {actual} in {model.pretrained}/{CONFIG} and {value} in training.model;"
+                " remove it from training.model, because the sizes come from the pretrained model"
             )

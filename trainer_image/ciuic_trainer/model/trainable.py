@@ -2,7 +2,8 @@
 
 Lifecycle
 ---------
-1. `freeze_indexers` and `freeze_parameters` clear `requires_grad`. `select_adapted_layers` then chooses among the other layers.
+1. `freeze_indexers` and `freeze_parameters` clear `requires_grad`. `select_adapted_layers` then chooses among the other
+   layers.
 2. The pretrained weights are loaded under their published names.
 3. `add_adapters` lets peft wrap the chosen layers, which freezes every other parameter.
 
@@ -43,13 +44,19 @@ _ALL_LAYERS = ("all-linear", "all")
 
 
 def freeze_indexers(model: Any) -> None:
-    """Freeze the parameters that can get no gradient. Weight decay would shrink them, and their adapters could not learn."""
+    """Freeze the parameters that can get no gradient.
+
+    Weight decay would shrink them, and their adapters could not learn.
+    """
     for name in list_parameters_without_gradient(model):
         model.get_parameter(name).requires_grad_(False)
 
 
 def freeze_parameters(model: Any, patterns: Sequence[str] | None) -> None:
-    """Freeze the parameters that match `training.freeze`. Raises ConfigurationError if a pattern matches none, or all do."""
+    """Freeze the parameters that match `training.freeze`.
+
+    Raises ConfigurationError if a pattern matches none, or all do.
+    """
     parameters = dict(model.named_parameters(remove_duplicate=False))  # A tied weight has two names.
     for name in _match_names(list(parameters), patterns or (), "training.freeze", "parameter"):
         parameters[name].requires_grad_(False)
@@ -183,15 +190,18 @@ def compute_source_digest(model: Any, files: WeightFiles, block: BlockSize | Non
 
 
 def verify_frozen_digest(saved: str | None, current: str | None, source: str | None) -> bool:
-    """Return whether two digests are comparable, which needs the same dtype. Raises ConfigurationError if they differ."""
+    """Return whether two digests are comparable, which needs the same dtype.
+
+    Raises ConfigurationError if they differ.
+    """
     if saved is None or current is None:
         return saved == current
     if saved.partition(":")[0] != current.partition(":")[0]:
         return False
     if saved != current:
         raise ConfigurationError(
-            f"training.model.pretrained: the weights in {source} have changed since the checkpoint was written ({saved},"
-            f" now {current}), and the checkpoint has only the trained parameters; restore the files, or start again with"
-            " another checkpoint.run"
+            f"training.model.pretrained: the weights in {source} have changed since the checkpoint was written"
+            f" ({saved}, now {current}), and the checkpoint has only the trained parameters;"
+            " restore the files, or start again with another checkpoint.run"
         )
     return True

@@ -1,6 +1,7 @@
 """Reads pretrained safetensors files from a directory in the pod, or from S3.
 
-From S3, each rank requests only the byte ranges of its partitions, in batches, so the job downloads the model once in total.
+From S3, each rank requests only the byte ranges of its partitions, in batches, so the job downloads the model once in
+total.
 """
 
 import json
@@ -32,7 +33,8 @@ class WeightFiles(Protocol):
 
 
 def list_weight_files(directory: Path) -> list[str]:
-    """Return the safetensors file names from the index in a model directory, or the default name if there is no index."""
+    """Return the safetensors file names from the index in a model directory, or the default name if there is no
+    index."""
     if not (directory / INDEX).exists():
         return [SINGLE_FILE]
     try:

@@ -43,7 +43,8 @@ class AccumulationState(msgspec.Struct, frozen=True, kw_only=True):
 def update_accumulation(state: AccumulationState, load: GpuLoad) -> AccumulationState:
     """Return the accumulation state after one load reading.
 
-    Low memory only undoes earlier increases. Going below `accumulation.steps` would shrink the batch without freeing memory.
+    Low memory only undoes earlier increases. Going below `accumulation.steps` would shrink the batch without freeing
+    memory.
     """
     if load.free_memory_percent < LOW_MEMORY_PERCENT:
         return AccumulationState(factor=max(1.0, state.factor / 2))

@@ -3,11 +3,12 @@
 All ranks skip a bad step. What happens next depends on the cause:
 
 - If at most half of the micro-batches have a non-finite loss, their samples are excluded from further training.
-- If those micro-batches are on the same rank for FAULTY_RANK_STEPS consecutive steps, its device is faulty and the rank exits.
+- If those micro-batches are on the same rank for FAULTY_RANK_STEPS consecutive steps, its device is faulty and the rank
+  exits.
 - Otherwise, a second bad step within RECENT_STEPS halves the learning rate. It doubles again after as many good steps.
 - A third consecutive non-finite step or loss spike means that the model has diverged. The job rolls back to an earlier
-  checkpoint, skips the suspect samples and halves the learning rate. However, if earlier samples still have a normal loss, the
-  data has changed rather than the model, and training continues.
+  checkpoint, skips the suspect samples and halves the learning rate. However, if earlier samples still have a normal
+  loss, the data has changed rather than the model, and training continues.
 """
 
 import enum
@@ -28,18 +29,22 @@ SKIPS_ALLOWED = 2
 """This many consecutive non-finite steps or loss spikes are tolerated. One more triggers a rollback."""
 LR_REDUCTION, MIN_LR_FACTOR = 0.5, 0.125
 MIN_RELATIVE_SIGMA = 0.01
-"""The minimum standard deviation of the loss, relative to its mean. It prevents false spikes when the loss is nearly constant."""
+"""The minimum standard deviation of the loss, relative to its mean. It prevents false spikes when the loss is nearly
+constant."""
 MIN_LOG_SIGMA = 0.25
-"""The minimum standard deviation of the log gradient norm, which puts the six-sigma spike threshold at 4.5 times the usual norm.
+"""The minimum standard deviation of the log gradient norm, which puts the six-sigma spike threshold at 4.5 times the
+usual norm.
 
 Without it, 15 of 10,000 healthy steps of the tiny model counted as spikes, at only 1.4 to 1.9 times the usual norm.
 """
 FAULTY_RANK_STEPS = 5
-"""A rank that alone has non-finite losses for this many consecutive steps is faulty: shuffled bad samples would hit others too."""
+"""A rank that alone has non-finite losses for this many consecutive steps is faulty: shuffled bad samples would hit
+others too."""
 MAX_EXCLUDED_SAMPLES = 1024
 """If more samples than this are excluded for non-finite losses, the job fails so that the user checks the data."""
 BAD_MICRO_BATCHES = 16
-"""The limit on excluded samples covers at least this many micro-batches, because a bad sample excludes its whole micro-batch."""
+"""The limit on excluded samples covers at least this many micro-batches, because a bad sample excludes its whole
+micro-batch."""
 
 
 class StepHealth(enum.StrEnum):
@@ -49,7 +54,8 @@ class StepHealth(enum.StrEnum):
     LOSS_SPIKE = "LossSpike"
     GRADIENT_SPIKE = "GradientSpike"
     OVERFLOW = "Overflow"
-    """The fp16 gradients overflowed. The step is skipped and the loss scale lowered, which is normal for dynamic loss scaling."""
+    """The fp16 gradients overflowed. The step is skipped and the loss scale lowered, which is normal for dynamic loss
+    scaling."""
 
     @property
     def finite(self) -> bool:
@@ -88,7 +94,8 @@ class GuardState(msgspec.Struct, frozen=True, kw_only=True):
     gradient_norms: tuple[float, ...] = ()
     """The gradient norms of recent finite steps. Like `losses`, they include spikes, so that the baseline adapts."""
     latest_step: StepStart = StepStart()
-    """The latest step, ignoring fp16 overflows, many of which can occur between a harmful update and the first bad step."""
+    """The latest step, ignoring fp16 overflows, many of which can occur between a harmful update and the first bad
+    step."""
     consecutive_bad_steps: int = 0
     """The number of consecutive steps with a non-finite value or a loss spike."""
     suspect_step: StepStart = StepStart()
@@ -138,7 +145,10 @@ def update_guard_state(
     bad_samples: Mapping[int, int],
     micro_steps: int = 1,
 ) -> GuardState:
-    """Return the guard state after an applied or skipped step. `bad_samples` maps samples with a non-finite loss to their ranks."""
+    """Return the guard state after an applied or skipped step.
+
+    `bad_samples` maps samples with a non-finite loss to their ranks.
+    """
     if verdict is StepHealth.OVERFLOW:
         return state
     newest = StepStart(completed_steps=step - 1, cursor=cursor, micro_steps=micro_steps)
@@ -195,7 +205,8 @@ def _adjust_learning_rate(state: GuardState, step: int, verdict: StepHealth) -> 
 def build_rollback(since: StepStart, cursor: int, message: str, restored: int | None = None) -> Rollback:
     """Build a request to roll back to before the step `since` and skip the samples from there up to `cursor`.
 
-    If a recent rollback did not go far enough, `restored` is the step it resumed from, and this request goes further back.
+    If a recent rollback did not go far enough, `restored` is the step it resumed from, and this request goes further
+    back.
     """
     to_step = since.completed_steps
     if restored is not None:
@@ -222,7 +233,8 @@ def is_normal_loss(config: Guards, state: GuardState, loss: float) -> bool:
 
 
 def reset_spike_baseline(state: GuardState) -> GuardState:
-    """Clear the spike baseline after the data has changed, and undo learning rate cuts caused by the latest bad steps."""
+    """Clear the spike baseline after the data has changed, and undo learning rate cuts caused by the latest bad
+    steps."""
     if state.consecutive_bad_steps:
         rate = state.lr_before_bad_steps
         state = replace(
@@ -232,7 +244,10 @@ def reset_spike_baseline(state: GuardState) -> GuardState:
 
 
 def advance_past_skips(state: GuardState, cursor: int, count: int) -> tuple[GuardState, int]:
-    """Advance the data cursor until the next `count` samples overlap no skipped range. Return the new state and cursor."""
+    """Advance the data cursor until the next `count` samples overlap no skipped range.
+
+    Return the new state and cursor.
+    """
     for skip in sorted(state.skipped_samples, key=lambda skip: skip.start):
         if skip.start < cursor + count and cursor < skip.end:
             cursor = skip.end
@@ -243,7 +258,10 @@ def advance_past_skips(state: GuardState, cursor: int, count: int) -> tuple[Guar
 
 
 def find_bad_micro_batches(finite: Collection[bool]) -> list[int]:
-    """Return the indices of the micro-batches with a non-finite loss. If they are the majority, blame the model and return []."""
+    """Return the indices of the micro-batches with a non-finite loss.
+
+    If they are the majority, blame the model and return [].
+    """
     indices = [number for number, is_finite in enumerate(finite) if not is_finite]
     if 2 * len(indices) > len(finite):
         return []
@@ -256,7 +274,10 @@ def _spike_threshold(sigma: float, values: Sequence[float]) -> float:
 
 
 def _log_spike_threshold(sigma: float, values: Sequence[float]) -> float:
-    """Return the spike threshold for gradient norms. It uses log space, because healthy norms have a long upper tail."""
+    """Return the spike threshold for gradient norms.
+
+    It uses log space, because healthy norms have a long upper tail.
+    """
     logarithms = [math.log(max(value, sys.float_info.min)) for value in values]
     mean = statistics.fmean(logarithms)
     return math.exp(mean + sigma * max(statistics.pstdev(logarithms, mean), MIN_LOG_SIGMA))

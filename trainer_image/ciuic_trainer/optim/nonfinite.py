@@ -1,7 +1,7 @@
 """Locates the first NaN or Inf in the weights, gradients or module outputs.
 
-All ranks must call these functions together, and all get the same result. Each needs a full pass over the tensors, so they run
-only after a bad step.
+All ranks must call these functions together, and all get the same result. Each needs a full pass over the tensors, so
+they run only after a bad step.
 """
 
 from collections.abc import Mapping

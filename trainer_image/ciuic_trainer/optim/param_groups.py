@@ -1,7 +1,8 @@
 """Builds the optimizer's parameter groups and sets their learning rates.
 
-Each range of layers has two groups: matrices with weight decay, and vectors without. Learning rates are not checkpointed, because
-they are recomputed before every step from the step number, the configuration and the training state.
+Each range of layers has two groups: matrices with weight decay, and vectors without. Learning rates are not
+checkpointed, because they are recomputed before every step from the step number, the configuration and the training
+state.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Lowers the learning rate when the training loss stops improving (`training.learningRate.reduceOnPlateau`).
 
-The input is the mean loss of each applied step, which is the same on all ranks. The state is checkpointed, so a resumed run makes
-the same decisions at the same steps.
+The input is the mean loss of each applied step, which is the same on all ranks. The state is checkpointed, so a resumed
+run makes the same decisions at the same steps.
 """
 
 import msgspec

@@ -75,9 +75,9 @@ class BuildOptions:
 def build_dataset(
     files: Sequence[RawFile], encoder: Encoder, directory: Path, options: BuildOptions, on_read: OnRead
 ) -> Manifest:
-    """Write the tokenizer, the shards and the `Omissions` to `directory`, and return their manifest. Raises ConfigurationError.
+    """Write the tokenizer, the shards and the `Omissions` to `directory`, and return their manifest.
 
-    The dataset is not complete until `write_manifest` is called.
+    Raises ConfigurationError. The dataset is not complete until `write_manifest` is called.
     """
     records: Iterable[list[Tokens]]
     omissions = Omissions()
@@ -85,8 +85,8 @@ def build_dataset(
     if token_files:
         if others := [file for file in files if file not in token_files]:
             raise ConfigurationError(
-                f"{token_files[0].name} holds tokens, but {others[0].name} does not; select one kind with a pattern such as"
-                " *.bin"
+                f"{token_files[0].name} holds tokens, but {others[0].name} does not;"
+                " select one kind with a pattern such as *.bin"
             )
         has_records = is_flagged = False
         records = (
@@ -143,7 +143,10 @@ def write_manifest(directory: Path, manifest: Manifest) -> None:
 def read_examples(
     files: Sequence[RawFile], options: BuildOptions, on_read: OnRead, omissions: Omissions
 ) -> Iterator[Located]:
-    """Yield the examples of all files, which must be either all text or all conversations. Raises ConfigurationError."""
+    """Yield the examples of all files, which must be either all text or all conversations.
+
+    Raises ConfigurationError.
+    """
     first_locations: dict[bool, str] = {}
     unseen_columns: dict[str, str] = options.columns.to_json() if options.columns else {}
     for file in files:
@@ -160,11 +163,12 @@ def read_examples(
             first_locations.setdefault(isinstance(example, Text), location)
             if len(first_locations) > 1:
                 raise ConfigurationError(
-                    f"{first_locations[True]} is plain text, but {first_locations[False]} is a conversation; put them in"
-                    " separate training.data.sources"
+                    f"{first_locations[True]} is plain text, but {first_locations[False]} is a conversation;"
+                    " put them in separate training.data.sources"
                 )
             yield location, example
-    # A single record may lack an optional column. If all do, its name is probably misspelled, and content would be lost.
+    # A single record may lack an optional column. If all do, its name is probably misspelled, and content would be
+    # lost.
     has_conversations = False in first_locations
     if has_conversations and unseen_columns:
         purpose, name = next(iter(unseen_columns.items()))

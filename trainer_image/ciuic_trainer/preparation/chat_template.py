@@ -1,15 +1,16 @@
 """Converts a conversation to training samples with a model's chat template.
 
-A published template builds prompts for serving. It may drop reasoning, tool calls or whole messages, so its output is never
-trusted. Two invariants hold for every record, or the record is refused:
+A published template builds prompts for serving. It may drop reasoning, tool calls or whole messages, so its output is
+never trusted. Two invariants hold for every record, or the record is refused:
 
-1. Each piece of the record reaches the tokens. A copy of the record with a tag at both ends of each piece is rendered too,
-   because a short text could occur in the output by chance.
-2. The text before an answer equals the prompt that a server builds for it. Each answer is rendered separately and appended to
-   that prompt. It shares a sample with the previous answer only if its prompt starts with that sample.
+1. Each piece of the record reaches the tokens. A copy of the record with a tag at both ends of each piece is rendered
+   too, because a short text could occur in the output by chance.
+2. The text before an answer equals the prompt that a server builds for it. Each answer is rendered separately and
+   appended to that prompt. It shares a sample with the previous answer only if its prompt starts with that sample.
 
-The prompts come from the model's own template. The answers come from TRL's training version of it, if there is one, whose
-`{% generation %}` markers say where an answer ends. Without markers, an answer ends with the tokens that close its turn.
+The prompts come from the model's own template. The answers come from TRL's training version of it, if there is one,
+whose `{% generation %}` markers say where an answer ends. Without markers, an answer ends with the tokens that close
+its turn.
 """
 
 import json
@@ -135,7 +136,8 @@ class ChatTemplate:
         return samples
 
     def _find_answers_in_prompt(self, sample: _Sample, prompt: str) -> list[tuple[int, int]]:
-        """Return the ranges of a sample's answers in the next prompt, or none if the prompt does not continue the sample."""
+        """Return the ranges of a sample's answers in the next prompt, or none if the prompt does not continue the
+        sample."""
         if prompt.startswith(sample.text):
             return sample.answers
         # Phi-3 ends each turn with a stop token, and adds the EOS token only at the end of a conversation.
@@ -154,8 +156,8 @@ class ChatTemplate:
         is_open = bool(tags) and not is_closed
         if is_closed and message.has_reasoning:
             raise InvalidRecordError(
-                f"has reasoning in message {message.number}, but the prompt of the chat template turns reasoning off; turn"
-                " it on in the record's chat_template_kwargs, or remove the reasoning"
+                f"has reasoning in message {message.number}, but the prompt of the chat template turns reasoning off;"
+                " turn it on in the record's chat_template_kwargs, or remove the reasoning"
             )
         if is_closed:
             message = replace(message, reasoning=None)
@@ -195,15 +197,18 @@ class ChatTemplate:
         return _Answer(text[len(prompt) : start], text[start:end], text[end:])
 
     def _require_closed_calls(self, renderer: "_Renderer", message: Message, answer: _Answer) -> None:
-        """Refuse calls that are not followed by exactly one stop token. DeepSeek-V3 writes one after each but the first."""
+        """Refuse calls that are not followed by exactly one stop token.
+
+        DeepSeek-V3 writes one after each but the first.
+        """
         if not message.tool_calls or (stop_token := self.find_stop_token()) is None:
             return
         stop = self._tokenizer.convert_ids_to_tokens(stop_token)
         # Some models end tool calls with another token than answers.
         if stop in renderer.call_ending and answer.text.count(stop) != 1:
             raise InvalidRecordError(
-                f"has tool calls in message {message.number} that the chat template does not end with one {stop}, so the"
-                f" model would not learn when to stop; {_SET_TEMPLATE} for tool calls, and serve the model with it"
+                f"has tool calls in message {message.number} that the chat template does not end with one {stop}, so"
+                f" the model would not learn when to stop; {_SET_TEMPLATE} for tool calls, and serve the model with it"
             )
 
     def _tokenize(self, sample: _Sample) -> tuple[list[int], Mask]:

@@ -1,7 +1,7 @@
 """Converts the messages of OpenAI, ShareGPT, LLaMA-Factory and ms-swift records to one form.
 
-A message has a role, reasoning, content and tool calls, however the record spells them. `chat_template.py` then gives each
-template the spelling that it renders.
+A message has a role, reasoning, content and tool calls, however the record spells them. `chat_template.py` then gives
+each template the spelling that it renders.
 """
 
 import json
@@ -92,8 +92,8 @@ def parse_conversation(fields: Mapping[str, Any], raw_messages: list[Any], first
     for message in messages:
         if message.is_trained and not message.content.strip() and not message.tool_calls:
             raise InvalidRecordError(
-                f"has an empty answer in message {message.number}, which would teach the model to say nothing; write the"
-                " answer or remove the record"
+                f"has an empty answer in message {message.number}, which would teach the model to say nothing;"
+                " write the answer or remove the record"
             )
     tools = [_parse_tool(tool) for tool in decode_json(fields.get("tools") or [], "'tools'", list)]
     options = decode_json(fields.get("chat_template_kwargs") or {}, "'chat_template_kwargs'", dict)
@@ -148,7 +148,8 @@ def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, M
     if message.role != ASSISTANT:
         if calls or thoughts:
             raise InvalidRecordError(
-                f"has reasoning or tool calls in message {number}, whose role is {role!r}; move them to an assistant message"
+                f"has reasoning or tool calls in message {number}, whose role is {role!r};"
+                " move them to an assistant message"
             )
         return role, message
     message = _extract_reasoning(message, thoughts)

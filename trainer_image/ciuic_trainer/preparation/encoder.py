@@ -32,7 +32,8 @@ class Encoder:
     """Encodes text as a stream of documents, and conversations and completions as records with a loss mask."""
 
     def __init__(self, backend: Tokenizer, end_token: str, *, flags_text: bool) -> None:
-        """Without `flags_text`, special tokens in text are spelled out, so the end token alone can separate documents."""
+        """Without `flags_text`, special tokens in text are spelled out, so the end token alone can separate
+        documents."""
         backend.no_truncation()  # Published tokenizers often truncate or pad, which would corrupt training data.
         backend.no_padding()
         backend.encode_special_tokens = not flags_text
@@ -56,7 +57,10 @@ class Encoder:
         prompt_format: PromptFormat = PromptFormat.CHAT,
         trust_remote_code: bool = False,
     ) -> Self:
-        """Load a model directory's tokenizer, or a tokenizer.json and the files next to it. Raises ConfigurationError."""
+        """Load a model directory's tokenizer, or a tokenizer.json and the files next to it.
+
+        Raises ConfigurationError.
+        """
         directory = path.parent if path.name == TOKENIZER else path
         is_model = any((directory / name).is_file() for name in (TOKENIZER_CONFIG, "config.json"))
         tokenizer = None
@@ -73,8 +77,8 @@ class Encoder:
         end_token = end_token or END_TOKEN
         if backend.token_to_id(end_token) is None:
             raise ConfigurationError(
-                f"the tokenizer in {path} has no token {end_token!r}; specify its end-of-document token with --end-token,"
-                f" or as eos_token in {TOKENIZER_CONFIG}"
+                f"the tokenizer in {path} has no token {end_token!r};"
+                f" specify its end-of-document token with --end-token, or as eos_token in {TOKENIZER_CONFIG}"
             )
         if chat_template is not None:
             if tokenizer is None:
@@ -125,8 +129,8 @@ class Encoder:
         if self.chat is None:  # No record is at fault, so `onInvalid: Skip` must not apply.
             raise ConfigurationError(
                 "the records need a chat format, but the tokenizer has no chat template; set training.data.chatTemplate"
-                " (--chat-template) to a Jinja template. To train on prompts and completions without adding role tokens,"
-                " set training.data.promptFormat (--prompt-format) to Plain"
+                " (--chat-template) to a Jinja template. To train on prompts and completions without adding role"
+                " tokens, set training.data.promptFormat (--prompt-format) to Plain"
             )
         return self.chat
 

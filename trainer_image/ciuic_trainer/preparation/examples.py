@@ -1,7 +1,7 @@
 """Converts the columns of a raw record to text, a prompt and a completion, or a conversation.
 
-`training.data.columns` names the columns. Otherwise they are recognized by the names that TRL, LLaMA-Factory and ms-swift use.
-Nothing is guessed: a record with two possible questions or answers is invalid.
+`training.data.columns` names the columns. Otherwise they are recognized by the names that TRL, LLaMA-Factory and
+ms-swift use. Nothing is guessed: a record with two possible questions or answers is invalid.
 """
 
 from collections.abc import Callable, Sequence
@@ -123,8 +123,8 @@ class _Row:
 def _refuse_preference_pair(row: _Row) -> None:
     if rejected := [name for name in REJECTED_COLUMNS if row.values.get(name)]:
         raise InvalidRecordError(
-            f"is preference data, because it has {rejected[0]!r}, but the trainer does only supervised training; use TRL for"
-            f" DPO, or name the preferred answer as `response` or `messages` in {_REMEDY}"
+            f"is preference data, because it has {rejected[0]!r}, but the trainer does only supervised training;"
+            f" use TRL for DPO, or name the preferred answer as `response` or `messages` in {_REMEDY}"
         )
 
 
@@ -132,8 +132,8 @@ def _refuse_bad_answer(row: _Row) -> None:
     for name in row.find(LABEL_COLUMNS):
         if str(row.values[name]).lower() == "false" or (name == "kto_tag" and row.values[name] in (0, "0")):
             raise InvalidRecordError(
-                f"is preference data, because {name!r} marks its answer as bad, but the trainer would learn that answer; use"
-                " TRL for KTO, or remove such records"
+                f"is preference data, because {name!r} marks its answer as bad, but the trainer would learn that"
+                " answer; use TRL for KTO, or remove such records"
             )
 
 
@@ -210,7 +210,10 @@ def _recognize_question(row: _Row) -> None:
 
 
 def _is_plain_pair(row: _Row, prompt_format: PromptFormat) -> bool:
-    """Return whether the record is two strings that `promptFormat` applies to. Alpaca records are always conversations."""
+    """Return whether the record is two strings that `promptFormat` applies to.
+
+    Alpaca records are always conversations.
+    """
     prompt, response = row.names["prompt"], row.names["response"]
     if not isinstance(row.values.get(prompt), str) or (prompt, response) == ("instruction", "output"):
         return False

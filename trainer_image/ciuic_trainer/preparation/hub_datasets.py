@@ -1,8 +1,8 @@
 """Finds and downloads the files of one split of a dataset on the Hugging Face Hub or ModelScope.
 
-The datasets library decides which files belong to a subset and a split, from the dataset card and the names of the files. It
-sees empty files with those names, so that one method serves both hubs and only the selected files are downloaded. Loading
-scripts never run.
+The datasets library decides which files belong to a subset and a split, from the dataset card and the names of the
+files. It sees empty files with those names, so that one method serves both hubs and only the selected files are
+downloaded. Loading scripts never run.
 """
 
 import shutil
@@ -71,6 +71,7 @@ def _select_files(source: Source, outline: Path, names: Sequence[str]) -> list[s
     selected = [file.removeprefix(f"{outline}/") for file in splits[split]]
     if outside := set(selected) - set(names):
         raise ConfigurationError(
-            f"the card of {source.path} names {min(outside)}, which is not one of its data files; choose another dataset"
+            f"the card of {source.path} names {min(outside)}, which is not one of its data files;"
+            " choose another dataset"
         )
     return selected

@@ -1,11 +1,12 @@
 """Opens a job's data sources, and first tokenizes those that are raw files.
 
-Rank 0 tokenizes the files and uploads the dataset to the run's store. One rank of every other pod downloads it. The pod's copy
-serves later attempts, and the store's copy serves new pods.
+Rank 0 tokenizes the files and uploads the dataset to the run's store. One rank of every other pod downloads it. The
+pod's copy serves later attempts, and the store's copy serves new pods.
 
-A run keeps the tokens that it started with, because it cannot resume with others. The name of the store's copy therefore depends
-only on the raw files, the tokenizer and the settings that the user has changed, and never on the version of this code. For
-a dataset on a hub, its ID stands for the files, so a restart needs no hub and is not affected by new commits.
+A run keeps the tokens that it started with, because it cannot resume with others. The name of the store's copy
+therefore depends only on the raw files, the tokenizer and the settings that the user has changed, and never on the
+version of this code. For a dataset on a hub, its ID stands for the files, so a restart needs no hub and is not affected
+by new commits.
 """
 
 import dataclasses
@@ -42,7 +43,8 @@ HASH_BLOCK_BYTES = 16 * 1024**2
 TRANSFER_FILES = 8
 """This many files of a dataset are downloaded at a time."""
 MIN_SHARED_TOKENS = 0.9
-"""Two tokenizers are the same if this fraction of the tokens has equal IDs. Variants of a model differ in special tokens."""
+"""Two tokenizers are the same if this fraction of the tokens has equal IDs. Variants of a model differ in special
+tokens."""
 _STAMP = ".stamp"
 
 
@@ -52,7 +54,8 @@ class _Stamp(msgspec.Struct, frozen=True):
     signature: str
     """The hash of the settings and of the files' names, sizes and times, which is cheap to compute at every start."""
     key: str
-    """The name of the dataset in the store. For local files it depends on their content, because times differ between pods."""
+    """The name of the dataset in the store. For local files it depends on their content, because times differ between
+    pods."""
 
 
 class JobData:
@@ -85,8 +88,8 @@ class JobData:
             for source, files in zip(sources, opened, strict=True):
                 if files is not None and source.columns is not None:
                     raise ConfigurationError(
-                        f"training.data.sources[].columns applies only to raw data, but {source.path} is already tokenized;"
-                        " remove the field"
+                        f"training.data.sources[].columns applies only to raw data, but {source.path} is already"
+                        " tokenized; remove the field"
                     )
             if None not in opened:
                 self._reject_unused_settings()
@@ -147,8 +150,8 @@ class JobData:
         if len(used.items() & expected.items()) < MIN_SHARED_TOKENS * len(used):
             name = self._training.data.tokenizer or self._training.model.pretrained
             raise ConfigurationError(
-                f"{FIELD}: {path} was not tokenized with the tokenizer of {name}; name the raw files instead, or pass the"
-                " model's directory to `ciuic-tokenize --tokenizer`"
+                f"{FIELD}: {path} was not tokenized with the tokenizer of {name};"
+                " name the raw files instead, or pass the model's directory to `ciuic-tokenize --tokenizer`"
             )
 
     def _open_raw(self, index: int, source: Source) -> TokenFiles:
@@ -164,8 +167,8 @@ class JobData:
                     raise ConfigurationError(f"{FIELD}: {error}") from error
                 except OSError as error:
                     raise ResourceError(
-                        f"{FIELD}: {path} cannot be tokenized: {error}; check the file permissions and the pod's free disk"
-                        " space, or run `ciuic-tokenize` in advance"
+                        f"{FIELD}: {path} cannot be tokenized: {error};"
+                        " check the file permissions and the pod's free disk space, or run `ciuic-tokenize` in advance"
                     ) from error
             torch.distributed.barrier()
         self.locations[index] = _get_store_url(msgspec.json.decode((directory / _STAMP).read_bytes(), type=_Stamp).key)
@@ -271,8 +274,8 @@ class JobData:
     def _require_tokenizer_dir(self) -> Path:
         if self._tokenizer_dir is None:
             raise ConfigurationError(
-                "raw data needs a tokenizer; set training.data.tokenizer or training.model.pretrained, or name a directory"
-                f" with the {MANIFEST} that `ciuic-tokenize` writes"
+                "raw data needs a tokenizer; set training.data.tokenizer or training.model.pretrained, or name a"
+                f" directory with the {MANIFEST} that `ciuic-tokenize` writes"
             )
         return self._tokenizer_dir
 

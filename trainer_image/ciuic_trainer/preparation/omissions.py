@@ -1,4 +1,7 @@
-"""Records what a dataset leaves out of its raw files. It is stored with the tokens, so that every attempt can report it."""
+"""Records what a dataset leaves out of its raw files.
+
+It is stored with the tokens, so that every attempt can report it.
+"""
 
 from collections.abc import Iterable
 from pathlib import Path

@@ -26,7 +26,8 @@ def read_first_samples(files: TokenFiles, count: int) -> list[Tokens]:
 def describe_sample(tokens: Tokens, tokenizer: Tokenizer, *, shorten: bool) -> str:
     """Return one line with the text of a sample, whose flagged tokens have the shape (tokens,).
 
-    Control characters are escaped. With `shorten`, the middle of long text is omitted, which bounds the length of the line.
+    Control characters are escaped. With `shorten`, the middle of long text is omitted, which bounds the length of the
+    line.
     """
     parts, trained = [], 0
     for has_loss, group in itertools.groupby(tokens.tolist(), key=lambda token: not token & NO_LOSS):

@@ -68,7 +68,10 @@ def find_local_files(path: str) -> list[RawFile]:
 
 
 def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
-    """List an S3 object, the data files below a prefix, or the objects that match a pattern. Raises ConfigurationError."""
+    """List an S3 object, the data files below a prefix, or the objects that match a pattern.
+
+    Raises ConfigurationError.
+    """
     url = url.rstrip("/")
     bucket_name, _, pattern = url.removeprefix(S3_SCHEME).partition("/")
     bucket = open_remote_folder(S3_SCHEME + bucket_name, env, url)

@@ -1,7 +1,7 @@
 """Streams records from tables, JSON and text files, and documents from token files.
 
-The datasets library reads the tables. JSON is decoded one record at a time instead, because the library forces all records into
-one table: that changes values, and one bad line fails the whole file. See docs/design/trainer.md.
+The datasets library reads the tables. JSON is decoded one record at a time instead, because the library forces all
+records into one table: that changes values, and one bad line fails the whole file. See docs/design/trainer.md.
 """
 
 import io
@@ -46,7 +46,10 @@ class Record(NamedTuple):
 
 
 def read_records(file: RawFile, document_lines: int, on_read: OnRead) -> Iterator[Record]:
-    """Yield a file's records. Plain text becomes a record for every `document_lines` lines. Raises ConfigurationError."""
+    """Yield a file's records.
+
+    Plain text becomes a record for every `document_lines` lines. Raises ConfigurationError.
+    """
     suffix, _ = split_suffixes(file.name)
     if suffix in SPREADSHEET_SUFFIXES:
         raise ConfigurationError(f"{file.name} is a spreadsheet, which is not supported; save it as CSV in UTF-8")
@@ -76,8 +79,8 @@ def read_token_documents(file: RawFile, end_token: int, vocabulary_size: int, on
             tokens = np.frombuffer(block, dtype)
             if (invalid := np.flatnonzero((tokens < 0) | (tokens >= vocabulary_size))).size:
                 raise ConfigurationError(
-                    f"{file.name} token {offset + invalid[0] + 1} is {tokens[invalid[0]]} when read as {dtype.name}, but the"
-                    f" tokenizer has only {vocabulary_size} tokens; use the tokenizer that created the file"
+                    f"{file.name} token {offset + invalid[0] + 1} is {tokens[invalid[0]]} when read as {dtype.name},"
+                    f" but the tokenizer has only {vocabulary_size} tokens; use the tokenizer that created the file"
                 )
             offset += len(tokens)
             joined = np.concatenate((pending, tokens.astype(np.uint32)))
@@ -153,7 +156,8 @@ def _read_table(file: RawFile, on_read: OnRead) -> Iterator[Record]:
                     on_read(0)
         except ImportError as error:
             raise ConfigurationError(
-                f"{file.name} needs a decoder that the image lacks ({error}); remove its columns with images, audio or video"
+                f"{file.name} needs a decoder that the image lacks ({error});"
+                " remove its columns with images, audio or video"
             ) from error
         except UnicodeDecodeError as error:
             raise ConfigurationError(f"{file.name} is not UTF-8 text; save it with the encoding UTF-8") from error
@@ -176,8 +180,8 @@ def _load_rows(path: Path) -> Iterator[dict[str, Any]]:
     elif path.suffix == ".arrow":
         yield from load("arrow")
     else:
-        # Every cell is text: by default, "007" would become a number and "None" a missing value. The header is read as a
-        # row, because pandas would shift all columns if the first record had one cell too many.
+        # Every cell is text: by default, "007" would become a number and "None" a missing value. The header is read as
+        # a row, because pandas would shift all columns if the first record had one cell too many.
         options = {"sep": "\t" if path.suffix == ".tsv" else ",", "header": None, "na_filter": False}
         positions = list(next(iter(load("csv", nrows=1, **options))))
         features = datasets.Features({position: datasets.Value("string") for position in positions})
@@ -249,5 +253,6 @@ def _read_json_array(text: str, name: str) -> Iterator[Record]:
         yield Record(f"{name} line {line}", value)
     if text[end:].replace(",", "").strip() != "]":
         raise ConfigurationError(
-            f"{name} has more content after the array that ends near line {line}; write one array, or one object per line"
+            f"{name} has more content after the array that ends near line {line};"
+            " write one array, or one object per line"
         )

@@ -1,4 +1,5 @@
-"""Downloads models and datasets from the Hugging Face Hub, or from the mirror in HF_ENDPOINT, into the Hugging Face cache.
+"""Downloads models and datasets from the Hugging Face Hub, or from the mirror in HF_ENDPOINT, into the Hugging Face
+cache.
 
 Names that start with `modelscope://` are passed on to `modelscope.py`.
 """
@@ -123,12 +124,13 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
         yield endpoint
     except GatedRepoError as error:
         raise ResourceError(
-            f"{field}: access to {model_id} is restricted; accept its license, and set HF_TOKEN from a Secret in spec.env"
+            f"{field}: access to {model_id} is restricted;"
+            " accept its license, and set HF_TOKEN from a Secret in spec.env"
         ) from error
     except RepositoryNotFoundError as error:
         raise ResourceError(
-            f"{field}: {endpoint} has no {kind} {model_id}; correct the name, set HF_TOKEN for a private {kind}, or use an"
-            " absolute path for a directory"
+            f"{field}: {endpoint} has no {kind} {model_id}; correct the name, set HF_TOKEN for a private {kind}, or use"
+            " an absolute path for a directory"
         ) from error
     except RevisionNotFoundError as error:
         if kind == "model":
@@ -139,8 +141,8 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
     except Exception as error:  # The HTTP and Xet clients raise their own error types.
         cause = " ".join(str(error.__cause__ or error).split())
         raise ResourceError(
-            f"{field}: cannot download {model_id} from {endpoint}: {cause}; check the network and the free disk space, set"
-            f" HF_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
+            f"{field}: cannot download {model_id} from {endpoint}: {cause}; check the network and the free disk space,"
+            f" set HF_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
         ) from error
 
 

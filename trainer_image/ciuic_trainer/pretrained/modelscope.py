@@ -28,7 +28,8 @@ class RemoteFile(NamedTuple):
 def list_files(name: str, kind: str, revision: str | None, field: str) -> tuple[str, dict[str, RemoteFile]]:
     """Return the commit and the files of a repository, whose `kind` is model or dataset. Raises ConfigurationError.
 
-    The commit is the requested revision if the server names none. No request is sent for a commit that was listed before.
+    The commit is the requested revision if the server names none. No request is sent for a commit that was listed
+    before.
     """
     revision = unquote(revision or DEFAULT_BRANCH)
     if _COMMIT.fullmatch(revision) and (cached := _get_listing_path(name, kind, revision)).exists():
@@ -131,17 +132,18 @@ def _connect(name: str, kind: str, revision: str, field: str) -> Iterator[Any]:
         yield HubApi(config)
     except (AuthenticationError, PermissionDeniedError) as error:
         raise ResourceError(
-            f"{field}: access to {name} is restricted; request access, and set MODELSCOPE_API_TOKEN from a Secret in spec.env"
+            f"{field}: access to {name} is restricted;"
+            " request access, and set MODELSCOPE_API_TOKEN from a Secret in spec.env"
         ) from error
     except NotExistError as error:
         raise ResourceError(
-            f"{field}: {config.endpoint} has no {kind} {name.removeprefix(MODELSCOPE_SCHEME)} with the revision {revision};"
-            f" correct the name or the revision, or set MODELSCOPE_API_TOKEN for a private {kind}"
+            f"{field}: {config.endpoint} has no {kind} {name.removeprefix(MODELSCOPE_SCHEME)} with the revision"
+            f" {revision}; correct the name or the revision, or set MODELSCOPE_API_TOKEN for a private {kind}"
         ) from error
     except Exception as error:  # The HTTP client raises its own error types.
         raise ResourceError(
-            f"{field}: cannot download {name} from {config.endpoint}: {' '.join(str(error).split())}; check the network and"
-            f" the free disk space, set MODELSCOPE_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
+            f"{field}: cannot download {name} from {config.endpoint}: {' '.join(str(error).split())}; check the network"
+            f" and the free disk space, set MODELSCOPE_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
         ) from error
 
 

@@ -1,7 +1,8 @@
 """Lets the pods of a job download a model from a hub once in total, instead of once each.
 
-Every rank needs a part of every tensor. Requesting those byte ranges from the hub would take millions of requests for a large
-model. Each pod therefore downloads some of the files, and sends the other ranks their parts through the process group.
+Every rank needs a part of every tensor. Requesting those byte ranges from the hub would take millions of requests for a
+large model. Each pod therefore downloads some of the files, and sends the other ranks their parts through the process
+group.
 """
 
 import shutil

@@ -39,10 +39,14 @@ class Pretrained:
     revision: str
     """The commit on the Hugging Face Hub, or otherwise the digest of config.json."""
     open_weights: Callable[[], WeightFiles]
-    """Makes the weights readable, which may involve a download. A run that resumes needs them only if some are frozen."""
+    """Makes the weights readable, which may involve a download. A run that resumes needs them only if some are
+    frozen."""
 
     def read_block_size(self) -> BlockSize | None:
-        """Return the FP8 block size, or None for unquantized weights. Raises ConfigurationError for other quantizations."""
+        """Return the FP8 block size, or None for unquantized weights.
+
+        Raises ConfigurationError for other quantizations.
+        """
         quantization = read_stored_config(self.spec.pretrained, self.directory).get("quantization_config")
         match quantization:
             case None:
@@ -51,8 +55,8 @@ class Pretrained:
                 return rows, columns
         method = quantization.get("quant_method") if isinstance(quantization, dict) else None
         raise ConfigurationError(
-            f"{FIELD}: {self.spec.pretrained} is quantized with {method or 'an unknown method'}, but only FP8 and FP4 with a"
-            " weight_block_size can be dequantized; use the unquantized version of the model"
+            f"{FIELD}: {self.spec.pretrained} is quantized with {method or 'an unknown method'}, but only FP8 and FP4"
+            " with a weight_block_size can be dequantized; use the unquantized version of the model"
         )
 
 
@@ -100,9 +104,10 @@ MAX_PEAK_LEARNING_RATE, LARGE_MODEL_PARAMETERS = 0.002, 100_000_000
 
 
 def resolve_model(training: Training, pretrained: Pretrained) -> Training:
-    """Return `training` with a model that states its sizes. Raises ConfigurationError if a setting does not fit the model.
+    """Return `training` with a model that states its sizes.
 
-    The result only describes the model. It is built from `pretrained`, whose config.json has more fields.
+    Raises ConfigurationError if a setting does not fit the model. The result only describes the model. It is built from
+    `pretrained`, whose config.json has more fields.
     """
     spec = pretrained.spec
     pretrained.read_block_size()  # Reject other quantizations before the weights are downloaded.
@@ -121,7 +126,10 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
 
 
 def resolve_new_model(training: Training) -> Training:
-    """Return `training` with the parameters of a model that is trained from scratch counted. Raises ConfigurationError."""
+    """Return `training` with the parameters of a model that is trained from scratch counted.
+
+    Raises ConfigurationError.
+    """
     if training.model.config is None:
         return training
     length = 1 if training.sequence_length == "auto" else training.get_sequence_length()
@@ -178,6 +186,6 @@ def _check_learning_rate(training: Training, model: Model) -> None:
     peak = training.learning_rate.peak
     if peak > MAX_PEAK_LEARNING_RATE and model.dimensions().parameters > LARGE_MODEL_PARAMETERS:
         raise ConfigurationError(
-            f"training.learningRate.peak is {peak:g}, which would destroy the weights of a model of this size; set it to at"
-            f" most {MAX_PEAK_LEARNING_RATE}, for example to 1e-5"
+            f"training.learningRate.peak is {peak:g}, which would destroy the weights of a model of this size;"
+            f" set it to at most {MAX_PEAK_LEARNING_RATE}, for example to 1e-5"
         )

@@ -1,4 +1,5 @@
-"""These pure functions merge one pod template over another: the job's over its class's, and both over the operator's pod."""
+"""These pure functions merge one pod template over another: the job's over its class's, and both over the operator's
+pod."""
 
 import copy
 from typing import Any
@@ -19,7 +20,10 @@ APPENDED_LISTS = ("add", "tolerations", "envFrom")
 
 
 def merge_template(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of `base` with overrides applied. Maps and keyed lists are merged, and other values are replaced."""
+    """Return a copy of `base` with overrides applied.
+
+    Maps and keyed lists are merged, and other values are replaced.
+    """
     result = copy.deepcopy(base)
     for key, value in overrides.items():
         old = result.get(key)
@@ -37,7 +41,10 @@ def merge_template(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str,
 def _merge_list(
     base: list[dict[str, Any]], overrides: list[dict[str, Any]], key: str, *, exclusive: bool
 ) -> list[dict[str, Any]]:
-    """Merge two lists by key. With `exclusive`, an item with new fields replaces the old one, as a volume has only one source."""
+    """Merge two lists by key.
+
+    With `exclusive`, an item with new fields replaces the old one, as a volume has only one source.
+    """
     result = {item[key]: item for item in base}
     unkeyed = []
     for item in overrides:

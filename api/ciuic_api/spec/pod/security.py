@@ -1,4 +1,7 @@
-"""Security defaults that let pods meet the `restricted` Pod Security Standard. See docs/design/tenants-and-upgrades.md."""
+"""Security defaults that let pods meet the `restricted` Pod Security Standard.
+
+See docs/design/tenants-and-upgrades.md.
+"""
 
 from typing import Any
 

@@ -1,4 +1,5 @@
-"""Models for `spec.network`, `spec.memory`, `spec.cache` and `spec.preflight`: the node resources of pods, and their checks."""
+"""Models for `spec.network`, `spec.memory`, `spec.cache` and `spec.preflight`: the node resources of pods, and their
+checks."""
 
 import enum
 from typing import Annotated
@@ -84,8 +85,8 @@ class Network(Schema):
         ),
     ] = None
     """The network interface for collective operations. `auto` measures the interfaces and selects the fastest that
-    connects all pods. Other values use the syntax of NCCL_SOCKET_IFNAME: a list of names or prefixes, with `=` for exact
-    names and `^` to exclude. By default, the collective library chooses."""
+    connects all pods. Other values use the syntax of NCCL_SOCKET_IFNAME: a list of names or prefixes, with `=` for
+    exact names and `^` to exclude. By default, the collective library chooses."""
     rdma: Rdma = Rdma()
 
 
@@ -107,8 +108,8 @@ class Memory(Schema):
     transparent_huge_pages: HugePages = HugePages.INHERIT
     """`Disabled` turns off transparent huge pages for the training processes. `Inherit` uses the node's setting."""
     numa_binding: NumaBinding = NumaBinding.AUTO
-    """`Auto` runs each rank on the CPUs of its NVIDIA GPU's NUMA node, if the pod has enough CPUs there. `Disabled` leaves
-    the ranks on all of the pod's CPUs."""
+    """`Auto` runs each rank on the CPUs of its NVIDIA GPU's NUMA node, if the pod has enough CPUs there. `Disabled`
+    leaves the ranks on all of the pod's CPUs."""
 
 
 class CacheMedium(enum.StrEnum):
@@ -119,8 +120,9 @@ class CacheMedium(enum.StrEnum):
 class Cache(Schema):
     """A local disk cache, mounted at /cache and exported as CIUIC_CACHE_DIR. Token shards from S3 are stored in its
     ciuic-tokens directory, which jobs on the same node can share. The least recently used shards are evicted to stay
-    below `size` and below 90% disk usage. Without `size`, it also holds the caches of Hugging Face, Triton and Inductor,
-    unless you or the image have placed them. A HostPath cache also holds the trainer's snapshots if memory is short."""
+    below `size` and below 90% disk usage. Without `size`, it also holds the caches of Hugging Face, Triton and
+    Inductor, unless you or the image have placed them. A HostPath cache also holds the trainer's snapshots if memory is
+    short."""
 
     model_config = with_rules(
         cel(
@@ -165,8 +167,8 @@ class PreflightPolicy(Schema):
     """With `Require`, ranks do not start while a check reports an error. `Warn` only reports findings, and `Disabled`
     ignores them."""
     benchmark: bool = False
-    """Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce between pairs of pods. The
-    image must include PyTorch."""
+    """Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce between pairs of pods.
+    The image must include PyTorch."""
     max_replacements: Annotated[int, bounded(0, 8)] = 2
-    """How many slow nodes may be replaced during the job's lifetime, in mode Require. A node is slow if the benchmark says
-    so, or if it has fewer or slower RDMA ports than the others. With 0, slow nodes are only reported."""
+    """How many slow nodes may be replaced during the job's lifetime, in mode Require. A node is slow if the benchmark
+    says so, or if it has fewer or slower RDMA ports than the others. With 0, slow nodes are only reported."""

@@ -44,13 +44,14 @@ _POD_SPEC: dict[str, Any] = {
 _RESERVED_NAMES = ", ".join(f"'{name}'" for name in RESERVED_ENV)
 POD_TEMPLATE_SCHEMA: dict[str, Any] = {
     "type": "object",
-    "description": "Customizes the training pods. The metadata and pod spec are merged into the pods that the operator builds."
-    " Training runs in the container `trainer`. Environment variables set here override the defaults, except for reserved names."
-    " terminationGracePeriodSeconds defaults to 300 s plus 20 s per GB of a pod's checkpoint. Set it if a step takes"
-    " longer than 30 s: ranks then get half of it to finish the step and save"
-    " a final checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your own"
-    " toleration for that taint. The memory tier is added to the memory request and limit; if you set neither, the pod"
-    " requests the size of the memory tier.",
+    "description": "Customizes the training pods. The metadata and pod spec are merged into the pods"
+    " that the operator builds."
+    " Training runs in the container `trainer`. Environment variables set here override the defaults, except for"
+    " reserved names. terminationGracePeriodSeconds defaults to 300 s plus 20 s per GB of a pod's checkpoint. Set it if"
+    " a step takes longer than 30 s: ranks then get half of it to finish the step and save a final checkpoint. Pods are"
+    " evicted after 10 s on a not-ready or unreachable node, unless you set your own toleration for that taint. The"
+    " memory tier is added to the memory request and limit;"
+    " if you set neither, the pod requests the size of the memory tier.",
     "properties": {
         "metadata": {"type": "object", "properties": {"labels": _MAP, "annotations": _MAP}},
         "spec": _POD_SPEC,

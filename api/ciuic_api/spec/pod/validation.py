@@ -1,4 +1,5 @@
-"""Finds settings in `podTemplate`, `env` and `resources` that Kubernetes or the operator would drop or could not apply."""
+"""Finds settings in `podTemplate`, `env` and `resources` that Kubernetes or the operator would drop or could not
+apply."""
 
 import difflib
 import re
@@ -56,7 +57,8 @@ def find_template_errors(template: dict[str, Any], path: str = _ROOT) -> Iterato
 
 
 def find_shorthand_errors(env: list[Any], resources: dict[str, Any], template: dict[str, Any]) -> Iterator[str]:
-    """Yield a message for each error in `spec.env` and `spec.resources`, and for each setting that a valid template repeats."""
+    """Yield a message for each error in `spec.env` and `spec.resources`, and for each setting that a valid template
+    repeats."""
     env, resources = without_nulls(env), without_nulls(resources)
     errors = list(_check_value(env, "[]EnvVar", "spec.env"))
     if misplaced := [f"{key!s:.80}" for key in resources if key not in _TYPES["Resources"]]:
@@ -136,7 +138,10 @@ def _check_list(items: Any, item_type: str, path: str) -> Iterator[str]:
         yield _describe_mismatch(path, items, "a list")
         return
     if item_type == "NodeSelectorTerm" and len(items) > MAX_NODE_SELECTOR_TERMS:
-        yield f"{path} has {len(items)} terms; use at most {MAX_NODE_SELECTOR_TERMS}, for example by selecting a node label"
+        yield (
+            f"{path} has {len(items)} terms; use at most {MAX_NODE_SELECTOR_TERMS}, for example by selecting a node"
+            " label"
+        )
     merge_key = _MERGE_KEYS.get(item_type)
     counts: Counter[str] = Counter()
     for index, item in enumerate(items):
@@ -158,14 +163,19 @@ def _check_metadata(metadata: dict[str, dict[str, str]]) -> Iterator[str]:
             if key in _RESERVED_METADATA[section]:
                 yield f"{_ROOT}.metadata.{section} has {key}, which only the operator can set; remove it"
             elif key in _JOB_METADATA:
-                yield f"{_ROOT}.metadata.{section} has {key}, which has no effect on a pod; move it to the job's metadata"
+                yield (
+                    f"{_ROOT}.metadata.{section} has {key}, which has no effect on a pod; move it to the job's metadata"
+                )
 
 
 def _check_mounts(trainer: dict[str, Any]) -> Iterator[str]:
     for mount in trainer.get("volumeMounts", ()):
         path = mount["mountPath"]
         if f"{path}/".startswith(f"{names.AGENT_PATH}/"):
-            yield f"{_ROOT} mounts a volume at {path:.80}, but {names.AGENT_PATH} is reserved for the agent; use another path"
+            yield (
+                f"{_ROOT} mounts a volume at {path:.80}, but {names.AGENT_PATH} is reserved for the agent;"
+                " use another path"
+            )
 
 
 def _describe_mismatch(path: str, value: Any, expected: str) -> str:

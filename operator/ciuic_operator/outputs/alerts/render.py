@@ -169,7 +169,10 @@ def _render_impact(alert: Alert, lost: int, language: str) -> str:
 
 
 def _render_remedy(alert: Alert, language: str) -> str | None:
-    """Return the remedy. A detector's own remedy exists only in English, so other languages get the general one first."""
+    """Return the remedy.
+
+    A detector's own remedy exists only in English, so other languages get the general one first.
+    """
     signature = find_signature(alert.signature)
     if signature is not None and alert.remedy == signature.remedy.en:
         return signature.remedy.translate(language)

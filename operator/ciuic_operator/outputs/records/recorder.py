@@ -1,7 +1,7 @@
 """The recorder buffers what it observes about each job and writes it to the job's DeepSeekJobRecords.
 
-One task writes all records within a fixed budget. With more jobs, each record is written less often. Recovery never waits
-for the recorder.
+One task writes all records within a fixed budget. With more jobs, each record is written less often. Recovery never
+waits for the recorder.
 """
 
 import asyncio
@@ -67,7 +67,8 @@ class _Buffer:
     """The data of one job that has not been written yet."""
 
     world: World
-    """The last observation. It has no agents while the job is active, because their current reports are used instead."""
+    """The last observation. It has no agents while the job is active, because their current reports are used
+    instead."""
     samples: list[Sample] = field(default_factory=list)
     gpus: list[GpuSample] = field(default_factory=list)
     attempts: list[AttemptStart] = field(default_factory=list)

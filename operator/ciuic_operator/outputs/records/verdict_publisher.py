@@ -1,7 +1,7 @@
 """Keeps the cluster's DeepSeekNodeRecord and the operator's copy of it up to date. `verdicts.py` has the rules.
 
-One task reads the record, adds the findings that are not written yet, and writes it back if it has changed. The write is
-conditional, so it never undoes a change by an administrator. Nothing else waits for this task: while the record is
+One task reads the record, adds the findings that are not written yet, and writes it back if it has changed. The write
+is conditional, so it never undoes a change by an administrator. Nothing else waits for this task: while the record is
 unavailable, verdicts work from memory.
 """
 

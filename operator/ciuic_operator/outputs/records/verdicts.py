@@ -1,16 +1,16 @@
 """Decides which findings of a job are remembered for later jobs, for how long, and for whom.
 
-A verdict begins in the reconcile pass that blames a node. It ends when it expires, when its node is deleted, when newer ones
-displace it, or when an administrator clears it.
+A verdict begins in the reconcile pass that blames a node. It ends when it expires, when its node is deleted, when newer
+ones displace it, or when an administrator clears it.
 
 Invariants:
 
 - Log text and exit codes never lead to a verdict, because any library or data set can produce them.
 - A verdict names only a node whose kubelet has started one of the job's pods, and only a problem from the catalog.
-- A tenant controls its agents, so its verdicts affect only its own namespace unless an administrator decides otherwise. It can
-  neither change nor displace a confirmed verdict, and it cannot displace those of a namespace that has fewer.
-- The planner never sees verdicts. They only add a preference to a pod that is created anyway, so they cannot move, recreate
-  or block anything.
+- A tenant controls its agents, so its verdicts affect only its own namespace unless an administrator decides otherwise.
+  It can neither change nor displace a confirmed verdict, and it cannot displace those of a namespace that has fewer.
+- The planner never sees verdicts. They only add a preference to a pod that is created anyway, so they cannot move,
+  recreate or block anything.
 """
 
 from collections import Counter
@@ -100,7 +100,8 @@ def update_record(
 
 
 def _order_by_priority(verdicts: Iterable[Verdict], max_per_namespace: int) -> list[Verdict]:
-    """Return the confirmed verdicts, then the newest of each namespace, then the second newest, and so on up to the limit."""
+    """Return the confirmed verdicts, then the newest of each namespace, then the second newest, and so on up to the
+    limit."""
     counts: Counter[str] = Counter()
     positions = []
     for verdict in sorted(verdicts, key=lambda verdict: (verdict.at, verdict.namespace, verdict.node), reverse=True):

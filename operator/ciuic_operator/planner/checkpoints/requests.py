@@ -1,8 +1,9 @@
-"""Decides when a job is asked to save outside its own schedule, and describes the result. See docs/design/checkpoints.md.
+"""Decides when a job is asked to save outside its own schedule, and describes the result.
 
-The ranks of a script agree on the step among themselves, and they also schedule their automatic saves. The operator only
-tells the agents whether a stop should wait for a save, passes on a user's request, and reports what the ranks have answered.
-A job that takes snapshots needs no answer: a user's request uploads its next snapshot.
+See docs/design/checkpoints.md. The ranks of a script agree on the step among themselves, and they also schedule their
+automatic saves. The operator only tells the agents whether a stop should wait for a save, passes on a user's request,
+and reports what the ranks have answered. A job that takes snapshots needs no answer: a user's request uploads its next
+snapshot.
 """
 
 import math
@@ -75,7 +76,8 @@ def is_saving_for_stop(world: World) -> bool:
 
 
 def prefers_automatic_save(world: World) -> bool:
-    """Return whether the save of a drain should go to a peer first, because one stays or the store has been too slow."""
+    """Return whether the save of a drain should go to a peer first, because one stays or the store has been too
+    slow."""
     stop = world.job.status.stop
     if not world.job.capabilities.has_checkpoint_directory or (stop is not None and stop.cause is not StopCause.DRAIN):
         return False

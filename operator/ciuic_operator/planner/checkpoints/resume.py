@@ -3,17 +3,18 @@
 Lifecycle
 ---------
 1. `begin_resume` records a Pending resume when the ranks are started.
-2. In every pass, `assess_resume` judges the evidence of all pods. The result may change as more of it arrives, for example
-   when a script reaches the stage that the checkpoint belongs to. Only Failed is final.
-3. `fault_rules` restarts a script whose ranks are at different steps. One that has merely started again runs on, as it would
-   in a plain Job. After a warm restart, it first gets another attempt.
+2. In every pass, `assess_resume` judges the evidence of all pods. The result may change as more of it arrives, for
+   example when a script reaches the stage that the checkpoint belongs to. Only Failed is final.
+3. `fault_rules` restarts a script whose ranks are at different steps. One that has merely started again runs on, as it
+   would in a plain Job. After a warm restart, it first gets another attempt.
 4. `conclude_resume` makes a resume Unverified if its attempt ends first, and copies the result to the failure history.
 
 Invariants
 ----------
 - For a script, only a match of the training state is Verified. A step number or a read shows no more than Loaded. The
   built-in trainer compares the same digest on all ranks and exits if it differs, so its first step proves a match.
-- A resume from a save with a known defect, or with another first batch, is never Verified. Its warning outlasts later resumes.
+- A resume from a save with a known defect, or with another first batch, is never Verified. Its warning outlasts later
+  resumes.
 - Mismatch and Failed need positive evidence too. Anything else is Unverified, which never stops a job.
 - A conclusion from something that was not seen, such as a read, needs fresh reports from all pods.
 - A resume has a remedy only if the user should act. The warning and its alert follow from that.
@@ -88,8 +89,9 @@ def find_difference(evidence: Sequence[ResumeEvidence]) -> Notice | None:
             return Notice(cause, remedy=pod.defect.remedy, findings=(KNOWN_DEFECT,))
     if any(pod.is_batch_equal is False for pod in evidence):
         cause = (
-            f"The first batch after the resume differs from the one that followed checkpoint {evidence[0].checkpoint.step}."
-            " The cause is random augmentation or a new shuffle, which is harmless, or changed data, such as a new test split."
+            "The first batch after the resume differs from the one that followed checkpoint"
+            f" {evidence[0].checkpoint.step}. The cause is random augmentation or a new shuffle, which is harmless, or"
+            " changed data, such as a new test split."
         )
         remedy = "Check that each start gives the same data and splits, for example by setting their seeds."
         return Notice(cause, remedy=remedy, findings=(OTHER_BATCH,))
@@ -130,7 +132,8 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
 
 
 def _judge_state(evidence: Sequence[ResumeEvidence], step: int | None, saved_step: int | None) -> Judgment:
-    """Judge a script that is known to have loaded its checkpoint, by comparing its training state with the saved one."""
+    """Judge a script that is known to have loaded its checkpoint, by comparing its training state with the saved
+    one."""
     checkpoint, worst = evidence[0].checkpoint, max(evidence, key=lambda pod: pod.state or 0)
     verdict, summary = worst.state, f"Every pod has read checkpoint {checkpoint.step}."
     if step is not None and saved_step is not None:
@@ -175,7 +178,8 @@ def _describe_remedy(job: Job) -> str:
     if job.spec.checkpoint is not None and job.spec.checkpoint.resume_args:
         return "Check that checkpoint.resumeArgs make the script load its newest checkpoint."
     return (
-        'Pass the script\'s resume option in checkpoint.resumeArgs, such as ["--resume", "$(CIUIC_RESUME_FROM)"], or make'
+        'Pass the script\'s resume option in checkpoint.resumeArgs, such as ["--resume", "$(CIUIC_RESUME_FROM)"], or'
+        " make"
         " it load the path in the environment variable CIUIC_RESUME_FROM. Without a supported framework, that variable"
         " needs checkpoint.pattern."
     )
@@ -297,7 +301,8 @@ def check_resume(outcome: ResumeOutcome, world: World, status: JobStatus) -> Det
 
 
 def check_inexact_resume(world: World, status: JobStatus) -> Detection:
-    """Warn about an inexact resume until the training starts from the beginning, because all later steps build on it."""
+    """Warn about an inexact resume until the training starts from the beginning, because all later steps build on
+    it."""
     if status.ranks_started and status.restored is None:
         return None
     difference, current = find_difference(list_evidence(world)), find_warning(status, Reason.RESUME_INEXACT)

@@ -1,7 +1,7 @@
 """The one definition of progress between failures. See docs/design/recovery.md.
 
-A job has made progress if it is seen to have saved a later step than ever before. Uptime is no progress, and neither are steps
-that a restart repeats. Each failure records the answer, and the restart policy reads those records.
+A job has made progress if it is seen to have saved a later step than ever before. Uptime is no progress, and neither
+are steps that a restart repeats. Each failure records the answer, and the restart policy reads those records.
 """
 
 from typing import NamedTuple
@@ -44,7 +44,8 @@ def measure_progress(world: World, status: JobStatus) -> Progress:
 
 
 def _was_set_back(status: JobStatus) -> bool:
-    """Return whether the job gets credit for saving steps again, because it has lost them through no fault of its own."""
+    """Return whether the job gets credit for saving steps again, because it has lost them through no fault of its
+    own."""
     failure = status.last_failure
     if failure is None:
         return False

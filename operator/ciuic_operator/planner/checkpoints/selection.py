@@ -1,11 +1,11 @@
 """Selects the checkpoint that a new attempt restores.
 
-This is the newest checkpoint on the lineage whose shards are all available from local memory, a peer replica or the store. A
-rollback uses the newest one at or before its target step, or the oldest one if there is none. If checkpoints were committed
-but none can be restored, the job fails instead of silently starting from step 0.
+This is the newest checkpoint on the lineage whose shards are all available from local memory, a peer replica or the
+store. A rollback uses the newest one at or before its target step, or the oldest one if there is none. If checkpoints
+were committed but none can be restored, the job fails instead of silently starting from step 0.
 
-A script's automatic save is selected like any other checkpoint. It comes with a base, which is the newest of the script's own
-checkpoints before it. An unusable automatic save never fails the job.
+A script's automatic save is selected like any other checkpoint. It comes with a base, which is the newest of the
+script's own checkpoints before it. An unusable automatic save never fails the job.
 """
 
 import enum
@@ -40,7 +40,10 @@ class CheckpointSelection:
 
 
 def merge_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ...]:
-    """Merge the attempt records from the status and from the store. The status takes precedence because it is written first."""
+    """Merge the attempt records from the status and from the store.
+
+    The status takes precedence because it is written first.
+    """
     stored = run.attempts if run is not None else ()
     links = {link.attempt: link for link in (*stored, *status.lineage)}
     return tuple(links[number] for number in sorted(links))
@@ -49,8 +52,8 @@ def merge_attempts(status: JobStatus, run: RunState | None) -> tuple[Attempt, ..
 def select_tier(checkpoint: CheckpointId, slot: int, reports: Mapping[int, Report], nodes: int) -> Tier:
     """Return the fastest source of a slot's checkpoint shards: local memory, a peer replica or the store.
 
-    A peer that has not reconnected yet is assumed to have a replica. Otherwise the agent would search only the store, and would
-    report a snapshot that was never uploaded as unrestorable.
+    A peer that has not reconnected yet is assumed to have a replica. Otherwise the agent would search only the store,
+    and would report a snapshot that was never uploaded as unrestorable.
     """
     if slot in reports and checkpoint in reports[slot].local_checkpoints:
         return Tier.MEMORY
@@ -113,8 +116,8 @@ def select_checkpoint(
 ) -> CheckpointSelection:
     """Select the checkpoint to restore, or decide that the job must wait for the store or fail.
 
-    This is called once per attempt, just before its ranks start. `reports` must contain one report per slot, sent after the
-    ranks of the previous attempt exited.
+    This is called once per attempt, just before its ranks start. `reports` must contain one report per slot, sent after
+    the ranks of the previous attempt exited.
     """
     run = reports[0].run
     attempts = merge_attempts(status, run)
@@ -191,8 +194,8 @@ def _decide_without_checkpoint(
     if status.last_checkpoint is not None and not has_store:
         reason = Reason.CHECKPOINT_NOT_KEPT
         message = (
-            f"Checkpoint {status.last_checkpoint.step} is no longer in the checkpoint directory of every pod, and there is no"
-            " checkpoint.path to restore it from. The script starts as its first attempt did."
+            f"Checkpoint {status.last_checkpoint.step} is no longer in the checkpoint directory of every pod, and there"
+            " is no checkpoint.path to restore it from. The script starts as its first attempt did."
         )
     elif not has_store and local_tier is not Tier.DIRECTORY:
         verb = "Restarting" if status.parent is not None else "Starting"
@@ -210,8 +213,8 @@ def _has_had_checkpoints(status: JobStatus, reports: Mapping[int, Report]) -> bo
         return True
     if run is None:
         return False
-    # An attempt record in the store tells a new job that checkpoints existed. A restarting job relies on its status instead,
-    # because it may have been interrupted between writing the record and committing the checkpoint.
+    # An attempt record in the store tells a new job that checkpoints existed. A restarting job relies on its status
+    # instead, because it may have been interrupted between writing the record and committing the checkpoint.
     has_earlier_attempts = bool(run.attempts) and status.parent is None
     unusable = get_quarantined(status) - find_automatic_saves(reports)
     return has_earlier_attempts or bool(run.refused) or not unusable.isdisjoint(run.manifests)
@@ -230,7 +233,10 @@ def get_committed_step(status: JobStatus, tip: int | None, attempts: Sequence[At
 def _find_abandoned_checkpoint(
     manifests: Collection[CheckpointId], status: JobStatus, attempts: Sequence[Attempt]
 ) -> CheckpointId | None:
-    """Return the oldest checkpoint that a rollback abandoned, as a last resort. It is the least likely to have diverged."""
+    """Return the oldest checkpoint that a rollback abandoned, as a last resort.
+
+    It is the least likely to have diverged.
+    """
     if status.parent is None:
         return None
     ancestors = find_fork_steps(status.parent, attempts)

@@ -1,8 +1,8 @@
 """Knows where the shards of the newest snapshot are, and how to get them out of pods that are about to be deleted.
 
-A snapshot reaches safety in one of three ways. Each pod uploads its own shards; a peer uploads its replica of shards that
-were lost; or a spare copies the shards of a terminating pod, which is called a handoff. They run at the same time, and the
-stop protocol ends its wait when any of them has succeeded. See docs/design/recovery.md.
+A snapshot reaches safety in one of three ways. Each pod uploads its own shards; a peer uploads its replica of shards
+that were lost; or a spare copies the shards of a terminating pod, which is called a handoff. They run at the same time,
+and the stop protocol ends its wait when any of them has succeeded. See docs/design/recovery.md.
 
 An upload is requested as soon as a pod is at risk, even before a stop is recorded, because it never does harm.
 """
@@ -87,7 +87,10 @@ def find_snapshot_to_save(world: World) -> CheckpointId | None:
 
 
 def select_snapshot_to_flush(world: World) -> CheckpointId | None:
-    """Return the snapshot that agents should upload now. The world must have the status that is about to be persisted."""
+    """Return the snapshot that agents should upload now.
+
+    The world must have the status that is about to be persisted.
+    """
     status, snapshot = world.job.status, find_snapshot_to_save(world)
     if snapshot is None:
         return None
@@ -224,7 +227,10 @@ def uses_snapshots(job: Job) -> bool:
 
 
 def shares_snapshots(job: Job) -> bool:
-    """Return whether pods can copy checkpoints from each other. Of a script's saves, these are only the automatic ones."""
+    """Return whether pods can copy checkpoints from each other.
+
+    Of a script's saves, these are only the automatic ones.
+    """
     return uses_snapshots(job) or job.makes_automatic_saves
 
 

@@ -1,11 +1,11 @@
 """Planner rules for jobs that a scheduler must admit. `ciuic_api.schedulers` describes the lifecycle.
 
-A job has pods only while all of its groups are admitted. Losing an admission works like a suspension: the job saves a final
-checkpoint, deletes its pods and later resumes without counting a restart.
+A job has pods only while all of its groups are admitted. Losing an admission works like a suspension: the job saves a
+final checkpoint, deletes its pods and later resumes without counting a restart.
 
-`handle_eviction` runs before the rules of every phase, so no state of a job and no edit can keep its pods from a scheduler that
-wants them back. Each of its steps has a deadline. `reconcile_groups` runs after the rules, and returns the quota once the pods
-have stopped.
+`handle_eviction` runs before the rules of every phase, so no state of a job and no edit can keep its pods from a
+scheduler that wants them back. Each of its steps has a deadline. `reconcile_groups` runs after the rules, and returns
+the quota once the pods have stopped.
 """
 
 from dataclasses import replace

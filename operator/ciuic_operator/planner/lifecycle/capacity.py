@@ -1,10 +1,12 @@
 """Handles a job that cannot get all of its pods: it shrinks and later grows, or releases its pods and retries.
 
 `status.internal.capacityWait` records since when the job has lacked pods. An elastic job continues on fewer pods after
-`shrinkAfterSeconds`, and grows again once warm spares are ready. Any other job deletes its pods after `releaseAfterSeconds`,
-so that two jobs cannot each hold half of the nodes forever. Both save the newest snapshot through the stop protocol first.
+`shrinkAfterSeconds`, and grows again once warm spares are ready. Any other job deletes its pods after
+`releaseAfterSeconds`, so that two jobs cannot each hold half of the nodes forever. Both save the newest snapshot
+through the stop protocol first.
 
-Every size has its own attempt number. Snapshots fit only the size that wrote them, so the next attempt restores from the store.
+Every size has its own attempt number. Snapshots fit only the size that wrote them, so the next attempt restores from
+the store.
 
 Jobs do not coordinate: jitter separates their retries, and fair order is left to Kueue. See docs/design/recovery.md.
 """
@@ -81,7 +83,8 @@ def _lacks_capacity(world: World) -> bool:
 
 
 def _has_unhealthy_pod(world: World) -> bool:
-    """Return whether an elastic job that has run before waits for a pod with a broken GPU or a failed preflight check."""
+    """Return whether an elastic job that has run before waits for a pod with a broken GPU or a failed preflight
+    check."""
     if world.job.spec.elastic is None or not has_started_before(world.job.status):
         return False
     return any(map(describe_unusable_pod, world.reports.values()))
@@ -91,7 +94,8 @@ def _has_unhealthy_pod(world: World) -> bool:
 
 
 def end_capacity_wait(world: World) -> Plan | None:
-    """Shrink the job, or else release its pods, once it has waited long enough and its newest snapshot is in the store."""
+    """Shrink the job, or else release its pods, once it has waited long enough and its newest snapshot is in the
+    store."""
     wait, elastic = world.job.status.capacity_wait, world.job.spec.elastic
     if wait is None or not (_lacks_capacity(world) or _has_unhealthy_pod(world)) or not _is_idle(world):
         return None
@@ -113,7 +117,8 @@ def end_capacity_wait(world: World) -> Plan | None:
         )
     message = join_sentences(
         assessment.message,
-        "The job keeps its pods although it lacks capacity. Check the store, or suspend the job to give up that checkpoint.",
+        "The job keeps its pods although it lacks capacity."
+        " Check the store, or suspend the job to give up that checkpoint.",
     )
     return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
 
@@ -126,7 +131,10 @@ def _is_idle(world: World) -> bool:
 
 
 def _may_be_pulling(world: World, pod: Pod) -> bool:
-    """Return whether a pod is starting on its node without a known error. The pod status does not show pulls as such."""
+    """Return whether a pod is starting on its node without a known error.
+
+    The pod status does not show pulls as such.
+    """
     if pod.node is None or pod.phase != "Pending":
         return False
     has_error = pod.waiting_reason in (*IMAGE_REASONS, *CONFIG_REASONS) or pod.uid in world.startup_warnings
@@ -188,7 +196,8 @@ def _keep_released(world: World, wait: CapacityWait) -> Plan:
 
 
 def _select_size(job: Job, available: int) -> int | None:
-    """Return the largest number of pods, up to `available`, on which an elastic job can train, or None if there is none."""
+    """Return the largest number of pods, up to `available`, on which an elastic job can train, or None if there is
+    none."""
     spec = job.spec
     if spec.elastic is None or spec.training is None:
         return None

@@ -58,9 +58,9 @@ def handle_deletion(world: World) -> Plan:
 def clean_up_finished_job(world: World) -> Plan:
     """Apply the pod cleanup policy and the TTL to a finished job.
 
-    Agents normally exit on request, which preserves the pod logs. Pods that keep running are deleted after a timeout. If
-    only a sidecar or an init container keeps running, the pod is stopped instead, which also preserves its logs. The pod
-    collector deletes it if the sidecar ignores that.
+    Agents normally exit on request, which preserves the pod logs. Pods that keep running are deleted after a timeout.
+    If only a sidecar or an init container keeps running, the pod is stopped instead, which also preserves its logs. The
+    pod collector deletes it if the sidecar ignores that.
     """
     job, status = world.job, world.job.status
     elapsed_seconds = seconds_since(status.completion_time, world.now)
@@ -97,7 +97,10 @@ def record_allocation(world: World, plan: Plan) -> Plan:
 
 
 def get_remaining_seconds(world: World) -> float:
-    """Return the time until the job reaches its time limit. It is infinite without a limit, and before the clock starts."""
+    """Return the time until the job reaches its time limit.
+
+    It is infinite without a limit, and before the clock starts.
+    """
     limit_seconds, allocated_at = world.job.spec.run_policy.active_deadline_seconds, world.job.status.allocated_at
     if limit_seconds is None or allocated_at is None:
         return math.inf
@@ -150,7 +153,8 @@ def enforce_deadlines(world: World) -> Plan | None:
 
 
 def complete_job(world: World) -> Plan | None:
-    """Record that the work has finished, and complete the job once the store has its results and says that it has completed."""
+    """Record that the work has finished, and complete the job once the store has its results and says that it has
+    completed."""
     success = _find_success(world)
     if success is None:
         return None
@@ -198,7 +202,10 @@ def _check_final_checkpoint(world: World) -> Fault | None:
     committed = status.last_committed.step if status.last_committed is not None else 0
     if committed >= steps:
         return None
-    message = f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step {committed}."
+    message = (
+        f"All ranks exited successfully after step {steps}, but the last checkpoint in the store is at step"
+        f" {committed}."
+    )
     return Fault(reason=Reason.CHECKPOINT_INCOMPLETE, slot=0, cause=message)
 
 
@@ -231,7 +238,10 @@ def _mark_complete(world: World, message: str) -> Plan:
     has_trained = bool(status.failure_history) or (status.goodput is not None and len(status.goodput.marks) > 1)
     finished = describe_finished_run(world)
     if has_trained and _has_exited_without_resuming(world, has_done_nothing=finished is not None):
-        cause = "After the restart, the script was not seen to load a checkpoint or complete a step, so it may not have finished."
+        cause = (
+            "After the restart, the script was not seen to load a checkpoint or complete a step, so it may not have"
+            " finished."
+        )
         message += f" {cause}"
         status = set_warning(world, status, Reason.EXITED_WITHOUT_TRAINING, Notice(cause))
     elif finished is not None:

@@ -1,7 +1,7 @@
 """Builds each agent's directive, which is its desired state, from the job status.
 
-Most of a directive is the same for all pods and is built once. Each pod then gets its slot, its peers and the source of its
-checkpoint. A directive describes a state and not a change, so an agent that misses one loses nothing.
+Most of a directive is the same for all pods and is built once. Each pod then gets its slot, its peers and the source of
+its checkpoint. A directive describes a state and not a change, so an agent that misses one loses nothing.
 """
 
 import functools
@@ -82,7 +82,8 @@ def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:
 
 
 def add_requests(plan: Plan, directives: dict[str, Directive]) -> dict[str, Directive]:
-    """Return the directives with the preflight probes and benchmarks that a plan requests, or its permission to be quiet."""
+    """Return the directives with the preflight probes and benchmarks that a plan requests, or its permission to be
+    quiet."""
     if not (plan.idle_limit_seconds or plan.probes or plan.benchmarks):
         return directives
     extended = dict(directives)
@@ -128,7 +129,10 @@ def _build_slot_directives(world: World, common: Directive) -> dict[int, Directi
 
 
 def _build_spare_directives(world: World, common: Directive) -> dict[str, Directive]:
-    """Return the directives of the spares, keyed by pod UID. A spare only prepares itself, or copies a final snapshot."""
+    """Return the directives of the spares, keyed by pod UID.
+
+    A spare only prepares itself, or copies a final snapshot.
+    """
     status = world.job.status
     spare_directive = Directive(
         attempt=status.attempt,

@@ -1,8 +1,8 @@
 """Follows the uploads of a job whose ranks have all succeeded, until `completion` marks it as Complete.
 
-The success is in `status.internal.success`, so it outlives the pods and the operator's process. A time limit, a suspension, an
-eviction or an edit then waits for the uploads. The record is removed only if a pod is lost before its files are in the store, and
-the usual rules then run the job again. See docs/design/recovery.md.
+The success is in `status.internal.success`, so it outlives the pods and the operator's process. A time limit, a
+suspension, an eviction or an edit then waits for the uploads. The record is removed only if a pod is lost before its
+files are in the store, and the usual rules then run the job again. See docs/design/recovery.md.
 """
 
 from ciuic_api.status.job import JobStatus

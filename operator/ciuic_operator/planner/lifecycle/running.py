@@ -1,7 +1,8 @@
 """The planner rule for a job whose ranks have started and that has no known fault.
 
-It also decides whether the job is so plainly healthy that its agents may be quiet, and its next pass can wait for a change.
-Whatever measures a time or compares the reports of several pods must rule that out here, or in `pacing.is_calm`.
+It also decides whether the job is so plainly healthy that its agents may be quiet, and its next pass can wait for a
+change. Whatever measures a time or compares the reports of several pods must rule that out here, or in
+`pacing.is_calm`.
 """
 
 from dataclasses import replace

@@ -1,4 +1,5 @@
-"""Planner rules that start an attempt: assign its number, wait for old ranks to exit, select a checkpoint and start ranks."""
+"""Planner rules that start an attempt: assign its number, wait for old ranks to exit, select a checkpoint and start
+ranks."""
 
 import zlib
 
@@ -39,17 +40,18 @@ from ciuic_operator.planner.recovery.warm_restart import choose_start
 from .directives import get_takeover_uid, lacks_takeover_annotation
 
 NO_CREATE_IF_ABSENT = (
-    "The store has no create-if-absent. If jobs in two clusters or namespaces claim this run at the same moment, both may"
-    " have to wait until you choose one. Neither can overwrite the other's checkpoints."
+    "The store has no create-if-absent. If jobs in two clusters or namespaces claim this run at the same moment, both"
+    " may have to wait until you choose one. Neither can overwrite the other's checkpoints."
     " If it is a mounted bucket, pods can also read outdated files; use the bucket's s3:// address as checkpoint.path."
 )
 STUCK_POD_GRACE_SECONDS = 1
-"""This is the grace period for deleting a pod whose processes cannot be killed. A value of 0 would remove the pod object
-immediately, and a replacement on the same node could be assigned GPUs that are still in use."""
+"""This is the grace period for deleting a pod whose processes cannot be killed. A value of 0 would remove the pod
+object immediately, and a replacement on the same node could be assigned GPUs that are still in use."""
 
 
 def prepare_first_attempt(world: World) -> Plan | None:
-    """Check that a new job may use its checkpoint run, and number its first attempt above all earlier ones of that run."""
+    """Check that a new job may use its checkpoint run, and number its first attempt above all earlier ones of that
+    run."""
     job, status = world.job, world.job.status
     if status.attempt > 0:
         return None
@@ -129,11 +131,14 @@ def _describe_unfinished_run(job: Job, newest: CheckpointId) -> Notice:
     suffix = f"-a{newest.attempt}"
     name = job.name[: MAX_JOB_NAME - len(suffix)] + suffix
     run = default_run(job.namespace, name)
-    cause = f"An earlier run with this name did not finish, and this job does not continue from its checkpoint {newest.step}."
+    cause = (
+        "An earlier run with this name did not finish, and this job does not continue from its checkpoint"
+        f" {newest.step}."
+    )
     remedy = (
-        f"To continue from it, run `kubectl deepseek checkpoints fork {job.name} {run} --step {newest} -n {job.namespace}`."
-        f" Then delete this job, and submit it again with `checkpoint.run: {run}`, or with"
-        f" `run --name {name} --resume {name}`."
+        f"To continue from it, run `kubectl deepseek checkpoints fork {job.name} {run} --step {newest} -n"
+        f" {job.namespace}`. Then delete this job, and submit it again with `checkpoint.run:"
+        f" {run}`, or with `run --name {name} --resume {name}`."
     )
     return Notice(cause, remedy=remedy)
 
@@ -147,7 +152,10 @@ def _offer_run_choices(world: World, run: RunState) -> Plan:
 
 
 def _check_changed_settings(world: World, run: RunState | None, restored: CheckpointId | None) -> Detection:
-    """Warn about a resume across changed settings. The warning outlasts the stored fingerprint, which is now rewritten."""
+    """Warn about a resume across changed settings.
+
+    The warning outlasts the stored fingerprint, which is now rewritten.
+    """
     job = world.job
     if restored is None:
         return None
@@ -182,7 +190,8 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
         cause = f"The run belongs to job {owner.namespace}/{owner.name} in another {scope}."
         remedy = (
             "Choose another checkpoint.run. To take the run over after that job is deleted, annotate this job with"
-            f" ciuic.io/take-over-run: {owner.uid}. This job's checkpoint.keep then applies to the existing checkpoints."
+            f" ciuic.io/take-over-run: {owner.uid}."
+            " This job's checkpoint.keep then applies to the existing checkpoints."
         )
         return make_blocked_plan(world, Reason.RUN_OWNED, Notice(cause, remedy=remedy))
     if world.owner_alive is None:
@@ -191,7 +200,10 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
     checkpoint = world.job.spec.checkpoint
     run_name = checkpoint.run if checkpoint is not None else ""
     cause = f"The run {run_name} belongs to the existing job {owner.namespace}/{owner.name}."
-    remedy = "Choose another checkpoint.run or delete that job. If you copied this run from that job, delete claims/ in the copy."
+    remedy = (
+        "Choose another checkpoint.run or delete that job."
+        " If you copied this run from that job, delete claims/ in the copy."
+    )
     return make_blocked_plan(world, Reason.RUN_OWNED, Notice(cause, remedy=remedy))
 
 
@@ -232,7 +244,10 @@ def _find_first_parent(world: World, run: RunState) -> int | None:
 
 
 def _list_preparations(world: World) -> dict[int, Preparation]:
-    """Return the state of each slot that is preparing. Others may report a failure because their agent has killed pip."""
+    """Return the state of each slot that is preparing.
+
+    Others may report a failure because their agent has killed pip.
+    """
     attempt = world.job.status.attempt
     return {
         slot: report.preparation
@@ -271,8 +286,8 @@ def wait_for_code(world: World) -> Plan | None:
 def wait_for_quiescence(world: World) -> Plan | None:
     """Wait until every agent reports that its old ranks have exited and its preflight checks have passed.
 
-    An agent kills its ranks when a directive has a new attempt number. Until all have done so, a rank could still write a
-    snapshot, so no checkpoint can be selected yet.
+    An agent kills its ranks when a directive has a new attempt number. Until all have done so, a rank could still write
+    a snapshot, so no checkpoint can be selected yet.
     """
     status, reports = world.job.status, world.reports
     if status.attempt == 0:
@@ -292,8 +307,8 @@ def wait_for_quiescence(world: World) -> Plan | None:
         return handle_unhealthy_pods(record_failed_checks(world))
     pods = [world.current_pods[slot] for slot in pending_slots]
     message = (
-        f"Waiting for pod {pods[0].name} to stop any old ranks, verify its checkpoints and run preflight checks for attempt"
-        f" {status.attempt}."
+        f"Waiting for pod {pods[0].name} to stop any old ranks, verify its checkpoints and run preflight checks for"
+        f" attempt {status.attempt}."
     )
     return make_wait_plan(world, WaitKind.QUIESCENCE, Reason.PREPARING_PODS, message, pods=pods)
 
@@ -312,8 +327,8 @@ def _is_quiesced(report: Report, slot: int, attempt: int) -> bool:
 def start_ranks(world: World) -> Plan:
     """Select the checkpoint to restore, record it in the lineage and allow the agents to start their ranks.
 
-    This is the last rule before an attempt runs, so every slot has a connected agent without ranks. The agents start theirs
-    when they receive the directives that follow from `ranksStarted`.
+    This is the last rule before an attempt runs, so every slot has a connected agent without ranks. The agents start
+    theirs when they receive the directives that follow from `ranksStarted`.
     """
     checked = run_preflight(world)
     if isinstance(checked, Plan):

@@ -1,8 +1,9 @@
 """Takes all pods away from a job and gives it new ones: suspension, resumption, updates and the retry of a failed job.
 
-`release_pods` saves a final checkpoint through the stop protocol, deletes the pods and waits until they are gone. The state
-is Suspending meanwhile, whatever the cause. The job always resumes as a new attempt, even if the cause went away before any
-pod was deleted, because its ranks have been asked to stop. Pods of two specs never train together. See docs/design/control-loop.md.
+`release_pods` saves a final checkpoint through the stop protocol, deletes the pods and waits until they are gone. The
+state is Suspending meanwhile, whatever the cause. The job always resumes as a new attempt, even if the cause went away
+before any pod was deleted, because its ranks have been asked to stop. Pods of two specs never train together. See
+docs/design/control-loop.md.
 """
 
 from dataclasses import replace
@@ -153,13 +154,17 @@ def apply_update(world: World) -> Plan | None:
 
 
 def retry_failed_job(world: World) -> Plan | None:
-    """Start a new attempt of a failed job that the user has restarted, or has corrected before it trained. Its history is kept."""
+    """Start a new attempt of a failed job that the user has restarted, or has corrected before it trained.
+
+    Its history is kept.
+    """
     job, status = world.job, world.job.status
     if not _is_retry_pending(job):
         return None
     if assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING:
         return None
-    # The job stays Failed until its pods are gone. In any other state, they could upload a snapshot of a diverged model.
+    # The job stays Failed until its pods are gone. In any other state, they could upload a snapshot of a diverged
+    # model.
     if not all(map(world.is_gone, world.pods)):
         remaining = (pod for pod in world.pods if not pod.deleting)
         return keep_state(world, actions=delete_pods(remaining, "the job is retried"))
@@ -178,7 +183,10 @@ def retry_failed_job(world: World) -> Plan | None:
 
 
 def _forget_edited_run(status: JobStatus) -> JobStatus:
-    """Start over after an early edit. Like a new job, this one then checks its run in the store before it numbers an attempt."""
+    """Start over after an early edit.
+
+    Like a new job, this one then checks its run in the store before it numbers an attempt.
+    """
     if not status.has_early_edit:
         return status
     kept = {name: getattr(status, name) for name in KEPT_FIELDS}
@@ -192,7 +200,10 @@ def _is_retry_pending(job: Job) -> bool:
 
 
 def hold_observed_generation(job: Job, status: JobStatus) -> JobStatus:
-    """Keep the old generation until a retry begins. Otherwise Helm and Flux would conclude that the corrected spec failed."""
+    """Keep the old generation until a retry begins.
+
+    Otherwise Helm and Flux would conclude that the corrected spec failed.
+    """
     if status.state is State.FAILED and _is_retry_pending(job):
         return set_observed_generation(status, job.status.observed_generation)
     return status

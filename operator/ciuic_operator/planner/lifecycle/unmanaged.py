@@ -1,9 +1,11 @@
 """The plan for a job that the planner cannot handle: its status or its spec is unreadable, or planning keeps failing.
 
-Training is left alone, and the job gets a warning. What releases resources still works: suspension, deadlines and eviction
-delete the pods, whose agents save a final checkpoint when they receive SIGTERM. Kubernetes carries out a deletion by itself.
+Training is left alone, and the job gets a warning. What releases resources still works: suspension, deadlines and
+eviction delete the pods, whose agents save a final checkpoint when they receive SIGTERM. Kubernetes carries out a
+deletion by itself.
 
-This code runs when other code has failed, so it relies on as little of the spec, the status and the planner as possible.
+This code runs when other code has failed, so it relies on as little of the spec, the status and the planner as
+possible.
 """
 
 from dataclasses import replace

@@ -46,7 +46,8 @@ def find_spec_error(world: World) -> tuple[Reason, str] | None:
 
 
 def _has_deepspeed_error(job: Job) -> bool:
-    """Return whether the ranks would reject the DeepSpeed configuration, which can be edited after the job has started."""
+    """Return whether the ranks would reject the DeepSpeed configuration, which can be edited after the job has
+    started."""
     return job.spec.training is not None and find_deepspeed_error(job.spec.training, job.spec.world_size) is not None
 
 

@@ -24,7 +24,8 @@ from .node_exclusion import EXCLUSION_SECONDS
 
 
 def refresh_exclusions(world: World) -> JobStatus:
-    """Return the status without expired node exclusions, and with those of the nodes that are flagged or terminating now.
+    """Return the status without expired node exclusions, and with those of the nodes that are flagged or terminating
+    now.
 
     A taint is not enough to keep pods away, because a job may tolerate all taints. An exclusion ends with its signal or
     cordon, so a repaired node or a new machine with the same name can be used.
@@ -104,7 +105,8 @@ def must_stay(world: World, pod: Pod) -> bool:
 
 
 def should_leave_now(world: World, pods: Sequence[Pod]) -> bool:
-    """Return whether pods that must move should not wait for their replacements to become ready, because of a signal."""
+    """Return whether pods that must move should not wait for their replacements to become ready, because of a
+    signal."""
     signals = [world.nodes[pod.node or ""].fault_signal for pod in pods if is_flagged(world, pod)]
     # A pod that has left its node before and is back there had nowhere to go, although a node seemed free.
     left = {entry.node for entry in world.job.status.failure_history if entry.reason == Reason.POD_DELETED}

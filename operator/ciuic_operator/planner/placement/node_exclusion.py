@@ -1,8 +1,8 @@
 """Excludes nodes from a job when restarting the ranks in place is not enough.
 
-A node is excluded after two consecutive failures, a lost pod, a GPU fault, a network partition or a failed preflight check,
-and optionally for a straggler. If no other node is free, the pod stays, because replacing it would only discard its
-snapshots.
+A node is excluded after two consecutive failures, a lost pod, a GPU fault, a network partition or a failed preflight
+check, and optionally for a straggler. If no other node is free, the pod stays, because replacing it would only discard
+its snapshots.
 """
 
 from collections.abc import Set
@@ -205,7 +205,8 @@ def relax_exclusions(status: JobStatus) -> JobStatus:
 
 
 def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
-    """Exclude the node of a persistent straggler, or lift the exclusion if the job recovers before the pod has moved."""
+    """Exclude the node of a persistent straggler, or lift the exclusion if the job recovers before the pod has
+    moved."""
     policy, straggler = world.job.watchdog_config.replace_stragglers, status.slow_rank
     replaced = {entry.node for entry in status.excluded_nodes if entry.reason is ExclusionReason.STRAGGLER}
     if (policy is None and not replaced) or not _is_fully_measured(world):

@@ -64,8 +64,8 @@ from .node_exclusion import (
 MAX_REJECTION_BACKOFF_SECONDS = 120.0
 """This is the maximum backoff before recreating a pod that the kubelet rejected."""
 RETRY_WINDOW_SECONDS = 6.0
-"""If clock skew hides a rejected pod's age, it is retried during this part of each backoff period. The value must exceed the
-reconcile interval."""
+"""If clock skew hides a rejected pod's age, it is retried during this part of each backoff period. The value must
+exceed the reconcile interval."""
 KUBELET_RESTART_SECONDS = 2.0
 """The kubelet restarts a container within this time unless it is applying crash-loop backoff."""
 KUBELET_BACKOFF_RESET_SECONDS = 600.0
@@ -135,7 +135,8 @@ def get_termination_deadline(pods: Sequence[Pod]) -> datetime | None:
 
 
 def apply_node_exclusions(world: World) -> Plan | None:
-    """Before an attempt starts, replace pods on excluded nodes and unscheduled pods whose node exclusions are outdated."""
+    """Before an attempt starts, replace pods on excluded nodes and unscheduled pods whose node exclusions are
+    outdated."""
     excluded, status = world.job.excluded_nodes, world.job.status
     stuck = [pod for pod in world.current_pods.values() if is_blocked_by_exclusions(world, pod)]
     if stuck:
@@ -266,7 +267,10 @@ def pod_age_seconds(world: World, pod: Pod) -> float:
 
 
 def list_obsolete_pods(world: World) -> list[Pod]:
-    """List the terminated pods to delete. Each slot keeps its newest for the logs, unless a sidecar keeps it running."""
+    """List the terminated pods to delete.
+
+    Each slot keeps its newest for the logs, unless a sidecar keeps it running.
+    """
     terminated = sorted(
         (pod for pod in world.pods if pod.has_terminated and not pod.deleting),
         key=lambda pod: -pod.incarnation,
@@ -311,8 +315,8 @@ def wait_for_agents(world: World) -> Plan | None:
 def _should_skip_kubelet_backoff(world: World, pod: Pod) -> bool:
     """Return whether a pod should be replaced to skip the kubelet's crash-loop backoff of up to five minutes.
 
-    The kubelet reports CrashLoopBackOff late, so backoff is also inferred from the restart count. An agent that crashed before
-    starting ranks is not replaced: it would crash in a new pod too.
+    The kubelet reports CrashLoopBackOff late, so backoff is also inferred from the restart count. An agent that crashed
+    before starting ranks is not replaced: it would crash in a new pod too.
     """
     agent = world.agents.get(pod.uid)
     if agent is None or agent.report.state is AgentState.QUIESCED or pod.running_since is not None:

@@ -1,13 +1,15 @@
 """Keeps a job's pods within the quota that a scheduler has admitted, and makes room for them in a ResourceQuota.
 
-A group for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created without
-one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot, and never takes one of another
-slice. See docs/design/placement.md.
+A group for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created
+without one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot, and never
+takes one of another slice. See docs/design/placement.md.
 
-A pod is also created only if its requests and placement are those in the group's spec. They can differ after an edit, or after
-an operator upgrade that builds pods differently. The latter stops no job: it is admitted again only when it needs a new pod.
+A pod is also created only if its requests and placement are those in the group's spec. They can differ after an edit,
+or after an operator upgrade that builds pods differently. The latter stops no job: it is admitted again only when it
+needs a new pod.
 
-A ResourceQuota is not read. Once it has refused a pod, the job removes those of its own pods that count without being of use.
+A ResourceQuota is not read. Once it has refused a pod, the job removes those of its own pods that count without being
+of use.
 """
 
 from dataclasses import replace
@@ -39,7 +41,10 @@ from .pods import get_termination_deadline
 
 
 def list_quota_holders(world: World) -> list[Pod]:
-    """List the pods that may still use resources. A pod that is stuck or is terminating on a lost node does not count."""
+    """List the pods that may still use resources.
+
+    A pod that is stuck or is terminating on a lost node does not count.
+    """
     return [pod for pod in world.pods if not pod.has_terminated and not world.is_gone(pod)]
 
 
@@ -119,7 +124,8 @@ def list_unapplied_settings(world: World) -> list[str]:
 
 
 def wait_for_quota(world: World) -> Plan | None:
-    """Delay the replacement of a pod while its predecessor still uses the quota, or while a scheduler cannot be used."""
+    """Delay the replacement of a pod while its predecessor still uses the quota, or while a scheduler cannot be
+    used."""
     job = world.job
     if len(world.current_pods) >= job.nodes:
         return None
@@ -163,7 +169,8 @@ def free_resource_quota(world: World, plan: Plan) -> Plan:
     """Remove the pods that fill a ResourceQuota although they do no work.
 
     A terminating pod counts until its kubelet confirms its end, or else for twice its grace period and up to five more
-    minutes. Removing it does not shorten that grace period on a node that is alive. `count/pods` also counts finished pods.
+    minutes. Removing it does not shorten that grace period on a node that is alive. `count/pods` also counts finished
+    pods.
     """
     if not world.exceeds_quota:
         return plan

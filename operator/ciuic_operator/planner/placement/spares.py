@@ -1,6 +1,7 @@
 """Maintains warm spare pods, which replace lost pods and pods that must move to another node.
 
-A ready spare has pulled the image, imported the training libraries and passed preflight. It reserves its GPUs while it waits.
+A ready spare has pulled the image, imported the training libraries and passed preflight. It reserves its GPUs while it
+waits.
 
 A move is requested by excluding the pod's node, and has no other state. It raises the number of spares, and the pod is
 drained once they are ready. See docs/design/recovery.md.
@@ -169,7 +170,10 @@ def _describe_problem(world: World, pod: Pod) -> str:
 
 
 def _list_promotable(world: World) -> list[Pod]:
-    """List the spares that can be promoted, ready ones first. An unscheduled spare is included: it is as good as a new pod."""
+    """List the spares that can be promoted, ready ones first.
+
+    An unscheduled spare is included: it is as good as a new pod.
+    """
     has_unschedulable_pod = any(pod.unschedulable for pod in world.current_pods.values())
 
     def is_promotable(pod: Pod) -> bool:

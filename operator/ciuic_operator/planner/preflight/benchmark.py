@@ -1,7 +1,7 @@
 """Schedules the node benchmark and finds slow pods in its results.
 
-Each pod is paired with the previous and the next slot. A slow pair does not show which pod is at fault, so a pod is slow
-only if both of its pairs are. Agents keep their results, and a replacement pod repeats only its own two pairs.
+Each pod is paired with the previous and the next slot. A slow pair does not show which pod is at fault, so a pod is
+slow only if both of its pairs are. Agents keep their results, and a replacement pod repeats only its own two pairs.
 """
 
 import hashlib
@@ -159,7 +159,10 @@ def _find_slow_links(world: World, pairs: Sequence[_Pair]) -> dict[int, Prefligh
     for slot in sorted(suspects):
         if {(slot - 1) % count, (slot + 1) % count} <= suspects:
             continue  # A healthy pod between two slow ones also has two slow pairs.
-        problem = f"reaches at most {best[slot]:.0f} Mbit/s in all-reduce with two partners, but other pairs reach {typical:.0f}"
+        problem = (
+            f"reaches at most {best[slot]:.0f} Mbit/s in all-reduce with two partners, but other pairs reach"
+            f" {typical:.0f}"
+        )
         slow[slot] = _build_finding(world, slot, "SlowNetwork", problem)
     return slow
 

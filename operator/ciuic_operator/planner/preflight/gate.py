@@ -1,7 +1,8 @@
 """Holds back the ranks until the current set of pods has passed preflight and none has a broken GPU.
 
-Each pod runs its own checks first. The operator then compares the pods and may request measurements, once per set of pods.
-If the spec may be the cause of a failed check, the job waits for the user. If the node is the cause, the pod moves to another.
+Each pod runs its own checks first. The operator then compares the pods and may request measurements, once per set of
+pods. If the spec may be the cause of a failed check, the job waits for the user. If the node is the cause, the pod
+moves to another.
 """
 
 import hashlib
@@ -57,7 +58,8 @@ from .facts import compare_facts, compare_ports, describe_pods
 from .interfaces import NetworkSelection, select_interface
 
 MAX_NODE_CHANGES = 2
-"""After preflight has failed on this many nodes, the pod is not moved again, because the node is probably not the cause."""
+"""After preflight has failed on this many nodes, the pod is not moved again, because the node is probably not the
+cause."""
 DEGRADED_RATIO = 0.25
 """A replacement pod causes a warning if it reduces the throughput to less than this fraction."""
 
@@ -76,7 +78,10 @@ class Assessment:
 
 
 def run_preflight(world: World) -> Plan | World:
-    """Return a plan while ranks must wait, or else the world with the results in its status. All agents must be quiesced."""
+    """Return a plan while ranks must wait, or else the world with the results in its status.
+
+    All agents must be quiesced.
+    """
     previous, pods_hash = world.job.status.preflight, _hash_pods(world)
     if previous is not None and previous.passed_pods_hash == pods_hash:
         return world
@@ -116,7 +121,10 @@ def check_preflight(world: World, status: JobStatus) -> Notice | None:
 
 
 def _hash_pods(world: World) -> str:
-    """Identify the pods, their interfaces and their GPU health. These change only after a lost link or a device error."""
+    """Identify the pods, their interfaces and their GPU health.
+
+    These change only after a lost link or a device error.
+    """
     identity = [
         (world.current_pods[slot].uid, _list_hardware(report.preflight))
         for slot, report in world.reports.items()
@@ -153,7 +161,10 @@ def _decide(world: World, assessment: Assessment) -> Plan | None:
 
 
 def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
-    """Exclude one slow node if the limit allows it and another node is free. Otherwise the job starts with a warning."""
+    """Exclude one slow node if the limit allows it and another node is free.
+
+    Otherwise the job starts with a warning.
+    """
     policy, replacements = world.job.spec.preflight, assessment.status.replacements + 1
     if policy.mode is not PreflightMode.REQUIRE or replacements > policy.max_replacements:
         return None

@@ -1,4 +1,7 @@
-"""Selects the interface for `network.interface: auto`. Each pod probes the next slot on every network that all share."""
+"""Selects the interface for `network.interface: auto`.
+
+Each pod probes the next slot on every network that all share.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -41,7 +44,10 @@ class _Network:
 def select_interface(
     results: Sequence[Preflight], boots: Sequence[str], previous: str | None = None
 ) -> NetworkSelection:
-    """Select the fastest network that connects all pods. The sequences are indexed by slot, and `previous` wins a tie."""
+    """Select the fastest network that connects all pods.
+
+    The sequences are indexed by slot, and `previous` wins a tie.
+    """
     networks = _list_networks(results)
     probes: dict[int, tuple[ProbeTarget, ...]] = {}
     measured = {probe.target: probe.megabits_per_second for result in results for probe in result.probes}

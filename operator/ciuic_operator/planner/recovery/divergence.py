@@ -1,8 +1,9 @@
 """Decides what follows when training diverges. `watchdog.onDivergence` applies to both sources of evidence.
 
-- The built-in trainer exits with a request for a rollback. The samples to skip stay in the status until the next attempt
-  starts, and then become part of its lineage record.
-- A script keeps running while its startup hook reports a `Divergence`. Slot 0 pins the last finite checkpoint meanwhile.
+- The built-in trainer exits with a request for a rollback. The samples to skip stay in the status until the next
+  attempt starts, and then become part of its lineage record.
+- A script keeps running while its startup hook reports a `Divergence`. Slot 0 pins the last finite checkpoint
+  meanwhile.
 """
 
 from dataclasses import replace
@@ -83,7 +84,10 @@ def record_rollback(status: JobStatus, request: Rollback) -> JobStatus:
 
 
 def _is_rollback_limit_reached(world: World, allowed: int) -> bool:
-    """Return whether the job has used up its rollbacks. Resuming resets the count, because the spec may have been fixed."""
+    """Return whether the job has used up its rollbacks.
+
+    Resuming resets the count, because the spec may have been fixed.
+    """
     history = list_failures_since_start(world.job.status)
     rollback_steps = [entry.step for entry in history if entry.reason == Reason.ROLLED_BACK][-allowed:]
     return len(rollback_steps) == allowed and world.current_step - rollback_steps[0] < PROGRESS_STEPS
@@ -93,7 +97,10 @@ def _is_rollback_limit_reached(world: World, allowed: int) -> bool:
 
 
 def observe_divergence(world: World) -> Divergence:
-    """Return a script's evidence from the current attempt, in the job's steps. Its cause is empty if training is healthy."""
+    """Return a script's evidence from the current attempt, in the job's steps.
+
+    Its cause is empty if training is healthy.
+    """
     records = []
     for report in world.attempt_reports:
         record = report.divergence

@@ -1,8 +1,9 @@
 """Drains pods: a terminating pod's grace period is used for a final checkpoint, and then the job restarts.
 
 A drain begins when a pod terminates gracefully, whoever deleted it. The operator begins one itself to move a pod off a
-terminating or excluded node. All ranks are then asked to stop. Their exit codes mean neither success nor failure, because a
-script may exit with any code on SIGTERM, so the restart is attributed to the pod in the stop record. See docs/design/recovery.md.
+terminating or excluded node. All ranks are then asked to stop. Their exit codes mean neither success nor failure,
+because a script may exit with any code on SIGTERM, so the restart is attributed to the pod in the stop record. See
+docs/design/recovery.md.
 """
 
 from dataclasses import replace
@@ -160,7 +161,8 @@ def _describe_node(world: World, pod: Pod) -> str:
 
 
 def _should_wait_for_replacements(world: World, pods: list[Pod]) -> bool:
-    """Return whether pods on terminating nodes should keep training, because their replacements may be ready in time."""
+    """Return whether pods on terminating nodes should keep training, because their replacements may be ready in
+    time."""
     return (
         world.job.status.state is State.RUNNING
         and len(list_warm_spares(world)) < len(pods) <= count_expected_spares(world)

@@ -1,16 +1,17 @@
 """The restart policy: everything that is decided after a failure. docs/jobs/recovery.md has the same rules as a table.
 
-Behavior decides, and text only explains. One number drives the policy: the failures since the last newer checkpoint. Drains,
-preemptions and users' requests are recorded, but not counted. Every rule that detects a fault calls `restart_or_fail`, which asks
-four questions, in the order of this module:
+Behavior decides, and text only explains. One number drives the policy: the failures since the last newer checkpoint.
+Drains, preemptions and users' requests are recorded, but not counted. Every rule that detects a fault calls
+`restart_or_fail`, which asks four questions, in the order of this module:
 
 1. Does the job end? It does above its limit, by a user's rule, or for a mistake in a job that has never trained.
 2. Is the checkpoint to blame? Only a bad checksum or exceptions inside its load show that.
 3. Is a node or a pod to blame? With evidence, the pod moves at once. Without it, each remedy is tried once.
 4. When and how do the ranks start? At once and warm after the first failure, and later and cold after the others.
 
-The wording of an error can show whether a node is at fault. It never changes the count, the limit, the wait or the checkpoint.
-`repairs`, `load_fallback` and `warm_restart` carry out the decisions. See docs/design/recovery.md for the reasons.
+The wording of an error can show whether a node is at fault. It never changes the count, the limit, the wait or the
+checkpoint. `repairs`, `load_fallback` and `warm_restart` carry out the decisions. See docs/design/recovery.md for the
+reasons.
 """
 
 from dataclasses import replace
@@ -44,8 +45,8 @@ from . import load_fallback, repairs
 from .failure_history import count_restart, list_counted_failures, record_failure
 
 SPACING_SECONDS = (0, 10, 60, 300, 600, 900)
-"""The shortest time between two starts, for the first restart, the second and so on. The last value repeats. The sum is above 30
-minutes, so that a job with the default limit outlasts an outage of that length."""
+"""The shortest time between two starts, for the first restart, the second and so on. The last value repeats. The sum is
+above 30 minutes, so that a job with the default limit outlasts an outage of that length."""
 MISTAKE_TYPES = frozenset(
     {
         *("SyntaxError", "IndentationError", "TabError"),
@@ -56,9 +57,11 @@ MISTAKE_TYPES = frozenset(
         USAGE_ERROR,
     }
 )
-"""The second of these errors ends a job that has never trained. Each line has one type, with its subclasses or older names."""
+"""The second of these errors ends a job that has never trained. Each line has one type, with its subclasses or older
+names."""
 MAX_UNCOUNTED_RESTARTS = 3
-"""An exit-code rule exempts this many restarts without progress. Later ones count, so that the job cannot restart forever."""
+"""An exit-code rule exempts this many restarts without progress. Later ones count, so that the job cannot restart
+forever."""
 RECREATE_AFTER_FAILURES = 3
 NODE_EVIDENCE_REASONS = frozenset({Reason.GPU_FAULT, Reason.POD_LOST, Reason.NETWORK_PARTITION})
 UNEXPLAINED_REASONS = frozenset(
@@ -129,7 +132,8 @@ def _limit_exemptions(world: World, status: JobStatus, fault: Fault) -> Fault:
 
 
 def _end_early(world: World, status: JobStatus, fault: Fault) -> Plan | None:
-    """Fail a job that has restarts left, if a user's rule says so or if it has a mistake that only a person can correct."""
+    """Fail a job that has restarts left, if a user's rule says so or if it has a mistake that only a person can
+    correct."""
 
     def fail(reason: Reason, note: str) -> Plan:
         return fail_job(world, status, reason, fault.to_notice(f"The job is not restarted, because {note}."))
@@ -245,7 +249,10 @@ def _has_node_evidence(fault: Fault) -> bool:
 
 
 def repair_hardware(world: World, status: JobStatus, fault: Fault) -> Decision:
-    """Move the pod of a fault with evidence. A container that has only lost its GPUs is first restarted, and then replaced."""
+    """Move the pod of a fault with evidence.
+
+    A container that has only lost its GPUs is first restarted, and then replaced.
+    """
     if fault.scope is Scope.SPEC:
         return Decision(status)  # The image would not work with any driver of this version.
     if fault.scope is Scope.CONTAINER:
@@ -272,7 +279,8 @@ def _is_trial_move_due(world: World, status: JobStatus, fault: Fault) -> bool:
     is_shared = any(other.node != fault.node and other.resembles(fault) for other in find_faults(world))
     if is_shared and not is_named_by_peer:
         return False
-    # A job that saves between its failures gets one move in all. A job that is stuck gets one for each series of failures.
+    # A job that saves between its failures gets one move in all. A job that is stuck gets one for each series of
+    # failures.
     considered = list_counted_failures(status) if is_stuck else counted
     return all(entry.action is not RecoveryAction.TRY_ANOTHER_NODE for entry in considered)
 
@@ -330,8 +338,8 @@ def wait_for_next_start(world: World) -> Plan | None:
 def count_failed_start(world: World) -> Plan | None:
     """Count a container that fails before its agent connects, such as an init container.
 
-    The kubelet restarts such containers, sooner than the policy would and in each pod separately. A try therefore counts only
-    if the policy would have made it too, and only once for all pods.
+    The kubelet restarts such containers, sooner than the policy would and in each pod separately. A try therefore
+    counts only if the policy would have made it too, and only once for all pods.
     """
     status = world.job.status
     pod = next((pod for pod in world.unreported_pods.values() if _has_uncounted_failure(world, pod)), None)

@@ -1,9 +1,12 @@
-"""Planner rules that find a fault and pass it to `failure_policy`. Specific causes come before the crashes that they lead to.
+"""Planner rules that find a fault and pass it to `failure_policy`.
+
+Specific causes come before the crashes that they lead to.
 
 - A lost pod reaches neither the operator nor its peers. Its replacement does not wait for it to terminate. If it keeps
   running behind a partition, its new checkpoints are not on the lineage, and the agent server rejects it.
-- The kubelet reports an eviction for exceeding a storage limit only after the job has restarted for a deleted pod. Deletions
-  do not count toward the restart limit, so without a correction the job would be evicted and restarted forever.
+- The kubelet reports an eviction for exceeding a storage limit only after the job has restarted for a deleted pod.
+  Deletions do not count toward the restart limit, so without a correction the job would be evicted and restarted
+  forever.
 - A custom command must start one group of workers of the right size. In a single pod, any size works.
 - A log rule restarts or fails the job when a line matches, or when an expected line does not appear in time.
 """
@@ -59,8 +62,8 @@ TOPOLOGY_OPTIONS = {
 def handle_failure(world: World) -> Plan | None:
     """End the attempt when any rank or pod fails. Every rank holds a shard of the training state.
 
-    This rule runs in every pass while the ranks are started. The death of one rank soon makes the others fail too, so it
-    first finds the root cause, for which it may wait a few seconds.
+    This rule runs in every pass while the ranks are started. The death of one rank soon makes the others fail too, so
+    it first finds the root cause, for which it may wait a few seconds.
     """
     status = world.job.status
     detected = find_faults(world)
@@ -85,7 +88,8 @@ def handle_failure(world: World) -> Plan | None:
 
 
 def handle_failed_injection(world: World) -> Plan | None:
-    """End an attempt in which a load that an adapter has injected has failed, even if the script has caught the error."""
+    """End an attempt in which a load that an adapter has injected has failed, even if the script has caught the
+    error."""
     fault = _find_load_fault(world, world.reports)
     if fault is None or not fault.is_injected_load:
         return None
@@ -122,7 +126,8 @@ def _find_load_fault(world: World, slots: Iterable[int]) -> Fault | None:
 
 
 def handle_failed_resume(world: World) -> Plan | None:
-    """End an attempt whose ranks have resumed at different steps, or that a warm restart may have kept from resuming."""
+    """End an attempt whose ranks have resumed at different steps, or that a warm restart may have kept from
+    resuming."""
     status, resume = world.job.status, world.job.status.resume
     if resume is None or (resume.attempt, resume.outcome) != (status.attempt, ResumeOutcome.FAILED):
         return None
@@ -256,7 +261,10 @@ def _suggest_remedy(launcher: str, mode: LaunchMode) -> str:
         )
     if mode is LaunchMode.PER_RANK:
         return "Initialize the process group with the RANK and WORLD_SIZE that the job sets."
-    return "Start $NPROC_PER_NODE workers on each of $NNODES nodes, or set launchMode to PerRank if the command has no launcher."
+    return (
+        "Start $NPROC_PER_NODE workers on each of $NNODES nodes, or set launchMode to PerRank if the command has no"
+        " launcher."
+    )
 
 
 def _fail(world: World, slot: int, cause: str, remedy: str) -> Plan:
@@ -284,7 +292,10 @@ def _has_another_cause(world: World) -> bool:
 
 
 def apply_log_rules(world: World) -> Plan | None:
-    """Apply the first triggered log rule that restarts or fails the job. Matched lines take precedence over missing ones."""
+    """Apply the first triggered log rule that restarts or fails the job.
+
+    Matched lines take precedence over missing ones.
+    """
     matches = [finding for finding in find_matches(world) if requires_action(world.job, finding)]
     if matches and not _has_another_cause(world):
         return _apply_action(world, matches[0])

@@ -1,7 +1,8 @@
 """Confirms that a stall is a hang and restarts the job.
 
-A job is stalled when fresh reports from all slots show that every rank has exceeded its phase timeout. The operator then collects
-diagnostics. A stall is confirmed as a hang if a second signal points to a cause, or if it lasts several times the timeout.
+A job is stalled when fresh reports from all slots show that every rank has exceeded its phase timeout. The operator
+then collects diagnostics. A stall is confirmed as a hang if a second signal points to a cause, or if it lasts several
+times the timeout.
 """
 
 import math
@@ -46,7 +47,8 @@ EXTENDED_FINDING = "ProcessGroupTimeout"
 
 
 def handle_hang(world: World) -> Plan | None:
-    """Collect diagnostics for a stalled job, and restart it once a hang is confirmed and the watchdog mode allows it."""
+    """Collect diagnostics for a stalled job, and restart it once a hang is confirmed and the watchdog mode allows
+    it."""
     if (gpu_fault := _find_stalled_gpu_fault(world)) is not None:
         status, diagnostics = collect_diagnostics(world)
         if diagnostics is None:
@@ -106,7 +108,10 @@ def report_stalled_command(world: World) -> Plan | None:
 
 
 def _find_stalled_gpu_fault(world: World) -> Fault | None:
-    """Find a broken GPU in a pod with a stalled rank. That rank cannot recover, so the other ranks' timeouts are ignored."""
+    """Find a broken GPU in a pod with a stalled rank.
+
+    That rank cannot recover, so the other ranks' timeouts are ignored.
+    """
     job = world.job
     if not job.restarts_on(Detector.GPU_FAULT):
         return None
@@ -122,7 +127,10 @@ def _find_stalled_gpu_fault(world: World) -> Fault | None:
 
 
 def blame_hardware(world: World, fault: Fault, diagnostics: Mapping[int, Diagnostics]) -> Fault:
-    """Locate a stall at a node whose driver or log shows a hardware error. The stacks and errors of other ranks follow from it."""
+    """Locate a stall at a node whose driver or log shows a hardware error.
+
+    The stacks and errors of other ranks follow from it.
+    """
     if not world.job.restarts_on(Detector.GPU_FAULT):
         return fault
     if (confirmed := next(find_gpu_faults(world), None)) is not None:
@@ -230,7 +238,10 @@ def _warn(world: World, status: JobStatus, notice: Notice) -> Plan:
 
 
 def _describe_stall(world: World, stall: Stall) -> str:
-    """Describe a stall. A timeout that has not passed is left out, because the stack traces may decide before it does."""
+    """Describe a stall.
+
+    A timeout that has not passed is left out, because the stack traces may decide before it does.
+    """
     duration = f"{int(stall.seconds)} s"
     if stall.seconds >= stall.limit_seconds:
         duration = f"{duration} (timeout {int(stall.limit_seconds)} s)"

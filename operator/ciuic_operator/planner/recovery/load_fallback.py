@@ -1,8 +1,9 @@
-"""Passes over the checkpoints that `failure_policy` has blamed, and returns to them when the user has made a correction.
+"""Passes over the checkpoints that `failure_policy` has blamed, and returns to them when the user has made a
+correction.
 
-A checkpoint that is passed over is listed in `status.internal.quarantined`. Selection skips it, and slot 0 pins it. If the loads
-that an adapter injects keep failing, the job abandons all checkpoints up to that attempt, and the script starts as it would by
-itself. Neither affects the checkpoints that the job saves later.
+A checkpoint that is passed over is listed in `status.internal.quarantined`. Selection skips it, and slot 0 pins it. If
+the loads that an adapter injects keep failing, the job abandons all checkpoints up to that attempt, and the script
+starts as it would by itself. Neither affects the checkpoints that the job saves later.
 """
 
 from ciuic_api.reasons import Reason
@@ -43,7 +44,8 @@ def pass_over(world: World, status: JobStatus, fault: Fault) -> JobStatus:
         for checkpoint in sorted(checkpoints - get_quarantined(status))
     ]
     status = update_status(status, quarantined=(*status.quarantined, *entries))
-    # A job that has lost its own checkpoints fails. One that has lost only automatic saves is where a plain Job would be.
+    # A job that has lost its own checkpoints fails. One that has lost only automatic saves is where a plain Job would
+    # be.
     rejected = get_rejected_automatic_saves(status)
 
     def unless_rejected(known: ObservedCheckpoint | None) -> ObservedCheckpoint | None:
@@ -95,7 +97,10 @@ def check_abandoned_resumes(_world: World, status: JobStatus) -> Detection:
 
 
 def reconsider_checkpoints(status: JobStatus) -> JobStatus:
-    """Return to what was passed over when a job is retried or updated, unless it has saved since. The cause may be fixed."""
+    """Return to what was passed over when a job is retried or updated, unless it has saved since.
+
+    The cause may be fixed.
+    """
     newest = status.last_checkpoint or status.last_committed
     writer = max((entry.attempt for entry in status.quarantined), default=None)
     if writer is None or (newest is not None and newest.attempt > writer):

@@ -17,7 +17,10 @@ EXIT_REASONS = frozenset({Reason.RANK_STOPPED, Reason.RANK_FAILED, Reason.RANK_K
 
 
 def handle_restart_request(world: World) -> Plan | None:
-    """Let the ranks save and exit, and begin the next attempt. A request never hides a failure from the restart limit."""
+    """Let the ranks save and exit, and begin the next attempt.
+
+    A request never hides a failure from the restart limit.
+    """
     job = world.job
     is_stopping = is_stopping_for(job.status, StopCause.RESTART)
     if not is_stopping and not job.is_restart_requested:

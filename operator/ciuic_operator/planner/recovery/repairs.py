@@ -1,9 +1,11 @@
 """Restarts the containers and replaces the pods that `failure_policy` has chosen.
 
-1. The order is recorded in the status: in `repairs` for a container that has lost its GPUs, and in `recreateBelow` for all pods.
-2. Before the next attempt, that agent exits so that the kubelet restarts its container, or those pods are deleted. A new container
-   keeps the snapshots. A pod is deleted only through the stop protocol.
-3. The record stays until a failure follows progress, so that the next failure takes the next step and none is taken twice.
+1. The order is recorded in the status: in `repairs` for a container that has lost its GPUs, and in `recreateBelow` for
+   all pods.
+2. Before the next attempt, that agent exits so that the kubelet restarts its container, or those pods are deleted. A
+   new container keeps the snapshots. A pod is deleted only through the stop protocol.
+3. The record stays until a failure follows progress, so that the next failure takes the next step and none is taken
+   twice.
 """
 
 from dataclasses import replace
@@ -55,7 +57,10 @@ def may_have_only_copies(job: Job, status: JobStatus) -> bool:
 
 
 def is_on_every_node(world: World, fault: Fault) -> bool:
-    """Return whether all of several nodes have a fault's error, so that they share a cause. An XID is always one GPU's own."""
+    """Return whether all of several nodes have a fault's error, so that they share a cause.
+
+    An XID is always one GPU's own.
+    """
     nodes = {pod.node for pod in world.current_pods.values()}
     if fault.signature is None or fault.signature.xids or not _may_have_shared_cause(fault):
         return False
@@ -67,7 +72,10 @@ def _may_have_shared_cause(fault: Fault) -> bool:
 
 
 def _list_affected_pods(world: World, fault: Fault) -> list[Pod]:
-    """Return the pod of a fault, and the others with the same known error. One cause can take the GPUs from many containers."""
+    """Return the pod of a fault, and the others with the same known error.
+
+    One cause can take the GPUs from many containers.
+    """
     slots = {fault.slot}
     if _may_have_shared_cause(fault):
         others = list(find_gpu_faults(world))

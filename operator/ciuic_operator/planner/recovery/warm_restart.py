@@ -2,8 +2,8 @@
 
 See docs/design/scripts.md.
 
-A custom command restarts warm in all pods or in none, because its launchers and shells depend on each other. If it can start
-alone, a new pod or a spare joins a warm restart by running it in advance.
+A custom command restarts warm in all pods or in none, because its launchers and shells depend on each other. If it can
+start alone, a new pod or a spare joins a warm restart by running it in advance.
 
 The built-in trainer forks every attempt from the same state, including the first, so its pods decide by themselves.
 """

@@ -1,7 +1,7 @@
 """Warns when checkpoints do not protect a job as its user expects.
 
-A custom script may not save the checkpoints that the job manages, or may leave outputs behind. A final checkpoint may not
-fit in the pods' grace period; the steps that a drain has lost for that reason are reported too.
+A custom script may not save the checkpoints that the job manages, or may leave outputs behind. A final checkpoint may
+not fit in the pods' grace period; the steps that a drain has lost for that reason are reported too.
 """
 
 import zlib
@@ -22,8 +22,8 @@ from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.sizing import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
 EARLY_NOTICE_SECONDS, STARTUP_SECONDS = 10.0, 600.0
-"""The status shows that nothing is saved yet after the first time. Without a step, the script may be loading or compiling
-until the second."""
+"""The status shows that nothing is saved yet after the first time. Without a step, the script may be loading or
+compiling until the second."""
 UNUSED_SECONDS = 1800.0
 """After this time, a script that shows no sign of saving checkpoints causes an alert."""
 FIELD = "podTemplate.spec.terminationGracePeriodSeconds"
@@ -69,7 +69,10 @@ def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
 
 
 def check_findings(world: World, status: JobStatus) -> Detection:
-    """Report the settings that weaken the script's checkpoints. A script that is still starting has not shown them yet."""
+    """Report the settings that weaken the script's checkpoints.
+
+    A script that is still starting has not shown them yet.
+    """
     uses = world.checkpoint_uses
     findings = list({finding.cause: finding for use in uses for finding in use.findings}.values())[:MAX_FINDINGS]
     if not findings:
@@ -110,7 +113,10 @@ def check_outputs(world: World, status: JobStatus) -> Detection:
 
 
 def _check_lack_of_outputs(world: World, status: JobStatus) -> Notice | None:
-    """Say where outputs must be written if every pod has found none. A job without `spec.code` has no such directory."""
+    """Say where outputs must be written if every pod has found none.
+
+    A job without `spec.code` has no such directory.
+    """
     uses = world.checkpoint_uses
     if status.state is not State.COMPLETE or world.job.spec.code is None or len(uses) < world.job.nodes:
         return None
@@ -134,7 +140,10 @@ def _saves_checkpoints(status: JobStatus, use: CheckpointUse) -> bool:
 
 
 def _trains_unprotected(world: World, leader: Report) -> bool:
-    """Return whether training has begun although there is no directory to watch. A framework is detected before step 1."""
+    """Return whether training has begun although there is no directory to watch.
+
+    A framework is detected before step 1.
+    """
     checkpoint = world.job.spec.checkpoint
     return checkpoint is not None and checkpoint.directory is None and any(rank.step > 0 for rank in leader.ranks)
 
@@ -158,7 +167,10 @@ def _describe_remedy(world: World) -> str:
 
 
 def check_grace_period(world: World, status: JobStatus) -> Detection:
-    """Report steps or uploads that are too slow for a drain. The first message is kept, so that new measurements emit no events."""
+    """Report steps or uploads that are too slow for a drain.
+
+    The first message is kept, so that new measurements emit no events.
+    """
     if status.state in INACTIVE_STATES:
         return None
     seconds = max((report.upload.duration_seconds for report in world.reports.values()), default=0.0)
@@ -174,8 +186,8 @@ def check_grace_period(world: World, status: JobStatus) -> Detection:
         return None
     suggested_seconds = max(TERMINATION_GRACE_SECONDS, 2 * (needed_seconds + step_seconds))
     return Notice(
-        f"A drain may lose steps. It must finish a step ({step_seconds:.0f} s) within {rank_grace_seconds(world)} s, and up to"
-        f" {UPLOADS_PER_DRAIN} uploads ({seconds:.0f} s each) within the grace period of {period_seconds} s.",
+        f"A drain may lose steps. It must finish a step ({step_seconds:.0f} s) within {rank_grace_seconds(world)} s,"
+        f" and up to {UPLOADS_PER_DRAIN} uploads ({seconds:.0f} s each) within the grace period of {period_seconds} s.",
         remedy=f"Set {FIELD} to {suggested_seconds:.0f}.",
     )
 

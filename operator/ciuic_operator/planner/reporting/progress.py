@@ -1,7 +1,7 @@
 """Aggregates the agents' reports into the job status, before any rule runs.
 
-Reports are kept only in memory. Whatever a later pass or a user needs from them, such as steps, metrics, checkpoints and phase
-durations, is copied into the status here. A value that no pod reports at the moment usually stays as it was.
+Reports are kept only in memory. Whatever a later pass or a user needs from them, such as steps, metrics, checkpoints
+and phase durations, is copied into the status here. A value that no pod reports at the moment usually stays as it was.
 """
 
 import shlex
@@ -167,7 +167,10 @@ def _update_resume(world: World) -> JobStatus:
 
 
 def _update_upload_warning(world: World, status: JobStatus) -> JobStatus:
-    """Update CheckpointStale, which the rules read. Its text has counters, so it changes only if slow uploads start to fail."""
+    """Update CheckpointStale, which the rules read.
+
+    Its text has counters, so it changes only if slow uploads start to fail.
+    """
     stale = find_warning(status, Reason.CHECKPOINT_STALE)
     findings = stale.findings if stale is not None else ()
     notice = _check_failing_uploads(world) or _check_slow_uploads(world, status, was_slow=UploadHealth.SLOW in findings)
@@ -203,7 +206,8 @@ def _check_slow_uploads(world: World, status: JobStatus, *, was_slow: bool) -> N
     training, steps_behind = world.job.spec.training, status.step or 0
     if status.last_committed is not None:
         steps_behind -= status.last_committed.step
-    # One late upload does not clear the warning. The store must have the newest checkpoint or be less than a minute behind.
+    # One late upload does not clear the warning. The store must have the newest checkpoint or be less than a minute
+    # behind.
     leader, steps_per_second = world.reports.get(0), 0.0
     if leader is not None and leader.metrics is not None:
         steps_per_second = leader.metrics.steps_per_second or 0.0
@@ -213,7 +217,10 @@ def _check_slow_uploads(world: World, status: JobStatus, *, was_slow: bool) -> N
         return None
     waiting = max(upload.waiting_seconds for upload in uploads)
     if waiting > STALE_SECONDS or is_still_slow:
-        message = f"The newest stored checkpoint is {steps_behind} steps old, and no upload has finished for {int(waiting)} s."
+        message = (
+            f"The newest stored checkpoint is {steps_behind} steps old, and no upload has finished for {int(waiting)}"
+            " s."
+        )
         return Notice(message, findings=(UploadHealth.SLOW,))
     return None
 
@@ -250,7 +257,8 @@ def _format_loss(loss: float) -> str:
 
 
 def _to_bounded_int(number: float) -> int | None:
-    """Convert a metric to an integer, or to None if it is out of range and would make the API server reject the status."""
+    """Convert a metric to an integer, or to None if it is out of range and would make the API server reject the
+    status."""
     return int(number) if abs(number) < MAX_METRIC_VALUE else None
 
 
@@ -338,7 +346,10 @@ def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -
 def _find_diagnostics_uri(
     reports: Mapping[int, Report], subject: Problem, attempt: int, numbers: Set[int]
 ) -> str | None:
-    """Find a diagnostics URI for a failure or stall. Only the suspect slot's URI can replace one that is already recorded."""
+    """Find a diagnostics URI for a failure or stall.
+
+    Only the suspect slot's URI can replace one that is already recorded.
+    """
     bundles = {}
     for slot, report in reports.items():
         bundle = report.diagnostics
@@ -357,7 +368,8 @@ def _make_checkpoint_record(checkpoint: CheckpointId, tier: Tier, world: World) 
 
 
 def _preview_restart(job: Job, status: JobStatus, leader: Report | None) -> RestartPreview | None:
-    """Describe what a restart of a custom script would run and load, so that a mistake shows before the first failure."""
+    """Describe what a restart of a custom script would run and load, so that a mistake shows before the first
+    failure."""
     settings = job.spec.checkpoint
     if settings is None or job.spec.command is None or status.last_checkpoint is None or status.state is State.COMPLETE:
         return None

@@ -24,7 +24,10 @@ from ciuic_operator.planner.checkpoints.selection import select_tier
 
 
 def update_accounting(world: World, plan: Plan) -> Plan:
-    """Add goodput and recovery times to a plan. A finished stage is persisted immediately to keep its duration accurate."""
+    """Add goodput and recovery times to a plan.
+
+    A finished stage is persisted immediately to keep its duration accurate.
+    """
     before, after = world.job.status, plan.status
     if before.state in TERMINAL:
         return plan
@@ -73,7 +76,8 @@ def _mark_false_positive(world: World, after: JobStatus) -> JobStatus:
 
 
 def _find_origin(status: JobStatus, reports: list[Report]) -> int:
-    """Return the step at which the counted steps in the reports of an ended attempt began, or 0 if they are not counted."""
+    """Return the step at which the counted steps in the reports of an ended attempt began, or 0 if they are not
+    counted."""
     link = next((link for link in status.lineage if link.attempt == reports[0].attempt), None)
     if link is None or not any(rank.relative_step for rank in reports[0].ranks):
         return 0

@@ -28,7 +28,10 @@ def enforce_required_rdma(world: World) -> Plan | None:
 
 
 def update_transport(world: World, plan: Plan) -> Plan:
-    """Set status.transport and status.gpuDirectRdma. They are kept across a restart until the new transport is known."""
+    """Set status.transport and status.gpuDirectRdma.
+
+    They are kept across a restart until the new transport is known.
+    """
     transports = _collect_transports(world)
     if any(use.transport is Transport.SOCKET for use in transports.values()):
         return replace(plan, status=update_status(plan.status, transport=Transport.SOCKET, gpu_direct_rdma=None))

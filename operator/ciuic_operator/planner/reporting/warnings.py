@@ -1,11 +1,11 @@
 """Keeps `status.warnings` current: the problems that do not change the job's state.
 
-Each warning has an entry in the problem catalog (`ciuic_api.reasons`) and a detector in `DETECTORS`. A detector is a pure
-function of the world and of the status that is about to be persisted. It runs in every pass, after the rules, and returns
-a `Notice` to raise or update its warning, None to clear it, or `KEEP` to leave it as it is.
+Each warning has an entry in the problem catalog (`ciuic_api.reasons`) and a detector in `DETECTORS`. A detector is a
+pure function of the world and of the status that is about to be persisted. It runs in every pass, after the rules, and
+returns a `Notice` to raise or update its warning, None to clear it, or `KEEP` to leave it as it is.
 
-Events and alerts follow from the change in the status, so a detector sends neither. An event is emitted whenever the text
-of a warning changes, which is why a detector returns `KEEP` instead of a new measurement.
+Events and alerts follow from the change in the status, so a detector sends neither. An event is emitted whenever the
+text of a warning changes, which is why a detector returns `KEEP` instead of a new measurement.
 
 To add a warning, add its entry to the catalog, write its detector here, and list that in `DETECTORS`.
 
@@ -93,7 +93,8 @@ def _list_warning_events(before: JobStatus, after: JobStatus) -> Iterator[EmitEv
 
 
 def _list_diagnostics_events(before: JobStatus, after: JobStatus) -> Iterator[EmitEvent]:
-    """Yield an event for each new diagnostics URI, which usually becomes known after the failure or stall was reported."""
+    """Yield an event for each new diagnostics URI, which usually becomes known after the failure or stall was
+    reported."""
     sources = [
         (before.last_failure, after.last_failure, "the failure"),
         (find_warning(before, Reason.NO_PROGRESS), find_warning(after, Reason.NO_PROGRESS), "the stall"),
@@ -201,7 +202,10 @@ def _check_log_rules(world: World, status: JobStatus) -> Notice | None:
 
 
 def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
-    """Report the pod with the most resource warnings. Other pods are not counted, because each change would emit an event."""
+    """Report the pod with the most resource warnings.
+
+    Other pods are not counted, because each change would emit an event.
+    """
     affected = [(slot, report.resource_pressure) for slot, report in world.reports.items() if report.resource_pressure]
     if not affected:
         return None
@@ -256,7 +260,8 @@ def _check_recent_warnings(world: World, reasons: Set[str]) -> Notice | None:
 
 
 def _check_other_warnings(world: World, status: JobStatus) -> Detection:
-    """Report all other reasons under one name, so that none is lost and a rank cannot raise a warning of the operator."""
+    """Report all other reasons under one name, so that none is lost and a rank cannot raise a warning of the
+    operator."""
     recent = _list_recent_warnings(world, world.rank_warnings.keys() - set(WarningReason))[:MAX_FINDINGS]
     if not recent:
         return KEEP if world.job.status.state in TERMINAL else None
@@ -392,8 +397,8 @@ def _check_operator(world: World, status: JobStatus) -> Notice | None:
     if len(world.other_operator_pods) > 4:
         names += ", ..."
     return Notice(
-        f"The agents of {names} are bound to another installation of the operator at {addresses}. Training continues, but"
-        " failures are not detected."
+        f"The agents of {names} are bound to another installation of the operator at {addresses}."
+        " Training continues, but failures are not detected."
     )
 
 

@@ -124,9 +124,10 @@ class Authenticator:
             raise
 
     def _has_attempt_ended(self, claim: Claim) -> bool:
-        """Return whether the job's status has a later attempt. Attempts only increase, so an outdated cache cannot claim that.
+        """Return whether the job's status has a later attempt.
 
-        The token of a deleted pod cannot be verified. That is harmless, because the answer affects only the one who asks.
+        Attempts only increase, so an outdated cache cannot claim that. The token of a deleted pod cannot be verified.
+        That is harmless, because the answer affects only the one who asks.
         """
         job = self.find_job(claim.job_uid)
         return job is not None and 0 < claim.attempt < job.status.attempt

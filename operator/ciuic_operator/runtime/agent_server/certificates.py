@@ -48,8 +48,8 @@ class Credentials:
 def build_credentials(data: Mapping[str, bytes], host: str, now: datetime) -> Credentials:
     """Build the credentials from the data of a TLS Secret. Raises ValueError if agents could not connect with them.
 
-    `tls.crt` and `tls.key` are either a server certificate for the host, or a CA, which then issues one. Clients trust `ca.crt`,
-    or `tls.crt` if there is none.
+    `tls.crt` and `tls.key` are either a server certificate for the host, or a CA, which then issues one. Clients trust
+    `ca.crt`, or `tls.crt` if there is none.
     """
     if not data.get("tls.crt") or not data.get("tls.key"):
         raise ValueError("it must contain tls.crt and tls.key")

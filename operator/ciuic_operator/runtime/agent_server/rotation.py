@@ -1,15 +1,17 @@
 """Keeps the TLS certificate of the agent server and the webhook valid, and replaces it without disturbing running jobs.
 
-Two Secrets are involved. The source Secret holds the desired certificate. The operator generates it if it is missing, and an
-administrator or cert-manager may replace it at any time. The state Secret holds the certificate that is being served, so the
-operator can provide an overlap even if the source was replaced without one, or while no operator was running.
-A third Secret has the key on which stored checkpoints depend. It is separate, so that it survives when both are deleted.
+Two Secrets are involved. The source Secret holds the desired certificate. The operator generates it if it is missing,
+and an administrator or cert-manager may replace it at any time. The state Secret holds the certificate that is being
+served, so the operator can provide an overlap even if the source was replaced without one, or while no operator was
+running. A third Secret has the key on which stored checkpoints depend. It is separate, so that it survives when both
+are deleted.
 
 A rotation to another CA has three steps:
 
-1. Every pod and the webhook configuration get a bundle of both CAs. A pod has it in an annotation, which the kubelet copies to a
-   file. The agent reads that file for each connection.
-2. When no pod has needed the bundle for the overlap period, the new certificate is saved in the state Secret and then served.
+1. Every pod and the webhook configuration get a bundle of both CAs. A pod has it in an annotation, which the kubelet
+   copies to a file. The agent reads that file for each connection.
+2. When no pod has needed the bundle for the overlap period, the new certificate is saved in the state Secret and then
+   served.
 3. The old CA is removed from the bundles.
 
 Invariants:
@@ -164,7 +166,10 @@ class CertificateRotator:
         connection.context = self._served_context
 
     def _must_wait(self, current: _Certificate, desired: _Certificate) -> bool:
-        """Return whether some clients may not trust the desired certificate yet. This starts the overlap if necessary."""
+        """Return whether some clients may not trust the desired certificate yet.
+
+        This starts the overlap if necessary.
+        """
         trusted = current.credentials.ca_pem
         if merge_bundles(trusted, desired.credentials.ca_pem) == trusted:
             return False
@@ -190,8 +195,8 @@ class CertificateRotator:
             credentials = build_credentials(data, self._config.agent_server_host, self._now())
         except ValueError as error:
             message = (
-                f"Secret {self._config.release_namespace}/{self._config.agent_server_ca_secret} cannot be used: {error};"
-                " correct it, or delete it to have a new CA generated"
+                f"Secret {self._config.release_namespace}/{self._config.agent_server_ca_secret} cannot be used:"
+                f" {error}; correct it, or delete it to have a new CA generated"
             )
             if current is None:
                 raise OperatorError(message) from error
@@ -201,7 +206,10 @@ class CertificateRotator:
         return _Certificate(credentials, source_hash)
 
     async def _read_source(self) -> dict[str, bytes]:
-        """Return the data of the source Secret. A new CA is generated if there is none, or if a generated one is old."""
+        """Return the data of the source Secret.
+
+        A new CA is generated if there is none, or if a generated one is old.
+        """
         name = self._config.agent_server_ca_secret
         source = await self._kube.get_secret(self._config.release_namespace, name)
         data = _decode_data(source)

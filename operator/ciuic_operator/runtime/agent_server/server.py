@@ -241,7 +241,10 @@ class AgentServer:
         return bound_port
 
     def set_paused(self, is_paused: bool) -> None:
-        """While paused, agents are disconnected and refused. Afterward, the server is in the same state as after a restart."""
+        """While paused, agents are disconnected and refused.
+
+        Afterward, the server is in the same state as after a restart.
+        """
         if is_paused != self._is_paused:
             self._is_paused = is_paused
             self.started_at = None if is_paused else time.monotonic()
@@ -259,9 +262,10 @@ class AgentServer:
         await self._listener.stop(CLOSE_SECONDS)
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Authenticate an agent, and serve its WebSocket until it closes. With DELETE, an agent announces its exit instead.
+        """Authenticate an agent, and serve its WebSocket until it closes.
 
-        The listener calls this for each request. The directives in reply come from `publish`.
+        With DELETE, an agent announces its exit instead. The listener calls this for each request. The directives in
+        reply come from `publish`.
         """
         if self._is_paused:
             return web.Response(status=503, text=NOT_LEADER)
@@ -320,7 +324,10 @@ class AgentServer:
         self.on_change(peer.job_uid, False)
 
     async def _receive_reports(self, connection: _Connection, stream: Connection) -> None:
-        """Read messages within the rate limits until the connection ends. Each report is answered with the latest directive."""
+        """Read messages within the rate limits until the connection ends.
+
+        Each report is answered with the latest directive.
+        """
         socket, peer = connection.socket, connection.peer
         rate = self.limits[peer.namespace].report_bytes
         own_rate = PodLimit(rate)
@@ -367,7 +374,8 @@ class AgentServer:
     def _store_report(self, peer: Peer, report: Report, memory_bytes: int) -> None:
         """Keep a report as its pod's latest, and wake the job's reconcile loop if it has news. Raises Refused."""
         self.check(peer)
-        # Agents report their original incarnation, which is in the pod name. The label changes when a spare is promoted.
+        # Agents report their original incarnation, which is in the pod name. The label changes when a spare is
+        # promoted.
         if not peer.pod_name.endswith(f"-{report.incarnation}"):
             message = f"the report has incarnation {report.incarnation}, which does not match pod {peer}"
             raise Refused(403, "wrong-incarnation", message, str(peer))

@@ -3,13 +3,14 @@
 Invariants:
 
 - Each write first checks that this process still holds the leader Lease, so a replaced leader begins none.
-- A slow write may outlast the leadership. A status write has a resourceVersion as its precondition, and the change of a pod has
-  a UID. If a pod is created late, the new leader deletes it as a duplicate.
+- A slow write may outlast the leadership. A status write has a resourceVersion as its precondition, and the change of a
+  pod has a UID. If a pod is created late, the new leader deletes it as a duplicate.
 - Failures are raised as the errors of `runtime.errors`, never as those of the client library.
-- Objects are decoded by the caller, which reads only the fields that it needs. The watches of pods and groups are limited to
-  objects with a job's label.
+- Objects are decoded by the caller, which reads only the fields that it needs. The watches of pods and groups are
+  limited to objects with a job's label.
 - Every response is limited in bytes. A tenant chooses the size of its objects, so the pages of a list shrink to fit.
-- A new call needs a rule in tools/processes/operator_permissions.py, which tests compare with these calls and the chart's roles.
+- A new call needs a rule in tools/processes/operator_permissions.py, which tests compare with these calls and the
+  chart's roles.
 """
 
 import asyncio
@@ -180,7 +181,10 @@ class Kube:
         return await self._transport.call("GET", JOBS.path(namespace, name))
 
     async def list_job_keys(self) -> tuple[int, tuple[JobKey, ...]]:
-        """List the metadata of all jobs. Return the oldest resourceVersion of the lists and the identity of each job."""
+        """List the metadata of all jobs.
+
+        Return the oldest resourceVersion of the lists and the identity of each job.
+        """
         lists = []
         for namespace in self.namespaces:
             try:
@@ -349,7 +353,10 @@ class Kube:
         await self._write("DELETE", PODS.path(namespace, name), options)
 
     async def pod_events(self, namespace: str, uid: str) -> tuple[PodEvent, ...]:
-        """Return the Kubernetes events of a pod in no particular order. Raises ResponseTooLarge if a tenant has added many."""
+        """Return the Kubernetes events of a pod in no particular order.
+
+        Raises ResponseTooLarge if a tenant has added many.
+        """
         query = [("fieldSelector", f"involvedObject.uid={uid}"), ("limit", str(PAGE_SIZE))]
         content = await self._transport.call("GET", EVENTS.path(namespace), query, max_bytes=MAX_EVENT_LIST_BYTES)
         return _decode_events(content).items or ()
@@ -401,7 +408,8 @@ class Kube:
             "spec": {"token": token, "audiences": [audience]},
         }
         status = _decode_review(await self._transport.call("POST", TOKEN_REVIEWS.path(), body=body)).status
-        # An authenticator that ignores audiences returns an empty list, which does not prove that the token is for this job.
+        # An authenticator that ignores audiences returns an empty list, which does not prove that the token is for this
+        # job.
         if not status.authenticated or audience not in status.audiences:
             return None
         return dict(status.user.extra)
@@ -420,7 +428,10 @@ class Kube:
             await self._write("POST", SECRETS.path(namespace), body)
 
     async def ensure_webhook_ca_bundle(self, ca_bundle: str) -> None:
-        """Set the label webhook's CA bundle (base64-encoded PEM) if it differs. Raises NotFound if it is not installed."""
+        """Set the label webhook's CA bundle (base64-encoded PEM) if it differs.
+
+        Raises NotFound if it is not installed.
+        """
         path = WEBHOOKS.path(name=LABEL_WEBHOOK_NAME)
         configuration = await self._get(path)
         patch: list[JsonObject] = [

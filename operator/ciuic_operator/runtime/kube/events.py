@@ -1,6 +1,7 @@
 """The event recorder writes the Kubernetes events that `kubectl describe` shows for a job.
 
-Events are written in the background, because clusters may rate-limit them or keep them in a separate etcd that can be down.
+Events are written in the background, because clusters may rate-limit them or keep them in a separate etcd that can be
+down.
 """
 
 import asyncio
@@ -45,7 +46,8 @@ class EventRecorder:
         self._clock = clock
         self._sent: OrderedDict[tuple[str, str, str], float] = OrderedDict()
         self._queues = [asyncio.Queue[tuple[str, JsonObject, float]]() for _ in range(WORKERS)]
-        """Each queue holds (namespace, event, enqueue time). A job always uses the same queue, so its events stay in order."""
+        """Each queue holds (namespace, event, enqueue time). A job always uses the same queue, so its events stay in
+        order."""
         self._queued: Counter[str] = Counter()
         self._outages = OnceLogger(log)
         self._dropped = OnceLogger(log)
@@ -85,7 +87,10 @@ class EventRecorder:
             queue.task_done()
 
     async def _try_write(self, namespace: str, body: JsonObject) -> bool:
-        """Try to write an event. Return False if it should be retried, or True if it was written or permanently rejected."""
+        """Try to write an event.
+
+        Return False if it should be retried, or True if it was written or permanently rejected.
+        """
         try:
             # The operator may have written the same event before it restarted.
             with contextlib.suppress(AlreadyExists):
@@ -104,7 +109,10 @@ class EventRecorder:
 
 
 def build_event(job: Job, reason: Reason, message: str, warning: bool, now: datetime) -> JsonObject:
-    """Build an Event manifest. Its name hashes its content and a ten-minute window, so a restart creates no duplicates."""
+    """Build an Event manifest.
+
+    Its name hashes its content and a ten-minute window, so a restart creates no duplicates.
+    """
     window = int(now.timestamp() // DEDUPLICATION_SECONDS)
     digest = hashlib.sha256(f"{job.uid}/{reason}/{message}/{window}".encode()).hexdigest()[:16]
     stamp = timestamp(now)

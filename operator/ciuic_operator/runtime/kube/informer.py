@@ -3,8 +3,8 @@
 A Store holds the latest version of each object, from the watch or from the response to a write, so the operator always
 sees its own writes. Each Watch updates one Store, either for the whole cluster or for one namespace.
 
-Tenants choose the size and the number of their objects. A list is therefore cached page by page, as compact records, and a
-Store can limit how many objects that belong to no job it keeps for each namespace.
+Tenants choose the size and the number of their objects. A list is therefore cached page by page, as compact records,
+and a Store can limit how many objects that belong to no job it keeps for each namespace.
 """
 
 import asyncio
@@ -27,7 +27,8 @@ from .client import ALL_NAMESPACES, Page
 log = logging.getLogger(__name__)
 
 IDLE_TIMEOUT_SECONDS = 70.0
-"""A watch that receives nothing for this long is checked with a new list, because an idle cluster may send no bookmarks."""
+"""A watch that receives nothing for this long is checked with a new list, because an idle cluster may send no
+bookmarks."""
 BACKOFF_SECONDS = (1.0, 30.0)
 MAX_UNOWNED_PER_NAMESPACE = 512
 
@@ -46,7 +47,8 @@ ChangeHandler = Callable[[R | None, R | None], None]
 
 
 class Store(Generic[R]):
-    """This cache indexes objects of one kind by UID and secondary keys, and calls `on_change(before, after)` for each change."""
+    """This cache indexes objects of one kind by UID and secondary keys, and calls `on_change(before, after)` for each
+    change."""
 
     def __init__(
         self,
@@ -139,8 +141,8 @@ class Store(Generic[R]):
             return True
         if self._unowned_counts[record.namespace] >= MAX_UNOWNED_PER_NAMESPACE:
             self._overflows.log(
-                f"namespace {record.namespace} has more than {MAX_UNOWNED_PER_NAMESPACE} objects that have a job's label"
-                " but belong to no job; the others are ignored"
+                f"namespace {record.namespace} has more than {MAX_UNOWNED_PER_NAMESPACE} objects that have a job's"
+                " label but belong to no job; the others are ignored"
             )
             return False
         self._unowned.add(record.uid)
@@ -200,7 +202,8 @@ class Watch(Generic[R]):
     ) -> None:
         self.name = name
         self.synced = asyncio.Event()
-        """This event is set after the first list. Until then, an object that is missing from the cache may still exist."""
+        """This event is set after the first list. Until then, an object that is missing from the cache may still
+        exist."""
         self.settled = asyncio.Event()
         """This event is set after the first list, or once access to the watch's namespace has been denied."""
         self._namespace = namespace
@@ -224,7 +227,10 @@ class Watch(Generic[R]):
         return self._clock() - self._progress_at
 
     def stuck_seconds(self) -> float:
-        """Return the seconds without progress or an API error. A restart would not help a watch that keeps getting errors."""
+        """Return the seconds without progress or an API error.
+
+        A restart would not help a watch that keeps getting errors.
+        """
         return min(self.age(), self._clock() - self._failed_at)
 
     async def run(self) -> None:
@@ -249,7 +255,8 @@ class Watch(Generic[R]):
                 if version is not None:  # Resume from the last event that reached the cache.
                     version = str(max(int(version), self._store.get_version(self._namespace)))
                 if isinstance(error, Forbidden) and self._namespace != ALL_NAMESPACES:
-                    # Deleting a namespace also deletes the operator's RoleBinding. Other namespaces must not be affected.
+                    # Deleting a namespace also deletes the operator's RoleBinding. Other namespaces must not be
+                    # affected.
                     self._progress_at = self._clock()
                     self.settled.set()
                 self._failures += 1

@@ -1,22 +1,22 @@
 """Leader election with a Lease ensures that only one operator process acts on the cluster.
 
-A process is a standby until it acquires the Lease. As the leader, it is in one of these states, by the time since it sent its
-last successful renewal:
+A process is a standby until it acquires the Lease. As the leader, it is in one of these states, by the time since it
+sent its last successful renewal:
 
 - Held, up to two thirds of the Lease duration. Only in this state may it write to the API server and send directives.
 - Lapsed. It keeps trying to renew the Lease, and resumes if no other process has taken it.
-- Expired, after the full duration. There may be a successor, which this process cannot see while the API server is unreachable,
-  so it also disconnects its agents. It can still resume.
+- Expired, after the full duration. There may be a successor, which this process cannot see while the API server is
+  unreachable, so it also disconnects its agents. It can still resume.
 
 If the Lease has another holder, it is lost, and the process becomes a standby again.
 
-The duration follows the latency of the API server. With a fixed one, no process could lead once a renewal took a third of it.
-Each renewal stores its duration in the Lease, and a standby waits for the stored one.
+The duration follows the latency of the API server. With a fixed one, no process could lead once a renewal took a third
+of it. Each renewal stores its duration in the Lease, and a standby waits for the stored one.
 
 Invariants:
 
-- A successor starts only after the Lease was released or can no longer be held. Both sides measure durations on their own clocks,
-  so clock skew between nodes does not matter.
+- A successor starts only after the Lease was released or can no longer be held. Both sides measure durations on their
+  own clocks, so clock skew between nodes does not matter.
 - The Lease has its own thread and connection, so a busy event loop or a full connection pool does not delay a renewal.
 - That thread ends the process if the main event loop stalls, so a leader that cannot work does not keep the Lease.
 """
@@ -58,7 +58,10 @@ T = TypeVar("T")
 
 
 def uptime() -> float:
-    """Return the seconds since boot. Unlike time.monotonic, this includes system suspension, during which a Lease expires."""
+    """Return the seconds since boot.
+
+    Unlike time.monotonic, this includes system suspension, during which a Lease expires.
+    """
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -147,9 +150,10 @@ class Lease:
         return self._seconds / 10
 
     async def acquire(self, on_standby: Callable[[], None] = lambda: None) -> None:
-        """Wait until this process is the leader. Raises LeaseRefused if another release's operator is renewing the Lease.
+        """Wait until this process is the leader.
 
-        `on_standby` is called each time another replica of this release is seen to renew the Lease.
+        Raises LeaseRefused if another release's operator is renewing the Lease. `on_standby` is called each time
+        another replica of this release is seen to renew the Lease.
         """
         seen: tuple[str, str] | None = None
         seen_at = self._clock()
@@ -199,7 +203,8 @@ class Lease:
             errors.reset("the Lease was renewed again")
 
     async def release(self) -> None:
-        """Release the Lease during a clean shutdown, so that the next operator does not have to wait for it to expire."""
+        """Release the Lease during a clean shutdown, so that the next operator does not have to wait for it to
+        expire."""
         if not self.is_held():
             return
         self._held_until = self._expires_at = -math.inf
@@ -209,13 +214,15 @@ class Lease:
             log.info("cannot release the Lease, so it will expire instead: %s", error)
 
     async def _is_abandoned(self, body: JsonObject, unchanged_seconds: float, duration_seconds: float) -> bool:
-        """Return whether the Lease has expired, or has lapsed and its holder's pod was deleted, which invalidates its token."""
+        """Return whether the Lease has expired, or has lapsed and its holder's pod was deleted, which invalidates its
+        token."""
         if unchanged_seconds > duration_seconds:
             return True
         return unchanged_seconds > duration_seconds * HELD_FRACTION and await self._is_holder_deleted(body)
 
     def _is_predecessor(self, holder: str) -> bool:
-        """Return whether the Lease holder is this process, after a lost response, or an earlier container of the same pod."""
+        """Return whether the Lease holder is this process, after a lost response, or an earlier container of the same
+        pod."""
         same_pod = holder.startswith(f"{self._release}/{self._pod_uid}/")
         return same_pod or holder == self._identity
 
@@ -249,7 +256,10 @@ class Lease:
         self._body = await self._request(partial(self._client.update_lease, body))
 
     async def _update(self, write: Callable[[JsonObject], Awaitable[None]]) -> str:
-        """Apply a change to the Lease if this process still holds it. Return the holder's identity before the change."""
+        """Apply a change to the Lease if this process still holds it.
+
+        Return the holder's identity before the change.
+        """
         try:
             await write(self._body)
         except (Conflict, NotFound):
@@ -262,7 +272,10 @@ class Lease:
         return self._identity
 
     async def _request(self, send: Callable[[float], Awaitable[T]]) -> T:
-        """Call `send` with a timeout in seconds, and adapt the duration to its latency. A timeout doubles the next one."""
+        """Call `send` with a timeout in seconds, and adapt the duration to its latency.
+
+        A timeout doubles the next one.
+        """
         started_at = self._clock()
         try:
             return await send(self._duration_seconds / 3)
@@ -304,6 +317,6 @@ def _parse_lease(body: JsonObject | None) -> tuple[str, str, str, float]:
 def _describe_conflict(holder: str, release: str) -> str:
     owner = f"the release {release}" if release else holder
     return (
-        f"an operator of {owner} is already running in this cluster (Lease {LEASE_NAMESPACE}/{LEASE_NAME}, holder {holder});"
-        " one operator serves all namespaces, so uninstall one of the two"
+        f"an operator of {owner} is already running in this cluster (Lease {LEASE_NAMESPACE}/{LEASE_NAME}, holder"
+        f" {holder}); one operator serves all namespaces, so uninstall one of the two"
     )

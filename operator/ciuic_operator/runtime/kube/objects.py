@@ -1,7 +1,7 @@
 """This module decodes Kubernetes pods, nodes and reports of device health into compact records.
 
-The decoder skips all fields that are not declared here, so a pod takes microseconds to parse and about a kilobyte to store.
-Every text and list that a tenant can write is cut to a limit.
+The decoder skips all fields that are not declared here, so a pod takes microseconds to parse and about a kilobyte to
+store. Every text and list that a tenant can write is cut to a limit.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
@@ -243,7 +243,8 @@ CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
 
 
 def hash_ca_bundle(pem: str) -> int:
-    """Return a number that stands for a CA bundle within this process, so that the cache need not hold a copy for each pod."""
+    """Return a number that stands for a CA bundle within this process, so that the cache need not hold a copy for each
+    pod."""
     return hash(pem)
 
 
@@ -316,7 +317,8 @@ def _summarize_pod(pod: _Pod) -> Pod:
 
 
 def replace_start_time(before: PodRecord | None, record: PodRecord, now: datetime) -> PodRecord:
-    """Replace the kubelet's start time of the trainer container with the time at which the operator first saw it run."""
+    """Replace the kubelet's start time of the trainer container with the time at which the operator first saw it
+    run."""
     if record.pod.running_since is None:
         return record
     since = now
@@ -406,7 +408,10 @@ def parse_ascend_devices(raw: bytes | msgspec.Raw, table: SignalTable) -> Ascend
 
 
 def _list_ascend_states(lists: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
-    """Yield the name of each list, a fault level if the list has them, and a device. Only the list of faults is JSON."""
+    """Yield the name of each list, a fault level if the list has them, and a device.
+
+    Only the list of faults is JSON.
+    """
     for name, text in lists.items():
         if name.endswith("-Fault"):
             faults = msgspec.json.decode(text or "null", type=list[_AscendFault] | None)

@@ -62,7 +62,10 @@ class Transport:
 
     @classmethod
     async def connect(cls, kubeconfig: str | None) -> "Transport":
-        """Configure API access from a kubeconfig file, or from the pod's service account if it is None. No request is sent."""
+        """Configure API access from a kubeconfig file, or from the pod's service account if it is None.
+
+        No request is sent.
+        """
         configuration = Configuration()
         configuration.connection_pool_maxsize = MAX_CONNECTIONS
         configuration.client_session_kwargs = {"read_bufsize": READ_BUFFER_BYTES}
@@ -170,7 +173,8 @@ async def _read_limited(response: aiohttp.ClientResponse, max_bytes: int) -> byt
 
 
 async def split_lines(chunks: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
-    """Yield each complete line in linear time. aiohttp's own iterator fails on lines that are longer than its buffer."""
+    """Yield each complete line in linear time. aiohttp's own iterator fails on lines that are longer than its
+    buffer."""
     parts: list[bytes] = []
     async for chunk in chunks:
         *ends, rest = chunk.split(b"\n")

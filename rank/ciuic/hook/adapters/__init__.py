@@ -1,12 +1,12 @@
 """One adapter per training framework. Nothing outside of an adapter names its framework.
 
-An adapter wraps the functions that it finds in the script's version of the framework, from its oldest version on, because
-people run forks. It reports steps to `heartbeats`, and stages, saves and loads to `checkpoints`. If a function is missing,
-the adapter keeps what still works and warns, and the agent infers the rest from the files.
+An adapter wraps the functions that it finds in the script's version of the framework, from its oldest version on,
+because people run forks. It reports steps to `heartbeats`, and stages, saves and loads to `checkpoints`. If a function
+is missing, the adapter keeps what still works and warns, and the agent infers the rest from the files.
 
-To add one, write a module with a `BuiltInAdapter` and list it in `ADAPTERS`. `accelerate` is a short example, and `huggingface`
-one that owns the loop and resumes it. docs/reference/python-api.md describes the calls, and "Add an adapter" in CONTRIBUTING.md
-lists the other steps. An adapter in a package of its own needs no change here.
+To add one, write a module with a `BuiltInAdapter` and list it in `ADAPTERS`. `accelerate` is a short example, and
+`huggingface` one that owns the loop and resumes it. docs/reference/python-api.md describes the calls, and "Add an
+adapter" in CONTRIBUTING.md lists the other steps. An adapter in a package of its own needs no change here.
 """
 
 from __future__ import annotations

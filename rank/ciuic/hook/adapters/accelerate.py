@@ -52,7 +52,8 @@ def _save_state(original: Callable[..., Any], accelerator: Any, /, *args: Any, *
 
 @guarded
 def _report_companions(directory: Path) -> None:
-    """Report the files that the script writes directly in `directory` before it trains on, such as one with its step."""
+    """Report the files that the script writes directly in `directory` before it trains on, such as one with its
+    step."""
 
     @guarded
     def report(path: object) -> None:

@@ -19,11 +19,14 @@ class Adapter:
     """
 
     name: str
-    """The name of the framework's package or module. It identifies the adapter in `hook.disabledAdapters` and in the status."""
+    """The name of the framework's package or module. It identifies the adapter in `hook.disabledAdapters` and in the
+    status."""
     modules: Mapping[str, Callable[[Any], object]]
-    """The function that wraps each module, by the module's name. It is called once the program has imported that module."""
+    """The function that wraps each module, by the module's name. It is called once the program has imported that
+    module."""
     oldest_versions: Mapping[str, str]
-    """The oldest supported version of each distribution, such as `2.1`. With an older one, the adapter attaches nothing."""
+    """The oldest supported version of each distribution, such as `2.1`. With an older one, the adapter attaches
+    nothing."""
 
 
 @dataclass(frozen=True)

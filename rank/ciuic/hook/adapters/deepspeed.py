@@ -1,7 +1,7 @@
 """Observes the steps, losses, saves and loads of DeepSpeed engines.
 
-The script or a trainer owns the loop and calls `load_checkpoint`. Without a trainer, the first engine that takes a step numbers
-the job's steps.
+The script or a trainer owns the loop and calls `load_checkpoint`. Without a trainer, the first engine that takes a step
+numbers the job's steps.
 """
 
 from __future__ import annotations
@@ -83,7 +83,10 @@ def is_decoupled(engine: Any) -> bool:
 
 @contextmanager
 def writing_pointer_last(engine: Any) -> Iterator[None]:
-    """Write the small files of the engine's saves after a block. An error before its barrier would block the other ranks."""
+    """Write the small files of the engine's saves after a block.
+
+    An error before its barrier would block the other ranks.
+    """
     original, pointers = engine.save_checkpoint, []
 
     @functools.wraps(original)

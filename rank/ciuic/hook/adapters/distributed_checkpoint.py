@@ -2,17 +2,19 @@
 
 Files
 -----
-Each rank writes `__<rank>_<n>.distcp`. The coordinator then writes `.metadata`, which gives the file, offset and length of
-every shard. Values that several ranks hold are stored once, so a rank also reads small parts of other ranks' files. A pod
-therefore downloads only its own files, and the reader fetches the other byte ranges when it knows its load plan.
+Each rank writes `__<rank>_<n>.distcp`. The coordinator then writes `.metadata`, which gives the file, offset and length
+of every shard. Values that several ranks hold are stored once, so a rank also reads small parts of other ranks' files.
+A pod therefore downloads only its own files, and the reader fetches the other byte ranges when it knows its load plan.
 
-A periodic automatic save has `__<rank>.metadata` instead, and each rank reads only its own files. See `saves/rank_local.py`.
+A periodic automatic save has `__<rank>.metadata` instead, and each rank reads only its own files. See
+`saves/rank_local.py`.
 
 torchtitan
 ----------
 The loop calls `load` of its checkpoint manager once and `save` after every step. These two calls delimit the stage and
 give the steps, also in versions whose `Trainer` is defined in the main module, where it cannot be wrapped. A step's
-boundary follows `save`. torchtitan saves no random state, so a requested or automatic save has one more file for each rank.
+boundary follows `save`. torchtitan saves no random state, so a requested or automatic save has one more file for each
+rank.
 """
 
 from __future__ import annotations
@@ -46,7 +48,8 @@ from .pipeline_metrics import pipeline_metrics
 NAME = "torch.distributed.checkpoint"
 TORCHTITAN = "torchtitan"
 _NO_SAVES = (
-    "torchtitan saves no checkpoints, because checkpointing is disabled or load_only is set. A restart loses all steps.",
+    "torchtitan saves no checkpoints, because checkpointing is disabled or load_only is set."
+    " A restart loses all steps.",
     "Enable checkpointing in the torchtitan configuration, without load_only.",
 )
 
@@ -106,7 +109,8 @@ def _save_rank_locally(original: Callable[..., Any], kwargs: dict[str, Any]) -> 
     """Save without the common plan. Like an ordinary save, this raises the error of any rank in all of them."""
     group_class, results = sys.modules[f"{NAME}.utils"]._DistWrapper, []
     rank_local_saves.was_used = True
-    # A rank that fails would not reach DCP's barrier, and a slow one would take the first rank's files for an older save.
+    # A rank that fails would not reach DCP's barrier, and a slow one would take the first rank's files for an older
+    # save.
     without_barrier = saving.replacing(group_class, barrier=saving.do_nothing)
     with without_barrier, saving.replacing(kwargs["storage_writer"], _metadata_exists=lambda: False):
         group = group_class(group=None, use_dist=True, coordinator_rank=0)
@@ -312,7 +316,10 @@ class TorchtitanLoop:
         return path
 
     def save(self, original: Callable[..., Any], manager: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Wrap the manager's `save`, which the loop calls after every step. Only some of these calls write a checkpoint."""
+        """Wrap the manager's `save`, which the loop calls after every step.
+
+        Only some of these calls write a checkpoint.
+        """
         step = get_argument(args, kwargs, 0, "curr_step")
         is_last = bool(get_argument(args, kwargs, 1, "last_step"))
         if not isinstance(step, int):

@@ -3,11 +3,11 @@
 Each call of `Trainer.train` is a stage. A save begins in `_save_checkpoint` and finishes after the `on_save` callbacks,
 because they may add or rewrite files. No rank waits for the others, so each reports only its own part.
 
-`_attach` lists what is wrapped. `_Session` follows the stages, the script's own saves and the Trainer's events. `_Loop` adds the
-saves that the job requests.
+`_attach` lists what is wrapped. `_Session` follows the stages, the script's own saves and the Trainer's events. `_Loop`
+adds the saves that the job requests.
 
-A step's boundary follows `_maybe_log_save_evaluate`. The Trainer calls that twice for the last step of an epoch, and a resumed
-Trainer begins with the next epoch, so that step's boundary follows the second call.
+A step's boundary follows `_maybe_log_save_evaluate`. The Trainer calls that twice for the last step of an epoch, and a
+resumed Trainer begins with the next epoch, so that step's boundary follows the second call.
 """
 
 from __future__ import annotations
@@ -84,7 +84,10 @@ class _Session:
     # --- Stages ---
 
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Wrap `Trainer.train` as a stage. After a restart, the restored checkpoint becomes `resume_from_checkpoint`."""
+        """Wrap `Trainer.train` as a stage.
+
+        After a restart, the restored checkpoint becomes `resume_from_checkpoint`.
+        """
         trial = get_argument(args, kwargs, 1, "trial")
         checkpoint = self._begin_stage(trainer, get_argument(args, kwargs, 0, "resume_from_checkpoint"), trial)
         self.is_resumed = checkpoint is not None
@@ -125,15 +128,20 @@ class _Session:
             checkpoints.warn(*obstacle)
         if holder is not None:
             checkpoints.warn(
-                f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not contain.",
-                "If it changes that model, as an average of the weights does, save it in `on_save` and resume in the script.",
+                f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not"
+                " contain.",
+                "If it changes that model, as an average of the weights does, save it in `on_save` and resume in the"
+                " script.",
                 affects_resume=True,
             )
         _warn_about_settings(arguments)
         return checkpoint
 
     def get_batch_samples(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Withhold data from a finished stage. The Trainer checks `max_steps` only after a step, so it would take one more."""
+        """Withhold data from a finished stage.
+
+        The Trainer checks `max_steps` only after a step, so it would take one more.
+        """
         if self._loop is not None and self._loop.was_finished:
             trainer.control.should_training_stop = True
             return [], None
@@ -214,7 +222,10 @@ class _Session:
     # --- Events ---
 
     def call_event(self, original: Callable[..., Any], handler: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Observe the dispatcher of callbacks. Frameworks replace the list of callbacks, so one of ours could get lost."""
+        """Observe the dispatcher of callbacks.
+
+        Frameworks replace the list of callbacks, so one of ours could get lost.
+        """
         event = get_argument(args, kwargs, 0, "event")
         if event != "on_save":
             self._on_event(handler, event, get_argument(args, kwargs, 2, "state"), kwargs.get("logs"))
@@ -286,7 +297,10 @@ class _Loop:
 
     @guarded
     def _restore_callbacks(self) -> None:
-        """Give the callbacks their saved attributes. The Trainer's option for this would replace the script's objects."""
+        """Give the callbacks their saved attributes.
+
+        The Trainer's option for this would replace the script's objects.
+        """
         callbacks = self.trainer.callback_handler.callbacks
         for name, saved in (getattr(self.trainer.state, "stateful_callbacks", None) or {}).items():
             named = [callback for callback in callbacks if type(callback).__name__ == name]
@@ -438,7 +452,8 @@ class _Loop:
 
 
 def _is_export_redundant(trainer: Any) -> bool:
-    """Return whether `save_model` only gathers a second copy of the weights, which a resume with DeepSpeed or FSDP ignores."""
+    """Return whether `save_model` only gathers a second copy of the weights, which a resume with DeepSpeed or FSDP
+    ignores."""
     methods = (getattr(type(trainer), name, None) for name in ("save_model", "_save", "_load_from_checkpoint"))
     is_standard = all(getattr(method, "__module__", "") == "transformers.trainer" for method in methods)
     is_sharded = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
@@ -462,7 +477,10 @@ def _has_callback_with_files(trainer: Any) -> bool:
 
 
 def _list_hooks(trainer: Any) -> Iterator[object]:
-    """Yield what `_save_checkpoint` calls. That includes neither `on_save` nor the hooks of Accelerate's `save_state`."""
+    """Yield what `_save_checkpoint` calls.
+
+    That includes neither `on_save` nor the hooks of Accelerate's `save_state`.
+    """
     yield from list_methods([trainer], *_SAVE_METHODS)
     yield from list_methods(trainer.callback_handler.callbacks, "state")
     yield from list_methods([trainer.model, getattr(trainer, "processing_class", None)], "save_pretrained")
@@ -516,7 +534,8 @@ def _find_save_path(trainer: Any, trial: object) -> Path | None:
 
 
 def _has_whole_state(checkpoint: Path) -> bool:
-    """Return whether the Trainer has saved a checkpoint with its optimizer, which DeepSpeed puts into `global_step<N>`."""
+    """Return whether the Trainer has saved a checkpoint with its optimizer, which DeepSpeed puts into
+    `global_step<N>`."""
     has_optimizer = any(checkpoint.glob("*optimizer*")) or any(checkpoint.glob("global_step*"))
     is_remote = str(checkpoint.resolve() / FSDP_OPTIMIZER_FILE) in checkpoints.remote_files
     return (has_optimizer or is_remote) and (checkpoint / STATE_FILE).is_file()
@@ -570,7 +589,8 @@ def _find_load_obstacle() -> CauseAndRemedy | None:
         getattr(sys.modules["transformers.trainer"], "check_torch_load_is_safe", saving.do_nothing)()
     except ValueError:
         return (
-            f"This version of transformers refuses to load its checkpoints with torch {sys.modules['torch'].__version__}.",
+            "This version of transformers refuses to load its checkpoints with torch"
+            f" {sys.modules['torch'].__version__}.",
             "Use torch 2.6 or later, or transformers 4.51 or earlier.",
         )
     return None
@@ -651,7 +671,10 @@ def _load_weights(original: Callable[..., Any], trainer: Any, /, *args: Any, **k
 
 @guarded
 def _load_converted(model: Any, path: str, result: Any) -> Any:
-    """Load the missing tensors through `from_pretrained`, which reverses the conversion. Returns what is still missing."""
+    """Load the missing tensors through `from_pretrained`, which reverses the conversion.
+
+    Returns what is still missing.
+    """
     if not hasattr(model, "from_pretrained"):
         return None
     missing = {name: tensor for name, tensor in model.state_dict().items() if name in result.missing_keys}

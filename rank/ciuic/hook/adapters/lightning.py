@@ -1,13 +1,14 @@
 """Observes and resumes Lightning's Trainer, under both of its package names.
 
-Each call of `fit` is a stage. It begins when Lightning is about to restore, because the directory of the checkpoint callback is
-only known then. One event may write several files, such as the best checkpoint and `last.ckpt`, and link or delete others. The
-save therefore finishes when all callbacks have handled the event, and when the background thread has written the files.
+Each call of `fit` is a stage. It begins when Lightning is about to restore, because the directory of the checkpoint
+callback is only known then. One event may write several files, such as the best checkpoint and `last.ckpt`, and link or
+delete others. The save therefore finishes when all callbacks have handled the event, and when the background thread has
+written the files.
 
-Lightning saves no random state and only the data position of rank 0, and it resumes a loader before it sets the sampler's epoch.
-A requested or automatic save therefore has one more entry, from which `_Loop` puts each rank back where it was. Such a save is made
-between two iterations of a loop, so Lightning's handling of an interrupted iteration is turned off for it. The script's own
-checkpoints are written and loaded unchanged.
+Lightning saves no random state and only the data position of rank 0, and it resumes a loader before it sets the
+sampler's epoch. A requested or automatic save therefore has one more entry, from which `_Loop` puts each rank back
+where it was. Such a save is made between two iterations of a loop, so Lightning's handling of an interrupted iteration
+is turned off for it. The script's own checkpoints are written and loaded unchanged.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ NAME = "Lightning"
 POSITION_KEY = "deepseekjob_position"
 REQUESTED_PREFIX = "requested-step="
 _SHUFFLE, _RESTORED_SHUFFLE = "_deepseekjob_shuffle", "_deepseekjob_restored_shuffle"
-"""The attributes of a wrapped sampler with the random state from which this epoch's order was drawn, or must be drawn."""
+"""The attributes of a wrapped sampler with the random state from which this epoch's order was drawn, or must be
+drawn."""
 _NO_CALLBACK = "Lightning has no ModelCheckpoint callback that saves the full training state to a local directory."
 _LOADERS = ("_restore_modules_and_callbacks", "restore_training_state", "_load_combined_loader_states")
 
@@ -109,7 +111,10 @@ class _Session:
         return result
 
     def should_remove(self, original: Callable[..., Any], callback: Any, trainer: Any, /, *args: Any) -> Any:
-        """Keep to `save_top_k`. Lightning spares the file that it has resumed from, but the script has not asked for this one."""
+        """Keep to `save_top_k`.
+
+        Lightning spares the file that it has resumed from, but the script has not asked for this one.
+        """
         connector = trainer._checkpoint_connector
         with saving.replacing(connector, _ckpt_path=self._requested and connector._ckpt_path):
             return original(callback, trainer, *args)
@@ -150,7 +155,10 @@ class _Session:
 
     @staticmethod
     def _continue_in_directory(trainer: Any, generated: str, directory: str | None) -> None:
-        """Keep saving where the earlier attempt did. Elsewhere, a callback forgets its best checkpoints and deletes none."""
+        """Keep saving where the earlier attempt did.
+
+        Elsewhere, a callback forgets its best checkpoints and deletes none.
+        """
         if directory is not None and Path(generated).resolve() != Path(directory):
             for callback in trainer.checkpoint_callbacks:
                 if getattr(callback, "dirpath", None) == generated:
@@ -397,7 +405,8 @@ class _Loop:
             self._position = ranks[self.trainer.global_rank]
         loop = checkpoint.get("loops", {}).get("fit_loop", {})
         batches = loop.get("epoch_loop.batch_progress", {})
-        # After a save within the last batch, Lightning begins the next epoch, which an exhausted loader would leave empty.
+        # After a save within the last batch, Lightning begins the next epoch, which an exhausted loader would leave
+        # empty.
         begins_epoch = batches.get("is_last_batch") and batches["current"]["completed"] < batches["current"]["ready"]
         if self._position is not None or begins_epoch:
             loop["state_dict"].pop("combined_loader", None)
@@ -471,7 +480,8 @@ def _find_defect(trainer: Any) -> CauseAndRemedy | None:
         return _find_loader_limitation(trainer.fit_loop)
     if batches.completed < batches.ready and any(getattr(item, "monitor", None) for item in trainer.callbacks):
         return (
-            "Lightning skips the end of an epoch after a save in its last batch, so callbacks miss that epoch's metrics.",
+            "Lightning skips the end of an epoch after a save in its last batch, so callbacks miss that epoch's"
+            " metrics.",
             "Choose an every_n_train_steps that does not fall on the last batch of an epoch, or use every_n_epochs.",
         )
     return None
@@ -540,7 +550,10 @@ def _is_tuning(trainer: Any) -> bool:
 
 
 def _choose_callback(trainer: Any) -> Any:
-    """Return the callback whose checkpoints the job resumes from. One that saves only improvements is the last choice."""
+    """Return the callback whose checkpoints the job resumes from.
+
+    One that saves only improvements is the last choice.
+    """
     usable = [
         callback
         for callback in trainer.checkpoint_callbacks
@@ -559,7 +572,10 @@ def _list_best_checkpoints(trainer: Any) -> list[str]:
 
 
 def _report_logged(connector: Any, metrics: Mapping[str, Any], *_args: Any, **_kwargs: Any) -> None:
-    """Report what `self.log` sends to the loggers. Lightning is about to read the same tensors, so this adds no wait."""
+    """Report what `self.log` sends to the loggers.
+
+    Lightning is about to read the same tensors, so this adds no wait.
+    """
     trainer, tensor = connector.trainer, sys.modules["torch"].Tensor
     if trainer.is_global_zero and not _is_tuning(trainer):
         scalars = {

@@ -1,29 +1,33 @@
-"""The adapters for Megatron-LM and its forks, and for Megatron-Bridge and `megatron sft` of ms-swift, which have their own loops.
+"""The adapters for Megatron-LM and its forks, and for Megatron-Bridge and `megatron sft` of ms-swift, which have their
+own loops.
 
 Files
 -----
 A save writes `<save>/iter_0000100/`. Rank 0 then overwrites two pointers in `<save>`: `latest_train_state.pt`, in newer
-versions, and the tracker `latest_checkpointed_iteration.txt`. A load prefers the first. With an asynchronous save, rank 0
-writes them in a finalization function, after other ranks have run theirs, so each rank reports only its own part.
+versions, and the tracker `latest_checkpointed_iteration.txt`. A load prefers the first. With an asynchronous save, rank
+0 writes them in a finalization function, after other ranks have run theirs, so each rank reports only its own part.
 ms-swift writes the same layout into `checkpoint-100/`, but its tracker comes before the data.
 
 Resuming
 --------
 `--load`, `--finetune` and the `--no-load-*` flags usually describe the first start, from another run's weights. After a
-restart they would discard the run's progress, so the adapter replaces them and the run's own checkpoint is loaded in full.
+restart they would discard the run's progress, so the adapter replaces them and the run's own checkpoint is loaded in
+full.
 
 Saves on request
 ----------------
-A step's boundary follows `checkpoint_and_decide_exit`, so `--exit-signal-handler` and the other exits come first. An automatic save
-has its own pointers, and is loaded by pointing `--load` at its directory.
+A step's boundary follows `checkpoint_and_decide_exit`, so `--exit-signal-handler` and the other exits come first. An
+automatic save has its own pointers, and is loaded by pointing `--load` at its directory.
 
 Forks
 -----
-Forks replace `pretrain` and `train`, and import the other functions by name. The adapter therefore wraps each function as soon
-as its module has run, and depends only on `setup_model_and_optimizer`, `training_log` and `save_checkpoint`. A program that
-uses only the last of these, as reinforcement learning frameworks do, owns its loop and may add files to each save.
+Forks replace `pretrain` and `train`, and import the other functions by name. The adapter therefore wraps each function
+as soon as its module has run, and depends only on `setup_model_and_optimizer`, `training_log` and `save_checkpoint`. A
+program that uses only the last of these, as reinforcement learning frameworks do, owns its loop and may add files to
+each save.
 
-Megatron-Bridge has a copy of this loop in other modules. It passes a `GlobalState` to each function instead of using globals.
+Megatron-Bridge has a copy of this loop in other modules. It passes a `GlobalState` to each function instead of using
+globals.
 """
 
 from __future__ import annotations
@@ -88,7 +92,8 @@ def _get_global(getter: str) -> Any:
 class Settings:
     """Megatron's settings, by the names of its command-line arguments.
 
-    Newer versions read a configuration object instead of the arguments. It has `load_optim` in place of `no_load_optim`.
+    Newer versions read a configuration object instead of the arguments. It has `load_optim` in place of
+    `no_load_optim`.
     """
 
     def __init__(self, *holders: object) -> None:
@@ -138,7 +143,10 @@ _LOST_STATE = {"optim": "the optimizer's state and the learning rate schedule", 
 def _list_lost_state(
     settings: Settings, spell: Callable[[str], str] = "--{}".format, *, loads_own_checkpoint: bool = False
 ) -> list[tuple[str, str]]:
-    """Return the cause and the remedy for each flag that makes a resume inexact. `spell` returns the user's name for one."""
+    """Return the cause and the remedy for each flag that makes a resume inexact.
+
+    `spell` returns the user's name for one.
+    """
     lost, actions = [], ["save"]
     if loads_own_checkpoint:
         actions.append("load")
@@ -264,7 +272,10 @@ _plan_cache = PlanCache()
 
 @contextmanager
 def _isolating_ranks() -> Iterator[None]:
-    """Keep a rank's write error from blocking the others. The barriers of a save only order writes to a shared directory."""
+    """Keep a rank's write error from blocking the others.
+
+    The barriers of a save only order writes to a shared directory.
+    """
     without_barriers = saving.replacing(sys.modules["torch.distributed"], barrier=saving.do_nothing)
     with saving.preserving_random_state(), without_barriers, saving.deferring_errors():
         yield
@@ -333,7 +344,8 @@ class MegatronLoop:
         save, load = settings.get("save"), settings.get("load")
         if not save:
             checkpoints.warn(
-                f"{self.name} saves no checkpoints, because {self.spell('save')} is not set. A restart loses all steps.",
+                f"{self.name} saves no checkpoints, because {self.spell('save')} is not set."
+                " A restart loses all steps.",
                 f"Set {self.spell('save')} to a directory and {self.spell('save_interval')} to a number of steps.",
             )
         reports_saves = _can_observe_saves(settings, module, module)
@@ -501,7 +513,8 @@ class MegatronLoop:
             return _UNKNOWN_LOOP
         if self._settings.get("dataloader_type") == "external":
             return (
-                f"{self.name}'s checkpoint does not have the data position of {self.spell('dataloader_type')} external.",
+                f"{self.name}'s checkpoint does not have the data position of {self.spell('dataloader_type')}"
+                " external.",
                 f"Use the type single or cyclic, or rely on {self.spell('save_interval')}.",
             )
         return None

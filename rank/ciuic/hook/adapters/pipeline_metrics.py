@@ -1,8 +1,8 @@
 """Reports the steps and losses of a loop in which only the last pipeline stage may know the loss.
 
-The job's metrics are those of rank 0, so the last rank passes each loss to it through the key-value store of the default
-process group. That is not a collective, and no rank waits for another. If the loss has not arrived yet, rank 0 looks again
-just before it reports the next step.
+The job's metrics are those of rank 0, so the last rank passes each loss to it through the key-value store of the
+default process group. That is not a collective, and no rank waits for another. If the loss has not arrived yet, rank 0
+looks again just before it reports the next step.
 """
 
 from __future__ import annotations

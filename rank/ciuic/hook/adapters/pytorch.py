@@ -1,6 +1,7 @@
 """Observes plain PyTorch: optimizer steps, `torch.save` and `torch.load`.
 
-The script owns the loop, so its steps are counted and it loads its checkpoint itself. The other adapters build on this one.
+The script owns the loop, so its steps are counted and it loads its checkpoint itself. The other adapters build on this
+one.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ def _read_loss(loss: Any, scale: float) -> None:
 
 
 class _StepCounter:
-    """Counts optimizer steps, except those that only create the optimizer's state so that a checkpoint can be loaded."""
+    """Counts optimizer steps, except those that only create the optimizer's state so that a checkpoint can be
+    loaded."""
 
     def __init__(self) -> None:
         self._is_training = self._has_backward = False
@@ -121,7 +123,10 @@ def _attach_optimizers(torch: Any) -> None:
 
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Wrap `torch.save`. A file of an automatic save is pooled, and any other is reported as a save or a part of one."""
+    """Wrap `torch.save`.
+
+    A file of an automatic save is pooled, and any other is reported as a save or a part of one.
+    """
     content, path = get_argument(args, kwargs, 0, "obj"), get_argument(args, kwargs, 1, "f")
     if is_compiling():
         return original(*args, **kwargs)
@@ -139,7 +144,10 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _is_new_file_of_script(file: object) -> bool:
-    """Return whether a plain loop has opened a file for this save. Libraries write their shards in other threads or processes."""
+    """Return whether a plain loop has opened a file for this save.
+
+    Libraries write their shards in other threads or processes.
+    """
     if not heartbeats.step or checkpoints.has_stage or threading.current_thread() is not threading.main_thread():
         return False
     return isinstance(file, io.BufferedWriter) and file.seekable() and file.tell() == 0
@@ -186,7 +194,8 @@ def _attach_serialization(module: Any) -> None:
     torch = sys.modules["torch"]
     for name, around in (("save", _save), ("load", _load)):
         original = getattr(module, name)
-        # Pickling a function requires that its own module holds it. `torch` copies the name later, unless it has already.
+        # Pickling a function requires that its own module holds it. `torch` copies the name later, unless it has
+        # already.
         wrap(module, name, around)
         if vars(torch).get(name) is original:
             setattr(torch, name, getattr(module, name))

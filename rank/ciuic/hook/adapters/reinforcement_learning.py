@@ -1,21 +1,21 @@
 """The adapter for verl and OpenRLHF, whose trainer is one Ray actor that directs the actors of several roles.
 
-The trainer is not a rank, and Ray may place it in any pod. It alone knows the job's step and when all roles have saved, but
-the files are in every pod. So each event of its loop is reported in all pods, with `ray_support.run_in_all_pods`.
+The trainer is not a rank, and Ray may place it in any pod. It alone knows the job's step and when all roles have saved,
+but the files are in every pod. So each event of its loop is reported in all pods, with `ray_support.run_in_all_pods`.
 
 The SFT trainer of verl runs in every rank, without Ray. The same events then concern only the rank itself.
 
 Files
 -----
-verl writes `global_step_<n>/<role>/` and `global_step_<n>/data.pt`, and then the tracker file that names the step. OpenRLHF
-writes DeepSpeed checkpoints to `_actor/global_step<n>/` and `_critic/global_step<n>/`. No file is private to a pod, because
-an actor may be in another pod after a restart.
+verl writes `global_step_<n>/<role>/` and `global_step_<n>/data.pt`, and then the tracker file that names the step.
+OpenRLHF writes DeepSpeed checkpoints to `_actor/global_step<n>/` and `_critic/global_step<n>/`. No file is private to a
+pod, because an actor may be in another pod after a restart.
 
 Saves on request
 ----------------
-The trainer decides alone. A step's boundary is where the framework itself would save, because the inference engines have
-released their GPU memory only there. There are no automatic saves: the trainer passes one path to the actors of all pods, and it
-cannot keep an actor's write error from ending the training.
+The trainer decides alone. A step's boundary is where the framework itself would save, because the inference engines
+have released their GPU memory only there. There are no automatic saves: the trainer passes one path to the actors of
+all pods, and it cannot keep an actor's write error from ending the training.
 """
 
 from __future__ import annotations
@@ -262,7 +262,8 @@ def _begin_verl_training(trainer: Any, owner: Any, update: str) -> None:
         checkpoints.report_load(config.resume_from_path)
     _loop.begin_training(trainer.global_steps, getattr(trainer, "total_training_steps", 0))
     _loop.offer(VERL, _find_verl_obstacle(trainer, hasattr(owner, update)))
-    # A recipe may override the method, so the object is wrapped and not the class. A PPO trainer may load several times.
+    # A recipe may override the method, so the object is wrapped and not the class. A PPO trainer may load several
+    # times.
     if owner is not trainer or update not in vars(owner):
         wrap(owner, update, partial(_update_verl, trainer))
 
@@ -318,7 +319,8 @@ def _check_verl_settings(trainer: Any) -> None:
     config = trainer.config
     if _get_save_interval(trainer) <= 0:
         checkpoints.warn(
-            f"verl saves no checkpoints, because trainer.save_freq is {config.trainer.save_freq}. A restart loses all steps.",
+            f"verl saves no checkpoints, because trainer.save_freq is {config.trainer.save_freq}."
+            " A restart loses all steps.",
             "Set trainer.save_freq to the number of steps between checkpoints.",
         )
     if config.trainer.resume_mode == "disable":
@@ -365,7 +367,10 @@ def _save_verl(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwar
 
 
 class SftTrainer:
-    """Presents verl's SFT trainer like its PPO trainers. It keeps its step in a local variable, so steps are counted here."""
+    """Presents verl's SFT trainer like its PPO trainers.
+
+    It keeps its step in a local variable, so steps are counted here.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self.global_steps = trainer, 0

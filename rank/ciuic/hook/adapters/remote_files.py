@@ -1,7 +1,7 @@
 """Lets a framework load the files of other pods that a restore has not downloaded.
 
-An adapter names such files in `on_demand_files`. They are absent from the directory, so no reader can see wrong contents.
-The first `torch.load` of one waits for the agent to download it.
+An adapter names such files in `on_demand_files`. They are absent from the directory, so no reader can see wrong
+contents. The first `torch.load` of one waits for the agent to download it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ def fetch_file(path: Any) -> Any:
 
 @contextmanager
 def listing_remote_files() -> Iterator[None]:
-    """Make `os.path.exists`, `isfile` and `glob.glob` find the remote files during a block that reads them with `torch.load`."""
+    """Make `os.path.exists`, `isfile` and `glob.glob` find the remote files during a block that reads them with
+    `torch.load`."""
     remote, local_glob = checkpoints.remote_files, glob.glob
 
     def check(check_locally: Callable[[Any], bool], path: Any) -> bool:

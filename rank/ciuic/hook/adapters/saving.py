@@ -1,4 +1,5 @@
-"""Helpers for requested and automatic saves, which run a framework's save function without an effect on the training."""
+"""Helpers for requested and automatic saves, which run a framework's save function without an effect on the
+training."""
 
 from __future__ import annotations
 
@@ -36,8 +37,8 @@ def replacing(owner: Any, **values: object) -> Iterator[None]:
 def deferring_errors(*functions: tuple[Any, str]) -> Iterator[None]:
     """Raise the first error of `torch.save`, `os.makedirs` and the named functions only at the end of a block.
 
-    A save has collectives between its writes. A rank whose disk is full must still take part in them, or the others would
-    wait forever. The functions must not contain a collective, and their callers must accept None as a result.
+    A save has collectives between its writes. A rank whose disk is full must still take part in them, or the others
+    would wait forever. The functions must not contain a collective, and their callers must accept None as a result.
     """
     errors: list[Exception] = []
     thread = threading.get_ident()
@@ -80,7 +81,8 @@ def deferring_errors(*functions: tuple[Any, str]) -> Iterator[None]:
 
 
 def capture_random_state() -> dict[str, Any]:
-    """Return the state of this rank's global random generators, in types that `torch.load` accepts with `weights_only`."""
+    """Return the state of this rank's global random generators, in types that `torch.load` accepts with
+    `weights_only`."""
     torch: Any = sys.modules["torch"]
     state = {"python": random.getstate(), "torch": torch.get_rng_state()}
     if (numpy := sys.modules.get("numpy")) is not None:

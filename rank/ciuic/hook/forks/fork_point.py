@@ -5,18 +5,18 @@ Lifecycle
 1. `install` traces the program's own modules, and the worker runs them with its real environment.
 2. The fork point is the first statement that is not inert (see `statements`), or the first call of one of the program's
    functions. There the process becomes a `forking.Parent`.
-3. Installed packages are not traced. Temporary guards move the fork point into their import if they start a thread, initialize
-   CUDA or use something that changes between attempts.
-4. Each worker continues from there, after it has received its attempt's variables and registered with the agent. In a warm-up,
-   the parent waits for the agent's request before it forks the first one.
-5. At the first restart, the parent also imports the packages that its worker has imported later (see `imports`). Doing that
-   earlier would take memory from the running worker.
+3. Installed packages are not traced. Temporary guards move the fork point into their import if they start a thread,
+   initialize CUDA or use something that changes between attempts.
+4. Each worker continues from there, after it has received its attempt's variables and registered with the agent. In a
+   warm-up, the parent waits for the agent's request before it forks the first one.
+5. At the first restart, the parent also imports the packages that its worker has imported later (see `imports`). Doing
+   that earlier would take memory from the running worker.
 
 Invariants
 ----------
 - The parent holds nothing that the program has computed.
-- An installed package may start programs, write its caches and scan the environment during its import. Almost all of them do.
-  Whatever is left of that at the fork point is an obstacle, and the process then continues without a parent.
+- An installed package may start programs, write its caches and scan the environment during its import. Almost all of
+  them do. Whatever is left of that at the fork point is an obstacle, and the process then continues without a parent.
 """
 
 # ruff: noqa: PTH100, PTH113, PTH204
@@ -237,7 +237,10 @@ class _ForkPoint:
         self._replace(owner, name, call)
 
     def _check(self, is_fork_point: Callable[..., object], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Fork if `is_fork_point` returns true for these arguments. The guards ignore the calls that it makes itself."""
+        """Fork if `is_fork_point` returns true for these arguments.
+
+        The guards ignore the calls that it makes itself.
+        """
         if not self._is_watching or self._is_observing or threading.current_thread() is not threading.main_thread():
             return
         self._is_observing = True
@@ -393,7 +396,8 @@ class _ForkPoint:
                         self._inputs[path] = fork_points.describe_file(path)
 
     def _write_inputs(self) -> None:
-        """Record the files that this process has run, so that the agent does not reuse it after one of them has changed."""
+        """Record the files that this process has run, so that the agent does not reuse it after one of them has
+        changed."""
         for module in list(sys.modules.values()):
             with suppress(AttributeError, TypeError, OSError):
                 # Any other way to read this attribute would load a lazy module.
@@ -431,7 +435,10 @@ def _always(*_args: object, **_kwargs: object) -> bool:
 
 
 def _has_cuda_driver(*_args: object) -> bool:
-    """Return whether a call into CUDA can initialize it. Without a driver, `torch.cuda.is_available` makes such a call."""
+    """Return whether a call into CUDA can initialize it.
+
+    Without a driver, `torch.cuda.is_available` makes such a call.
+    """
     try:
         ctypes.CDLL("libcuda.so.1")
     except OSError:

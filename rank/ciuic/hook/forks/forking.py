@@ -1,11 +1,12 @@
-"""Turns a process into a parent, which forks a worker for each attempt. `fork_point` decides when. See docs/design/scripts.md.
+"""Turns a process into a parent, which forks a worker for each attempt.
 
-Lifecycle
+`fork_point` decides when. See docs/design/scripts.md. Lifecycle
 ---------
 1. `find_obstacle` checks that a copy of this process would be complete.
 2. `Parent.serve` returns only in the workers. The parent records how each of them ends, and passes signals on to it.
-3. If a worker that has trained fails or is stopped for a drain, the parent stays, so the launcher and the shell above it notice
-   nothing. The agent then requests the next worker or kills them all. Otherwise the parent ends in the same way as its worker.
+3. If a worker that has trained fails or is stopped for a drain, the parent stays, so the launcher and the shell above
+   it notice nothing. The agent then requests the next worker or kills them all. Otherwise the parent ends in the same
+   way as its worker.
 
 Invariants
 ----------
@@ -41,7 +42,8 @@ from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
 FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
-"""PyArrow, which datasets imports, starts this allocator thread. jemalloc's fork handlers make the child work without it."""
+"""PyArrow, which datasets imports, starts this allocator thread. jemalloc's fork handlers make the child work without
+it."""
 THREAD_EXIT_TIMEOUT_SECONDS = 0.5
 REQUEST_TIMEOUT_SECONDS = 5.0
 POLL_SECONDS = 1
@@ -54,10 +56,10 @@ _libc = ctypes.PyDLL(None, use_errno=True)
 
 
 def clone_process() -> int:
-    """Fork without Python's fork handlers, and return the child's PID, or 0 in the child. There must be no other thread.
+    """Fork without Python's fork handlers, and return the child's PID, or 0 in the child.
 
-    The fork point can be inside any library. Those handlers would wait for a lock that the caller holds, as in
-    `ThreadPoolExecutor.submit`, or reset it. The handlers of native libraries still run.
+    There must be no other thread. The fork point can be inside any library. Those handlers would wait for a lock that
+    the caller holds, as in `ThreadPoolExecutor.submit`, or reset it. The handlers of native libraries still run.
     """
     pid: int = _libc.fork()
     if pid < 0:
@@ -74,7 +76,10 @@ def list_descriptors() -> dict[int, os.stat_result]:
 
 
 def find_obstacle(inherited: Collection[int]) -> str | None:
-    """Return why a fork of this process would differ from it, or None. `inherited` are the descriptors it started with."""
+    """Return why a fork of this process would differ from it, or None.
+
+    `inherited` are the descriptors it started with.
+    """
     cuda: Any = sys.modules.get("torch.cuda")
     if getattr(cuda, "_initialized", False):
         return "CUDA was already initialized"
@@ -148,10 +153,10 @@ class Parent:
         self._listener.setblocking(False)
 
     def serve(self, attempt_dir: Path, is_interrupted: Callable[[], bool] = bool, *, waits: bool) -> Request | None:
-        """Fork a worker for `attempt_dir` unless this parent `waits`, and then one for each request. Only the workers return.
+        """Fork a worker for `attempt_dir` unless this parent `waits`, and then one for each request.
 
-        That first worker returns None, and the others their request. If `is_interrupted()` is true when a request arrives,
-        the parent itself accepts and returns it, and is an ordinary process again.
+        Only the workers return. That first worker returns None, and the others their request. If `is_interrupted()` is
+        true when a request arrives, the parent itself accepts and returns it, and is an ordinary process again.
         """
         self._is_interrupted = is_interrupted
         for stream in (sys.stdout, sys.stderr):  # Every worker would print the buffered text again.
@@ -313,13 +318,17 @@ def apply_variables(request: Request) -> None:
 
 
 def stand_by(directory: Path) -> None:
-    """Become the parent of all ranks of this pod, and return in each of them. Exits if this process cannot be forked."""
+    """Become the parent of all ranks of this pod, and return in each of them.
+
+    Exits if this process cannot be forked.
+    """
     if obstacle := find_obstacle(inherited=(0, 1, 2)):
         processes.publish(directory, fork_point=ForkPoint(obstacle=obstacle))
         os._exit(0)
     request = Parent(directory, fork_points.STANDBY, os.getppid()).serve(directory, waits=True)
     assert request is not None
     apply_variables(request)
-    # All ranks have the command line and the environment of the parent in /proc, so only a name tells them apart in `ps`.
+    # All ranks have the command line and the environment of the parent in /proc, so only a name tells them apart in
+    # `ps`.
     _libc.prctl(_PR_SET_NAME, f"rank-{os.environ.get('RANK', ''):0>5}".encode(), 0, 0, 0)
     reseed_generators()

@@ -1,8 +1,8 @@
 """Tells installed packages from the program's own code, and lets a parent import those that its worker imported later.
 
-Such an import runs before the program's statements that preceded it. That is invisible only if they have changed nothing that
-an import may read or change: see `_read_surroundings`. The first worker records its imports for as long as this holds, and
-every later worker checks it again, because a program that resumes may take another path.
+Such an import runs before the program's statements that preceded it. That is invisible only if they have changed
+nothing that an import may read or change: see `_read_surroundings`. The first worker records its imports for as long as
+this holds, and every later worker checks it again, because a program that resumes may take another path.
 """
 
 from __future__ import annotations

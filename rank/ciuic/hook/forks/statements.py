@@ -1,7 +1,8 @@
 """Finds the statements of a module that must run again in each attempt.
 
-A statement is *inert* if it is known to give the same small result in every attempt: an import, a definition, a constant, or
-a setting that later imports may read. Anything else counts as a computation, so an omission here only costs time.
+A statement is *inert* if it is known to give the same small result in every attempt: an import, a definition, a
+constant, or a setting that later imports may read. Anything else counts as a computation, so an omission here only
+costs time.
 """
 
 from __future__ import annotations

@@ -1,14 +1,16 @@
 """Shortens an automatic save to one copy of each tensor, into memory that an earlier save has allocated.
 
-Most of an ordinary save is spent on allocating pages and on checksums. A *pooled* file overwrites a file of the save before the
-last one, and leaves the checksum to the agent. It is in the framework's own format, so it is loaded as usual.
+Most of an ordinary save is spent on allocating pages and on checksums. A *pooled* file overwrites a file of the save
+before the last one, and leaves the checksum to the agent. It is in the framework's own format, so it is loaded as
+usual.
 
-Each process keeps a hard link to its files in a pool. One whose other links are gone is free. The process holds neither a
-mapping nor a descriptor between saves, so the agent can return the memory to the job at any time.
+Each process keeps a hard link to its files in a pool. One whose other links are gone is free. The process holds neither
+a mapping nor a descriptor between saves, so the agent can return the memory to the job at any time.
 
 Invariants
 ----------
-- Only files below the directory of the running automatic save are pooled. Whatever cannot be pooled is written as usual.
+- Only files below the directory of the running automatic save are pooled. Whatever cannot be pooled is written as
+  usual.
 - A file is complete when its call returns, so no later step can change it.
 - A process reuses only its own files. The script may still map those that it was restored from.
 """
@@ -137,7 +139,10 @@ class PooledWriter:
 
     @passing_errors()
     def refuse_nested_save(self) -> None:
-        """End the pooled save of an object that calls `torch.save` while it is pickled. That call would lack its data."""
+        """End the pooled save of an object that calls `torch.save` while it is pickled.
+
+        That call would lack its data.
+        """
         if getattr(self._thread, "is_pickling", False):
             raise pickle.PicklingError("an object calls torch.save while it is saved")
 

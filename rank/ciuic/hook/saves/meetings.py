@@ -1,8 +1,9 @@
 """Lets all ranks make one decision at one step, through the key-value store of their process group.
 
-A collective would deadlock if one rank did not call it. A meeting cannot: each rank casts its votes, counts itself in, and
-waits for a limited time. The outcome is a single compare-and-set on one key. Only the rank that completes the count may
-write a decision there, and any rank that stops waiting writes a cancellation. Whichever comes first holds for everyone.
+A collective would deadlock if one rank did not call it. A meeting cannot: each rank casts its votes, counts itself in,
+and waits for a limited time. The outcome is a single compare-and-set on one key. Only the rank that completes the count
+may write a decision there, and any rank that stops waiting writes a cancellation. Whichever comes first holds for
+everyone.
 
 Invariants
 ----------

@@ -1,11 +1,13 @@
 """Lets each rank save its shards with `torch.distributed.checkpoint` (DCP) without a plan for the whole job.
 
-Usually one rank collects and checks the shards of all ranks, which takes longer than writing them. In a *rank-local* save, each
-rank describes only its own, in `__<rank>.metadata`. Such a save cannot be resharded. See docs/design/scripts.md.
+Usually one rank collects and checks the shards of all ranks, which takes longer than writing them. In a *rank-local*
+save, each rank describes only its own, in `__<rank>.metadata`. Such a save cannot be resharded. See
+docs/design/scripts.md.
 
 Invariants
 ----------
-- All ranks save in the same way, and an error in one is raised in all, because the framework's next collective needs them all.
+- All ranks save in the same way, and an error in one is raised in all, because the framework's next collective needs
+  them all.
 - A load either fills each tensor completely or fails. DCP alone would leave the rest of a tensor as it was.
 """
 
@@ -40,7 +42,8 @@ class RankLocalSaves:
 
 
 def is_fully_sharded(state: object, world_size: int) -> bool:
-    """Return whether this rank has a shard of each tensor in a state, and hardly any bytes that other ranks have too."""
+    """Return whether this rank has a shard of each tensor in a state, and hardly any bytes that other ranks have
+    too."""
     total_bytes = replicated_bytes = 0
     for tensor in _list_tensors(state):
         shards = _list_shards(tensor)
@@ -62,8 +65,8 @@ def require_whole_shards(state: Mapping[str, Any], plan: Any) -> None:
     for name, value in state.items():
         if sys.modules["torch"].is_tensor(value) and planned[name] < sum(part.numel() for part in _list_shards(value)):
             raise ValueError(
-                f"the automatic save cannot be loaded, because {name} is now sharded in another way; restore the earlier"
-                " parallelism settings, or let the job fall back to the script's own checkpoint"
+                f"the automatic save cannot be loaded, because {name} is now sharded in another way;"
+                " restore the earlier parallelism settings, or let the job fall back to the script's own checkpoint"
             )
 
 

@@ -19,7 +19,8 @@ STATE_METHODS = ("state_dict", "get_extra_state", "sharded_state_dict", "state_d
 
 
 def list_methods(owners: Iterable[object], *names: str) -> Iterator[object]:
-    """Yield all definitions of these methods in the objects and their classes, because an override may call its base."""
+    """Yield all definitions of these methods in the objects and their classes, because an override may call its
+    base."""
     classes: dict[type, None] = {}
     for owner in owners:
         classes[type(owner)] = None
@@ -62,7 +63,10 @@ def _is_library(file: str, roots: tuple[str, ...]) -> bool:
 
 
 def _unwrap(function: Any) -> Iterator[Any]:
-    """Yield a function and those that it wraps. A wrapper copies the name of the module, so only its file shows its origin."""
+    """Yield a function and those that it wraps.
+
+    A wrapper copies the name of the module, so only its file shows its origin.
+    """
     for _ in range(32):
         if function is None:
             return

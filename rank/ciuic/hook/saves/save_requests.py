@@ -1,14 +1,15 @@
 """Makes a training loop save at a step that we choose: before a stop, for a user, or automatically.
 
-A *requested save* is an ordinary save of the framework in the script's directory. An *automatic save* goes to a directory of the
-agent that the script never sees, so it changes neither the script's retention nor its state. See docs/design/checkpoints.md.
+A *requested save* is an ordinary save of the framework in the script's directory. An *automatic save* goes to a
+directory of the agent that the script never sees, so it changes neither the script's retention nor its state. See
+docs/design/checkpoints.md.
 
 Lifecycle
 ---------
 1. An adapter calls `offer` when its loop begins, or `decline` if a save between the script's own could not be resumed.
 2. It calls `reach_boundary` after each step. Usually that only reads the agent's orders.
-3. A rank that has a reason to save joins a meeting for this step; see `meetings.py`. The reason is an order, or the schedule:
-   each decision names the step of the next meeting, so automatic saves need no message from outside.
+3. A rank that has a reason to save joins a meeting for this step; see `meetings.py`. The reason is an order, or the
+   schedule: each decision names the step of the next meeting, so automatic saves need no message from outside.
 4. If all ranks have come, they save. A second meeting tells them whether all have succeeded, and how long it took.
 5. After the save for a stop, the ranks wait for SIGTERM, so that no further step is lost.
 
@@ -81,30 +82,35 @@ def _do_nothing() -> None:
 
 @dataclass(frozen=True)
 class Saver:
-    """The ways in which one training loop can save its current step. All ranks call the same function at the same step."""
+    """The ways in which one training loop can save its current step.
+
+    All ranks call the same function at the same step.
+    """
 
     framework: str
     """The name of the adapter."""
     save: Callable[[], None]
-    """Makes an ordinary save in the script's directory, reports it to `checkpoints`, and returns when it is complete."""
+    """Makes an ordinary save in the script's directory, reports it to `checkpoints`, and returns when it is
+    complete."""
     save_automatically: Callable[[Path], Path] | None = None
     """Writes below an empty directory that the pod's ranks share, and returns the file or directory to load.
 
-    It must not change the script's state, delete other saves or notify callbacks. It is None unless the adapter can make the
-    script load the result.
+    It must not change the script's state, delete other saves or notify callbacks. It is None unless the adapter can
+    make the script load the result.
     """
     estimate_bytes: Callable[[], int] = int
-    """Returns an upper bound of the bytes that this rank writes in an automatic save. It is called after the first step."""
+    """Returns an upper bound of the bytes that this rank writes in an automatic save. It is called after the first
+    step."""
     wait_for_saves: Callable[[], None] = _do_nothing
     """Completes the script's own asynchronous saves. It is called before a requested save, or instead of it."""
     list_hooks: Callable[[], Iterable[object]] = tuple
-    """Returns the functions that `save_automatically` calls and that a script can define. If one is the user's own, it is only
-    called with `automaticSaves.mode: Always`."""
+    """Returns the functions that `save_automatically` calls and that a script can define. If one is the user's own, it
+    is only called with `automaticSaves.mode: Always`."""
     is_alone: bool = False
     """Whether this process is a driver that saves for the whole job, so that there are no other ranks to agree with."""
     allows_rank_local: bool = False
-    """Whether periodic saves through `torch.distributed.checkpoint` may skip its common plan. The framework must then load
-    the same shards into each rank, and must not look for the file `.metadata` itself."""
+    """Whether periodic saves through `torch.distributed.checkpoint` may skip its common plan. The framework must then
+    load the same shards into each rank, and must not look for the file `.metadata` itself."""
 
 
 class Kind(str, enum.Enum):
@@ -130,7 +136,10 @@ def _number_meeting(step: int, meeting: Meeting) -> int:
 
 
 class Decision(NamedTuple):
-    """The outcome of the meeting at a step's boundary. It reaches the other ranks as JSON, so `kind` is a plain string."""
+    """The outcome of the meeting at a step's boundary.
+
+    It reaches the other ranks as JSON, so `kind` is a plain string.
+    """
 
     kind: str
     next_meeting: int
@@ -142,8 +151,8 @@ class Decision(NamedTuple):
 def choose_interval_seconds(cost_seconds: float, failure_interval_seconds: float, overhead_fraction: float) -> float:
     """Return the training time between two saves that each pause it for `cost_seconds`.
 
-    The optimum minimizes the sum of the pauses and the repeated work (Young, 1974; Daly, 2006). Saves never take more than
-    `overhead_fraction` of the time.
+    The optimum minimizes the sum of the pauses and the repeated work (Young, 1974; Daly, 2006). Saves never take more
+    than `overhead_fraction` of the time.
     """
     optimal_seconds = math.sqrt(2 * cost_seconds * failure_interval_seconds)
     wanted_seconds = min(optimal_seconds, cost_seconds / NEGLIGIBLE_FRACTION)
@@ -151,7 +160,10 @@ def choose_interval_seconds(cost_seconds: float, failure_interval_seconds: float
 
 
 class Schedule:
-    """The times of automatic saves. Each rank keeps its own clock, and the one that decides a meeting uses it for all."""
+    """The times of automatic saves.
+
+    Each rank keeps its own clock, and the one that decides a meeting uses it for all.
+    """
 
     def __init__(
         self, step: int, now: float, overhead_fraction: float, cost_seconds: float, *, is_measured: bool
@@ -216,7 +228,10 @@ class Schedule:
 
 
 class SaveRequests:
-    """Makes the training loop save before a stop, for a user, or automatically. Only the thread that trains may call it."""
+    """Makes the training loop save before a stop, for a user, or automatically.
+
+    Only the thread that trains may call it.
+    """
 
     def __init__(self) -> None:
         self.reset()
@@ -234,11 +249,14 @@ class SaveRequests:
         limitation: CauseAndRemedy | None = None,
         automatic_obstacle: CauseAndRemedy | None = None,
     ) -> None:
-        """Declare that the loop can save at any step. Call this after `heartbeats.begin_training`, and before the first step.
+        """Declare that the loop can save at any step.
+
+        Call this after `heartbeats.begin_training`, and before the first step.
 
         Args:
             saver: The functions that save the current step.
-            limitation: A tuple of two sentences for the job's status, a cause and a remedy, if only some steps can be saved.
+            limitation: A tuple of two sentences for the job's status, a cause and a remedy, if only some steps can be
+                saved.
             automatic_obstacle: The same, if a setting rules out automatic saves.
         """
         automatic_obstacle = automatic_obstacle or checkpoints.resume_obstacle  # Only the hook can load such a save.
@@ -279,14 +297,15 @@ class SaveRequests:
             self._publish(stop=StopSave.IMPOSSIBLE, estimated_bytes=None)
 
     def reach_boundary(self, step: int, *, is_resumable: bool = True) -> None:
-        """Save if the ranks agree to. Every rank calls this after each step, and after the framework's own save of that step.
+        """Save if the ranks agree to.
 
-        Usually it only checks one file and returns. After the save for a stop, it blocks until the process gets SIGTERM.
+        Every rank calls this after each step, and after the framework's own save of that step. Usually it only checks
+        one file and returns. After the save for a stop, it blocks until the process gets SIGTERM.
 
         Args:
             step: The number of completed steps.
-            is_resumable: Whether the data position and the random state could be restored from a save at this step. It must
-                be equal on all ranks.
+            is_resumable: Whether the data position and the random state could be restored from a save at this step. It
+                must be equal on all ranks.
 
         Raises:
             Exception: `Saver.save` or `Saver.wait_for_saves` has raised it. An automatic save never raises an error.
@@ -372,7 +391,10 @@ class _Loop:
         return Decision(*outcome)
 
     def _agree_to_stop(self, step: int) -> Decision | None:
-        """Stop all ranks at a step that cannot be saved. If they trained on, SIGTERM could interrupt the script's next save."""
+        """Stop all ranks at a step that cannot be saved.
+
+        If they trained on, SIGTERM could interrupt the script's next save.
+        """
         decision, number = Decision(Kind.NONE, 0, is_stop=True), _number_meeting(step, Meeting.DECISION)
         outcome = self._meetings.meet(number, {}, lambda _: decision, REQUEST_TIMEOUTS_SECONDS[0])
         return None if outcome is None else decision
@@ -401,14 +423,18 @@ class _Loop:
             self._publish(interval_seconds=self._schedule.interval_seconds)
 
     def _has_room(self) -> bool:
-        """Return whether an automatic save can begin. The agent empties the directory when it has taken the last one."""
+        """Return whether an automatic save can begin.
+
+        The agent empties the directory when it has taken the last one.
+        """
         directory = self._orders.automatic_directory
         if directory is None or self._schedule is None or self._failed_saves >= MAX_FAILURES:
             return False
         return not any(Path(directory).glob("*"))
 
     def _find_user_hook(self) -> str:
-        """Inspect the hooks at the first meeting, for the status, and before each save, because a script can add one later."""
+        """Inspect the hooks at the first meeting, for the status, and before each save, because a script can add one
+        later."""
         if self._schedule is None or self._orders.runs_user_hooks:
             return ""
         if self._has_inspected_hooks and not self._has_room():
@@ -501,7 +527,8 @@ class _Loop:
     def _save_automatically(self, step: int, *, is_periodic: bool) -> bool:
         """Make an automatic save, and return whether all ranks have succeeded.
 
-        The save before a stop stays reshardable, because the run may continue at another size. Its pause is not typical.
+        The save before a stop stays reshardable, because the run may continue at another size. Its pause is not
+        typical.
         """
         assert self._saver.save_automatically is not None and self._orders.automatic_directory is not None
         began_at, directory = time.monotonic(), Path(self._orders.automatic_directory, str(step))
@@ -537,7 +564,10 @@ class _Loop:
         return True
 
     def _conclude(self, step: int, meeting: Meeting, votes: dict[str, str], began_at: float | None) -> str:
-        """Wait until all ranks have saved, and return an error of any of them. `began_at` is given for a periodic save."""
+        """Wait until all ranks have saved, and return an error of any of them.
+
+        `began_at` is given for a periodic save.
+        """
         schedule = self._schedule
         if schedule is not None and began_at is not None:
             schedule.count_periodic_save()

@@ -1,7 +1,8 @@
 """Saves a run on two GPUs, or resumes it once correctly and once in each broken way.
 
-Arguments: `save` or `resume`, `plain` or `trainer`, `ddp`, `zero3` or `fsdp`, and a directory. Each training runs in a forked
-process, because the imports take most of the time. A resumed one writes its PID to `<case>-<rank>.pid`, and ends after two steps.
+Arguments: `save` or `resume`, `plain` or `trainer`, `ddp`, `zero3` or `fsdp`, and a directory. Each training runs in a
+forked process, because the imports take most of the time. A resumed one writes its PID to `<case>-<rank>.pid`, and ends
+after two steps.
 """
 
 import os

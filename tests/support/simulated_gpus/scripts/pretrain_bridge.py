@@ -1,4 +1,7 @@
-"""Trains a tiny GPT with a recipe of Megatron-Bridge. Arguments such as `train.train_iters=6` change its configuration."""
+"""Trains a tiny GPT with a recipe of Megatron-Bridge.
+
+Arguments such as `train.train_iters=6` change its configuration.
+"""
 
 # mypy: ignore-errors
 

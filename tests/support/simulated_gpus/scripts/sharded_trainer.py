@@ -1,4 +1,7 @@
-"""Trains a tiny Llama with the Trainer for four steps, and prints its losses. Arguments: a strategy and the output directory."""
+"""Trains a tiny Llama with the Trainer for four steps, and prints its losses.
+
+Arguments: a strategy and the output directory.
+"""
 
 import sys
 from typing import Any

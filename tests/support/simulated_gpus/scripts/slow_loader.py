@@ -1,4 +1,7 @@
-"""DDP in which rank 1 loads its data slowly, followed by a receive that rank 1 answers late. Usage: `slow_loader.py BACKEND`."""
+"""DDP in which rank 1 loads its data slowly, followed by a receive that rank 1 answers late.
+
+Usage: `slow_loader.py BACKEND`.
+"""
 
 import json
 import os
@@ -23,7 +26,8 @@ def is_measured() -> bool:
 
 
 def dump_records(name: str, *, is_finished: bool) -> None:
-    """Request dumps from rank 0 as the agent does, until its second receive is in the given state, and keep that dump."""
+    """Request dumps from rank 0 as the agent does, until its second receive is in the given state, and keep that
+    dump."""
     file = Path(os.environ[flight_recorder.ENV].replace("progress-1", "progress-0"))
     while True:
         flight_recorder.request_dump(file)

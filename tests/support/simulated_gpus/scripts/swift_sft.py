@@ -1,7 +1,7 @@
 """Runs the trainer of `megatron sft` for 4 steps. Its argument is the output directory.
 
-The loop, the optimizer, and the code that saves and loads are those of ms-swift. Its models need Transformer Engine, so the
-package mcore-bridge, the model, the data and the argument parser are imitated.
+The loop, the optimizer, and the code that saves and loads are those of ms-swift. Its models need Transformer Engine, so
+the package mcore-bridge, the model, the data and the argument parser are imitated.
 """
 
 # mypy: ignore-errors

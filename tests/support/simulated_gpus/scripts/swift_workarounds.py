@@ -1,4 +1,5 @@
-"""Lets the Megatron trainer of ms-swift be imported without Transformer Engine, by imitating the package mcore-bridge."""
+"""Lets the Megatron trainer of ms-swift be imported without Transformer Engine, by imitating the package
+mcore-bridge."""
 
 # mypy: ignore-errors
 

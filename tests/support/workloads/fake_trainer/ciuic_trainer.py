@@ -1,7 +1,7 @@
 """Takes the place of the built-in trainer, so that jobs with `spec.training` can be tested without PyTorch.
 
-The agent runs `python -m ciuic_trainer`, which finds this module if it is in the working directory or, outside a pod, on
-PYTHONPATH. It prepares the process as the real trainer does, and then runs the script and arguments in FAKE_TRAINER.
+The agent runs `python -m ciuic_trainer`, which finds this module if it is in the working directory or, outside a pod,
+on PYTHONPATH. It prepares the process as the real trainer does, and then runs the script and arguments in FAKE_TRAINER.
 """
 
 import os

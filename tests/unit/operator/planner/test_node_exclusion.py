@@ -40,7 +40,8 @@ def test_two_consecutive_failures_exclude_the_node() -> None:
     simulated.start_ranks(1)
     plan = simulated.fail_rank(60, step=18)
     assert plan.status.problem is not None and plan.status.problem.cause.endswith(
-        "after step 18. The previous failure was also on node node1, so its pods are moving to another node. Restart 2 of 6."
+        "after step 18. The previous failure was also on node node1, so its pods are moving to another node."
+        " Restart 2 of 6."
     )
     assert simulated.exclusions() == {"node1": True} and simulated.status.attempt == 3
     assert deleted(simulated.plan_at(61, quiesced_report(0, 3), quiesced_report(1, 3))) == ["tiny-1-1"], (
@@ -84,7 +85,8 @@ def test_stop_signal_does_not_exclude_the_node() -> None:
     "cause",
     [
         "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB",
-        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB. Process 7 has 79.00 GiB memory in use.",
+        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB."
+        " Process 7 has 79.00 GiB memory in use.",
         "RuntimeError: CUDA error: out of memory",
     ],
 )

@@ -1,6 +1,7 @@
 """Replacements and spares of a job whose slices must each stay in one rack.
 
-The job has two slices of two pods and a spare. The quota indexes 0 to 2 are in the first rack, and 3 to 5 in the second.
+The job has two slices of two pods and a spare. The quota indexes 0 to 2 are in the first rack, and 3 to 5 in the
+second.
 """
 
 from dataclasses import replace

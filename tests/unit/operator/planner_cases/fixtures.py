@@ -189,7 +189,10 @@ def no_action(plan: Plan) -> bool:
 def preflight_world(
     persisted: JobStatus, *slots: int, free: bool = True, new: bool = False, code: str = "InterfaceDown", **fields: Any
 ) -> World:
-    """Build a world in which `slots` fail preflight. `free` adds a free node, and `new` makes the pods newly created."""
+    """Build a world in which `slots` fail preflight.
+
+    `free` adds a free node, and `new` makes the pods newly created.
+    """
     advice = "available interfaces: eth0, lo; apply the job again with another"
     down = PreflightProblem(code=code, message="network.interface ib0 is down", remedy=advice)
     reports = {slot: quiesced_report(slot, 2, **fields) for slot in (0, 1)}

@@ -54,7 +54,8 @@ def check_http_status(response: Response) -> DeliveryResult:
 def check_error_code(
     response: Response, code_names: tuple[str, ...], retryable_codes: frozenset[int]
 ) -> DeliveryResult:
-    """Classify an alert delivery by the error code in the JSON body, because chat bots return HTTP 200 on errors too."""
+    """Classify an alert delivery by the error code in the JSON body, because chat bots return HTTP 200 on errors
+    too."""
     by_status = check_http_status(response)
     code, text = _read_error_code(response.body, code_names), " ".join(response.body.split())
     if code is None and by_status.outcome is DeliveryStatus.SENT:

@@ -57,7 +57,10 @@ def fit_message(message: Message, size: Callable[[Content], int], limit: int) ->
 
 
 def _select_detailed(message: Message) -> list[int]:
-    """Return the display positions of the alerts that keep their details. Namespaces with fewer alerts have priority."""
+    """Return the display positions of the alerts that keep their details.
+
+    Namespaces with fewer alerts have priority.
+    """
     selected = set()
     remaining = MAX_DETAILED_ALERTS
     for namespace, count in reversed(Counter(alert.namespace for alert in message.alerts).most_common()):
@@ -118,7 +121,8 @@ _KUBERNETES_DOMAINS = (".ciuic.io", ".kubernetes.io", ".k8s.io", ".nvidia.com", 
 
 
 def defang(text: str) -> str:
-    """Return the text on one line, with mentions, URLs and host names altered so that chat clients do not activate them."""
+    """Return the text on one line, with mentions, URLs and host names altered so that chat clients do not activate
+    them."""
     text = _DOTTED_NAME.sub(_defang_host, collapse_to_line(text))
     return _URL_SEPARATOR.sub("[:]//", text).replace("@", "＠")
 
