@@ -69,7 +69,6 @@ async def watch_job(job: Job, pods: Pods) -> None:
     """Run the job's pods and show its status until it finishes, and kill one rank along the way."""
     command = (sys.executable, "-m", "ciuic_cli", "status", job.name, "-n", job.namespace, "--watch")
     environment = os.environ | {"KUBECONFIG": str(job.api.kubeconfig)}
-    environment["PYTHONWARNINGS"] = "ignore:Unverified HTTPS request"  # The API server signs its own certificate.
     watch = await asyncio.create_subprocess_exec(*command, env=environment, preexec_fn=api_server.die_with_parent)
     try:
         async with asyncio.timeout(demo.TIMEOUT_SECONDS), asyncio.TaskGroup() as group:

@@ -4,8 +4,10 @@ import base64
 import json
 import math
 import os
+import re
 import ssl
 import urllib.parse
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
@@ -502,7 +504,10 @@ def _create_api_client(configuration: Any) -> Any:
     From Python 3.13 on, strict X.509 checks would refuse the CA of many clusters.
     """
     api = client.ApiClient(configuration)
-    if configuration.verify_ssl and configuration.ssl_ca_cert:
+    if not configuration.verify_ssl:  # The kubeconfig asks for this, and urllib3 would warn about each request.
+        host = re.escape(urllib3.util.parse_url(configuration.host).host or "")
+        warnings.filterwarnings("ignore", f".*'{host}'", urllib3.exceptions.InsecureRequestWarning)
+    elif configuration.ssl_ca_cert:
         try:
             context = ssl.create_default_context(cafile=configuration.ssl_ca_cert)
             if configuration.cert_file:
