@@ -6,6 +6,7 @@ Everything lives in a temporary directory and ends with this process.
 import asyncio
 import os
 import pydoc_data.topics
+import secrets
 import signal
 import sys
 import tempfile
@@ -84,7 +85,8 @@ def run_demo(directory: Path) -> None:
     with ExitStack() as stack:
         demo.print_heading("Starting the Kubernetes API server, an S3 server and the operator")
         api = stack.enter_context(api_server.running(directory))
-        store_endpoint = stack.enter_context(serve_minio(directory / "s3", S3_BUCKET))
+        secret_key = secrets.token_hex(16)  # Other users of the host can reach the server.
+        store_endpoint = stack.enter_context(serve_minio(directory / "s3", S3_BUCKET, secret_key=secret_key))
         account = operator_process.grant(api)
         operator = stack.enter_context(operator_process.operator_process(account, directory / "operator"))
         operator.launch(**UNGUARDED)
@@ -94,7 +96,8 @@ def run_demo(directory: Path) -> None:
         demo.print_heading(f"Running deploy/examples/tiny.yaml. Killing rank 1 after step {demo.KILL_AT_STEP}")
         job = Job(api, demo.NAMESPACE, demo.JOB)
         submit_job(job, store_endpoint, data)
-        pods = Pods(job, directory, S3Server.environment() | RANK_VARIABLES | UNGUARDED, None)
+        keys = S3Server.environment() | {"AWS_SECRET_ACCESS_KEY": secret_key}
+        pods = Pods(job, directory, keys | RANK_VARIABLES | UNGUARDED, None)
         stack.callback(pods.stop)
         try:
             asyncio.run(watch_job(job, pods))

@@ -15,7 +15,9 @@ from tools.processes.waiting import GUARD_SECONDS, until
 
 
 @contextmanager
-def serve_minio(directory: Path, bucket: str, package: Package = binaries.MINIO) -> Iterator[str]:
+def serve_minio(
+    directory: Path, bucket: str, package: Package = binaries.MINIO, secret_key: str = SECRET_KEY
+) -> Iterator[str]:
     """Run the server with one empty bucket and yield its endpoint."""
     executable = binaries.install(Layout.from_environment(), package) / "minio"
     address = f"127.0.0.1:{free_ports(1)[0]}"
@@ -23,7 +25,7 @@ def serve_minio(directory: Path, bucket: str, package: Package = binaries.MINIO)
     environment = os.environ | {
         "HOME": str(directory),
         "MINIO_ROOT_USER": ACCESS_KEY,
-        "MINIO_ROOT_PASSWORD": SECRET_KEY,
+        "MINIO_ROOT_PASSWORD": secret_key,
         "MINIO_BROWSER": "off",
         "MINIO_UPDATE": "off",
     }

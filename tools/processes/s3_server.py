@@ -3,7 +3,6 @@
 import glob
 import os
 import re
-import secrets
 import socket
 import subprocess
 import time
@@ -16,7 +15,7 @@ from tools.localcluster import binaries
 from tools.localcluster.layout import Layout
 from tools.processes.api_server import free_ports
 
-ACCESS_KEY, SECRET_KEY = "component-key-id", secrets.token_hex(16)
+ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
 UPLOADS_DIRECTORY = ".sgwtmp"
 """The server keeps unfinished uploads in this directory of a bucket."""
 UID_SUFFIX = re.compile(r"\.[0-9a-f-]{36}")
