@@ -16,6 +16,7 @@ from tests.component.agent.directives import quiesce
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tools.processes.agent_process import AgentProcess
+from tools.processes.api_server import free_ports
 
 FILES = {
     "ray/__init__.py": "",
@@ -87,7 +88,8 @@ async def test_driver_that_crashes_before_it_connects_fails(agent_server: FakeAg
         (agent.directory / name).parent.mkdir(parents=True, exist_ok=True)
         (agent.directory / name).write_text("def init(**_): pass\ndef nodes(): return [{'Alive': True}]")
     await quiesce(agent_server, agent, 1)
-    await agent_server.send_directive(0, start_directive(1, "127.0.0.1:1", per_node=True, starts_ray=True))
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    await agent_server.send_directive(0, start_directive(1, address, per_node=True, starts_ray=True))
     report = await agent_server.wait_for_report(0, "the end", lambda report: report.state is AgentState.EXITED)
     assert report.failure is not None and "verl_typo" in report.failure.cause
 

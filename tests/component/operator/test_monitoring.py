@@ -20,7 +20,8 @@ from tests.support.fakes.chat_server import chat_server_in_thread
 from tests.support.fakes.gpu_driver import install_driver, set_driver_state
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.prometheus import call_api, install_prometheus, run_alertmanager, run_prometheus
-from tools.gen import CHART, find_helm
+from tools.gen import CHART
+from tools.processes.api_server import binary
 from tools.processes.kubelet import Pods
 from tools.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
 from tools.processes.s3_server import S3Server
@@ -59,7 +60,7 @@ def render(**rule_values: Any) -> dict[str, Any]:
 
 
 def run_helm(values: dict[str, Any]) -> dict[str, Any]:
-    command = [str(find_helm()), "template", "deepseekjob", str(CHART), "-n", "system", "-f", "-"]
+    command = [binary("helm"), "template", "deepseekjob", str(CHART), "-n", "system", "-f", "-"]
     result = subprocess.run(
         command, input=json.dumps(values | {"crds": {"install": False}}), capture_output=True, text=True
     )
