@@ -200,8 +200,11 @@ async def test_script_that_starts_again_runs_on_with_a_warning(experiment: Exper
     experiment.apply("--pause", has_store=False)
     await eventually("a checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCheckpoint"))
     job.kubectl("annotate", "dsj", job.name, "ciuic.io/restarted-at=now")
-    warnings = await eventually("a warning", lambda: job.status().get("warnings", []))
-    assert "resumeArgs" in warnings[0]["remedy"] and job.status()["state"] == "Running"
+    # The host can cause other warnings, for example if its disk is nearly full.
+    await eventually(
+        "a warning", lambda: any("resumeArgs" in each["remedy"] for each in job.status().get("warnings", []))
+    )
+    assert job.status()["state"] == "Running"
 
 
 FRAMEWORK = """
