@@ -114,7 +114,7 @@ def environment(path: str) -> None:
     sleep()
 
 
-def train(control: str, size_bytes: str = "65536") -> None:
+def train(control: str, size_bytes: str = "65536", *, stalls: bool = True) -> None:
     """Complete steps up to the number in the `control` file, writing snapshots at the configured interval.
 
     The state depends on rank, step and attempt, so restoring the wrong checkpoint is detected.
@@ -169,6 +169,8 @@ def train(control: str, size_bytes: str = "65536") -> None:
             print(f"stopped after step {step}", flush=True)
             sys.exit(75)
         if step >= until:
+            if not stalls:
+                progress.enter(Phase.STEP)
             time.sleep(TICK_SECONDS)
             continue
         step += 1
@@ -183,7 +185,7 @@ def train_per_attempt(first_steps: str, more_steps: str = "1") -> None:
     advanced."""
     control = Path(os.environ["CIUIC_PROGRESS_FILE"]).with_suffix(".until")
     control.write_text(str(int(first_steps) + int(more_steps) * (int(os.environ["CIUIC_ATTEMPT"]) - 1)))
-    train(str(control))
+    train(str(control), stalls=False)  # A drain does not wait for a stalled rank to save.
 
 
 def diverge() -> None:
