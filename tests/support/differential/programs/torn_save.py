@@ -3,7 +3,7 @@
 import os
 import pickle
 
-from workload import train_step, work
+from workload import train_step, wait_for_stored_save, work
 
 first = 0
 if os.path.exists("out/model.pkl"):
@@ -12,6 +12,8 @@ if os.path.exists("out/model.pkl"):
         assert pickle.load(file) == ["optimizer", first]
 for step in range(first + 1, 33):
     train_step(step)
+    if 12 < step < 16:
+        wait_for_stored_save()
     if step % 8 == 0:
         with open("out/model.pkl", "wb") as file:
             pickle.dump(step, file)

@@ -39,6 +39,17 @@ def train_step(step, seconds=0.5):
         progress.step(step)
 
 
+def wait_for_stored_save(timeout_seconds=10):
+    """Prolong a step until the agent has stored a save. That takes several scans, which may be 5 s apart."""
+    store, deadline = Path(os.environ["WORKLOAD_RECORDS"], "store"), time.monotonic() + timeout_seconds
+    while (
+        "CIUIC_ATTEMPT" in os.environ
+        and time.monotonic() < deadline
+        and not any(store.glob("runs/*/*/manifests/*.json"))
+    ):
+        time.sleep(0.2)
+
+
 class Framework:
     """Stands for a training framework. If it has an adapter, it makes that adapter's calls under an agent."""
 
