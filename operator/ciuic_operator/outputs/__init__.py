@@ -1,1 +1,1 @@
-"""What the operator publishes besides the status: alerts, metrics, health probes and records."""
+"""This package publishes everything except the status: alerts, metrics, health probes and records."""
