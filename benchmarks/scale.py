@@ -61,7 +61,8 @@ MAX_CONCURRENT_CONNECTS = 32
 RANKS = 8
 STEP_SECONDS, SNAPSHOT_STEPS = 3.0, 10
 """A snapshot every 10 steps is the default of the built-in trainer."""
-SETTLING_SECONDS, MEASURED_SECONDS, FAILING_SECONDS = 25.0, 50.0, 30.0
+MAX_SETTLING_SECONDS = 300.0
+MEASURED_SECONDS, FAILING_SECONDS = 50.0, 30.0
 """The measurement covers one sweep of 1,000 jobs."""
 FAILURES = 100
 """The number of failures injected during the measurement, each in a different job."""
@@ -288,6 +289,7 @@ class Operator:
         self.statuses: dict[str, JobStatus] = {job: builders.status(next_incarnation=PODS) for job, _ in names}
         self.jobs = JobCache()
         self.passes = 0
+        self.quiet_jobs: set[str] = set()
         self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
         for number, (job, name) in enumerate(names):
             pod = builders.pod(number % PODS, name=name, uid=name)
@@ -348,7 +350,17 @@ class Operator:
         self.statuses[world.job.uid] = plan.status
         self.server.publish(world.job.uid, plan.directives)
         self.passes += 1
+        if any(directive.idle_limit_seconds for directive in plan.directives.values()):
+            self.quiet_jobs.add(world.job.uid)
+        else:
+            self.quiet_jobs.discard(world.job.uid)
         return min(plan.recheck_after, max(PROGRESS_SECONDS, len(self.statuses) / PROGRESS_WRITES_PER_SECOND))
+
+    async def wait_until_quiet(self) -> None:
+        """Wait until the agents of every job may be quiet. Until then, the operator is still catching up."""
+        async with asyncio.timeout(MAX_SETTLING_SECONDS):
+            while len(self.quiet_jobs) < len(self.statuses):  # noqa: ASYNC110
+                await asyncio.sleep(1)
 
 
 def resident_bytes() -> int:
@@ -375,8 +387,13 @@ async def measure(agents: int) -> str:
 
     started_at = time.monotonic()
     await asyncio.gather(*map(receive, pipes))
-    connecting = time.monotonic() - started_at
-    await asyncio.sleep(SETTLING_SECONDS)
+    connecting_seconds = time.monotonic() - started_at
+    await operator.wait_until_quiet()
+    startup = (
+        f"all agents connected after {connecting_seconds:.0f} s, and quiet after {time.monotonic() - started_at:.0f} s;"
+        f" limits reached: {describe_limits(operator.limits_reached)}"
+    )
+    operator.limits_reached.clear()
     for pipe in pipes:
         pipe.send("measure")
 
@@ -393,15 +410,19 @@ async def measure(agents: int) -> str:
         pipe.send("end")
     await operator.reconciler.stop(0)
     await operator.server.stop()
-    print(f"{agents} agents connected in {connecting:.0f} s")
     print(
         "jobs:", dict(Counter(f"{status.state} in attempt {status.attempt}" for status in operator.statuses.values()))
     )
-    return section(agents, [share, failing_share], memory, sizes, passes, recoveries, operator.limits_reached)
+    return section(agents, startup, [share, failing_share], memory, sizes, passes, recoveries, operator.limits_reached)
+
+
+def describe_limits(limits: Counter[str]) -> str:
+    return ", ".join(f"{name} ({count} times)" for name, count in limits.items()) or "none"
 
 
 def section(
     agents: int,
+    startup: str,
     shares: list[float],
     memory: float,
     sizes: list[int],
@@ -420,10 +441,8 @@ def section(
         ("planning passes", f"{passes / MEASURED_SECONDS:.0f} per second"),
         ("memory", f"{memory / 1024:.0f} KiB per agent"),
         ("failure report to restart directive", _percentiles(recoveries)),
-        (
-            "limits reached",
-            ", ".join(f"{name} ({count} times)" for name, count in limits.items()) or "none",
-        ),
+        ("limits reached", describe_limits(limits)),
+        ("startup, which the rows above exclude", startup),
     ]
     table = "\n".join(f"| {description} | {figure} |" for description, figure in rows)
     return f"""## Many agents on one operator
