@@ -21,9 +21,7 @@ class Benchmark:
 
 BENCHMARKS = {
     "failures": Benchmark("fault_matrix.__main__", "Each class of fault; takes hours and resumes", uses_cluster=True),
-    "endurance": Benchmark(
-        "endurance.__main__", "A script through an hour of faults, or ARGS=bad-state", uses_cluster=True
-    ),
+    "endurance": Benchmark("endurance.__main__", "A script through an hour of faults", uses_cluster=True),
     "comparison": Benchmark(
         "comparison.__main__", "Recoveries and saves of 1 GB, compared with other launchers", uses_cluster=True
     ),

@@ -239,7 +239,7 @@ def measure() -> str:
         "## Endurance of an unmodified script",
         "",
         training.describe_run(f"SEED={SEED}"),
-        "A [Trainer script](../benchmarks/endurance/train.py) runs under `torchrun` in two pods, with default"
+        "A [Trainer script](../../benchmarks/endurance/train.py) runs under `torchrun` in two pods, with default"
         " settings.",
         "Its namespace has restricted Pod Security, a quota that the job fills, and a sidecar that ignores SIGTERM.",
         f"The script uses DDP, so each pod holds and restores the whole checkpoint of {checkpoint_megabytes:.0f} MB.",

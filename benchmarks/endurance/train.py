@@ -7,38 +7,17 @@ has more than 500 MB while a step stays cheap.
 
 import argparse
 import hashlib
-import math
 import time
-from fractions import Fraction
 from typing import Any
 
 import torch
-from transformers import OPTConfig, OPTForCausalLM, Trainer, TrainerCallback, TrainingArguments
+from transformers import OPTConfig, OPTForCausalLM, Trainer, TrainingArguments
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--save-steps", type=int, required=True)
 parser.add_argument("--sleep-seconds", type=float, default=0, help="stands for the computation of a large model")
-parser.add_argument("--diverging-step", type=int, help="the step whose batch has infinite values")
-parser.add_argument("--unloadable-step", type=int, help="the step whose save cannot be loaded")
 options = parser.parse_args()
-
-
-class Mistakes(TrainerCallback):  # type: ignore[misc]
-    """Makes the mistakes that the options ask for."""
-
-    step = 0
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
-        self.step = state.global_step + 1
-        # The Trainer saves a Fraction, but loads with `weights_only=True`, which rejects it.
-        share = Fraction(1, 3) if self.step == options.unloadable_step else 1 / 3
-        objects["optimizer"].param_groups[0]["share"] = share
-
-    def scale_batch(self, module: torch.nn.Module, inputs: Any, embeddings: torch.Tensor) -> torch.Tensor:
-        if self.step == options.diverging_step:
-            return embeddings * math.inf
-        return embeddings
 
 
 def collate(rows: list[Any]) -> dict[str, torch.Tensor]:
@@ -57,9 +36,7 @@ config = OPTConfig(
     num_attention_heads=2,
 )
 model = OPTForCausalLM(config)
-mistakes = Mistakes()
 model.register_forward_pre_hook(lambda *_: time.sleep(options.sleep_seconds))
-model.get_input_embeddings().register_forward_hook(mistakes.scale_batch)
 dataset = list(torch.randint(0, 8, (2000, 32)).cumsum(dim=1))
 arguments = TrainingArguments(
     output_dir="/tmp/output",
@@ -76,7 +53,7 @@ arguments = TrainingArguments(
     disable_tqdm=True,
     report_to="none",
 )
-Trainer(model=model, args=arguments, train_dataset=dataset, data_collator=collate, callbacks=[mistakes]).train()
+Trainer(model=model, args=arguments, train_dataset=dataset, data_collator=collate).train()
 weights = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 print(f"weights {hashlib.sha256(weights.numpy().tobytes()).hexdigest()}", flush=True)
 torch.distributed.destroy_process_group()
