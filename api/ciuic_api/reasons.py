@@ -808,7 +808,10 @@ class Reason(enum.StrEnum):
             "Training continues, but the pod may be OOM-killed or evicted.",
             "训练继续，但 Pod 可能因 OOM 被终止或被驱逐。",
         ),
-        remedy=Text("Raise the limit in spec.resources, or use less.", "请调大 spec.resources 中的上限，或减少用量。"),
+        remedy=Text(
+            "For memory, raise the limit in spec.resources. For a disk or a volume, free space or enlarge it.",
+            "内存不足时，请调大 spec.resources 中的上限。磁盘或卷的空间不足时，请清理空间或扩容。",
+        ),
         command=_DESCRIBE,
         alert=Alerting.UNTIL_RESOLVED,
     )
