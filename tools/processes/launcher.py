@@ -145,6 +145,9 @@ def _run(request: Mapping[str, Any]) -> None:
     while os.getppid() not in (request["parent"], 1):
         time.sleep(POLL_SECONDS)
     _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    # Outside containers, Linux may divide CPU time by session (autogroup). Each rank has its own, so all agents
+    # together would get the share of one rank.
+    os.setsid()
     os.chdir(request["directory"])
     os.environ.clear()
     os.environ.update(request["environment"])
