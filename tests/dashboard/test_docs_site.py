@@ -79,7 +79,7 @@ def test_chinese_search_finds_the_whole_word_in_a_chinese_guide_first(page: Page
 
 
 def test_api_reference_fits_the_page(page: Page, site: str, screenshots: Path) -> None:
-    page.goto(f"{site}api/#spec")
+    page.goto(f"{site}reference/api/#spec")
     expect(page.locator("li > strong:first-child > code", has_text="ranksPerNode").first).to_be_visible()
     page.screenshot(path=screenshots / "docs-api.png")
     assert page.evaluate(FIND_CLIPPED) == []
