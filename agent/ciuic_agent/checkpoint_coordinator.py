@@ -116,6 +116,7 @@ class CheckpointCoordinator:
             group,
             get_slot=lambda: pod.slot,
             get_replica_tiers=lambda: self.replicator.replica_tiers,
+            expects_peers=self._expects_peers,
             on_saved=handle_saved,
             on_work=self._wake_uploader,
         )
@@ -151,6 +152,12 @@ class CheckpointCoordinator:
         if directive.save_replicas:
             uploader.add_replicas(directive.save)
         uploader.request_upload(directive.save)
+
+    def _expects_peers(self) -> bool:
+        """Return whether silent peers may still answer. A pod that leaves the job would not learn of a change."""
+        pod = self._pod
+        is_leaving = pod.is_terminating or pod.is_replaced
+        return pod.directive is not None and pod.directive.are_all_collecting and not is_leaving
 
     def _needs_replica(self) -> bool:
         """Return False while the job stops and this pod stays.

@@ -57,6 +57,7 @@ def create_source(
         group,
         get_slot=lambda: slot,
         get_replica_tiers=dict,
+        expects_peers=lambda: False,
         on_saved=lambda: None,
         on_work=lambda: None,
     )

@@ -38,7 +38,7 @@ POLL_SECONDS = (0.25, 5.0)
 REQUEST_POLL_SECONDS = 0.05
 RETRY_SECONDS = 1.0
 PEER_WAIT_SECONDS = 3.0
-"""After a kill, a pod waits this long for one that is silent."""
+"""After a kill, a pod waits this long for the others once the operator knows that one has dropped out."""
 SILENCE_SECONDS = 30.0
 """After this time without an answer, a pod warns, and no longer waits for the others."""
 HOLD_SECONDS = 3600.0
@@ -91,6 +91,7 @@ class Attempt:
         group: PodGroup,
         *,
         has_automatic_save: Callable[[int], bool],
+        expects_peers: Callable[[], bool],
         on_work: Callable[[], None],
     ) -> None:
         directive, plan, automatic, disk = (
@@ -100,6 +101,7 @@ class Attempt:
             preparation.disk,
         )
         self._config, self.preparation, self._disk, self._on_work = config, preparation, disk, on_work
+        self._expects_peers = expects_peers
         self.watcher = watcher = Watcher(config, directive, disk, preparation.holdings, plan)
         self._is_withdrawn = preparation.outcome is not None and preparation.outcome.is_withdrawn
         self._own = plan if plan and plan.checkpoint else None
@@ -280,7 +282,9 @@ class Attempt:
         if watcher.ending is not Ending.KILLED and not self._is_abandoned:
             return self._measure_silence() > SILENCE_SECONDS
         is_busy = watcher.is_asked or watcher.candidate is not None or self._config.nodes == 1
-        if self._measure_silence() > (SILENCE_SECONDS if is_busy else PEER_WAIT_SECONDS):
+        # Giving up on a slow pod would make the restart undo a complete save.
+        patience_seconds = SILENCE_SECONDS if is_busy or self._expects_peers() else PEER_WAIT_SECONDS
+        if self._measure_silence() > patience_seconds:
             return True
         # While the ranks of another pod run, they may still save for a stop. The grace period or the next attempt ends
         # that.

@@ -79,6 +79,7 @@ class ScriptSource(CheckpointSource):
         *,
         get_slot: Callable[[], int],
         get_replica_tiers: Callable[[], Tiers],
+        expects_peers: Callable[[], bool],
         on_saved: Callable[[], None],
         on_work: Callable[[], None],
     ) -> None:
@@ -87,7 +88,7 @@ class ScriptSource(CheckpointSource):
         super().__init__(self._find_tiers, get_replica_tiers)
         self._config, self._repository, self._group = config, repository, group
         self._storage, self._requester, self._get_slot, self._on_saved = storage, requester, get_slot, on_saved
-        self._on_work = on_work
+        self._on_work, self._expects_peers = on_work, expects_peers
         self._collector: Collector | None = None
         self._automatic_writers: dict[Upload, ChunkWriter] = {}
         self._deferred_upload: tuple[CheckpointId, float] | None = None
@@ -193,7 +194,12 @@ class ScriptSource(CheckpointSource):
             if self.last_started is None or previous != preparation.base:
                 self._replace_writer(preparation)
             attempt = Attempt(
-                self._config, preparation, self._group, has_automatic_save=self._has_step, on_work=self._on_work
+                self._config,
+                preparation,
+                self._group,
+                has_automatic_save=self._has_step,
+                expects_peers=self._expects_peers,
+                on_work=self._on_work,
             )
             if attempt.ranges is not None:
                 attempt.ranges.reuse(self.last_started.ranges if self.last_started else None)

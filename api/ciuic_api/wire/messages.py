@@ -965,6 +965,9 @@ class Directive(Message, frozen=True, kw_only=True):
     wait_for_peers: bool = False
     """Whether a terminating agent must keep running, because other pods may complete a checkpoint that needs its
     part."""
+    are_all_collecting: bool = False
+    """Whether every slot has a pod whose last report had `is_collecting`. A peer that does not answer is then slow, and
+    not known to be gone."""
     save: CheckpointId | None = None
     """An in-memory snapshot that must be uploaded to the store because pods that hold it are about to be deleted."""
     save_replicas: bool = False

@@ -52,7 +52,7 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
         has_outage = program.fault is Fault.OUTAGE and plain.restarts > 0
         if ours.restarts > allowed_restarts and not has_outage:
             harms.append(f"new failure: {ours.restarts} restarts instead of {plain.restarts}")
-        if ours.work > plain.work:
+        if ours.work > plain.work + (program.extra_work if plain.restarts else 0):
             harms.append(f"lost work: {ours.work} units instead of {plain.work}")
 
     if may_differ:

@@ -22,6 +22,8 @@ MIB = 2**20
 
 class Fault(Enum):
     KILLED_RANK = "a killed rank"
+    SLOW_AGENT = "a killed rank and a slow agent"
+    """One agent gets no CPU time from before the save of `Program.stored_step` until some seconds after the kill."""
     OUTAGE = "an error that lasts a minute"
     EVICTED_POD = "an evicted pod"
     """The pod has its grace period."""
@@ -66,6 +68,8 @@ class Program:
     differ."""
     extra_restarts: int = 0
     """The additional restarts that a kill may cost. docs/guides/own-script.md lists each such difference."""
+    extra_work: int = 0
+    """The additional steps that the fault may cost. That guide lists this difference."""
     may_lack: tuple[str, ...] = ()
     """The files that a new disk does not get back. That guide lists this difference too."""
     days: int = 1
@@ -75,8 +79,8 @@ class Program:
     pods: int = 1
     storage: Storage = Storage.VOLUME
     fault: Fault = Fault.KILLED_RANK
-    removed_slot: int = 0
-    """The slot of the pod that is evicted or lost."""
+    faulty_slot: int = 0
+    """The slot of the pod that is evicted, lost or slow."""
     stored_step: int = 0
     """The step of the last save before the fault."""
     volume_bytes: int | None = None
@@ -137,6 +141,7 @@ def describe_sharded_program(setting: str, style: str, **fields: Any) -> Program
 
 
 LOST_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.LOST_POD}
+SLOW_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.SLOW_AGENT}
 EVICTED_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.EVICTED_POD}
 
 CURRENT_PROGRAMS = (
@@ -178,10 +183,13 @@ CURRENT_PROGRAMS = (
     describe_sharded_program("shared", "marker", suite=DEFAULT),
     describe_sharded_program("shared", "adapter", fault=Fault.LOST_POD),
     *(describe_sharded_program("disks", style, storage=Storage.DISKS) for style in SAVE_STYLES),
-    describe_sharded_program("lost_disk", "mirror", **LOST_DISK, removed_slot=1, suite=DEFAULT),
+    describe_sharded_program("slow_first_agent", "marker", **SLOW_DISK),
+    # This pod has no marker, and its agent has never seen the shard closed. The kill may have cut it off.
+    describe_sharded_program("slow_second_agent", "marker", **SLOW_DISK, faulty_slot=1, extra_work=10),
+    describe_sharded_program("lost_disk", "mirror", **LOST_DISK, faulty_slot=1, suite=DEFAULT),
     describe_sharded_program("lost_disk", "marker", **LOST_DISK),
     describe_sharded_program(
-        "lost_disk", "adapter", **LOST_DISK, removed_slot=1, may_lack=("disk-1/out/checkpoint-10/shard-1.json",)
+        "lost_disk", "adapter", **LOST_DISK, faulty_slot=1, may_lack=("disk-1/out/checkpoint-10/shard-1.json",)
     ),
     *(describe_sharded_program("s3fs", style, storage=Storage.S3FS, suite="storage") for style in SAVE_STYLES),
     *(

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
+from ciuic_agent.saves.attempt import PEER_WAIT_SECONDS
 from ciuic_api.names import LABEL_SLOT, SPARE
 from tests.support import environments
 from tests.support.differential.corpus import Fault, Storage
@@ -100,7 +101,7 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
     pods.store_volume = store if s3_endpoint is None else None
     pods.working_directory = run.volume
     if run.program.storage is not Storage.VOLUME:
-        pods.prepare_volume = lambda slot: run.prepare_mount(run.program.removed_slot if slot == SPARE else slot)
+        pods.prepare_volume = lambda slot: run.prepare_mount(run.program.faulty_slot if slot == SPARE else slot)
     body = {
         "apiVersion": "ciuic.io/v1alpha1",
         "kind": "DeepSeekJob",
@@ -118,6 +119,8 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
                 kubelet = group.create_task(pods.run(POLL_SECONDS))
                 if removes_pod:
                     await _remove_pod(run, job, pods)
+                elif run.fault is Fault.SLOW_AGENT:
+                    await _pause_agent(run, job, pods)
                 await _wait_for_end(job)
                 kubelet.cancel()
     except Exception as error:
@@ -138,11 +141,26 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
     )
 
 
+def _find_faulty_pod(run: Run, job: LiveJob) -> str:
+    names = {int(pod["metadata"]["labels"][LABEL_SLOT]): name for name, pod in job.pods().items()}
+    return names[run.program.faulty_slot]
+
+
+async def _pause_agent(run: Run, job: LiveJob, pods: Pods) -> None:
+    """Pause an agent for longer than its peers wait for a lost pod, but not until the operator replaces it."""
+    name, step = _find_faulty_pod(run, job), run.program.stored_step
+    await eventually("the save is near", lambda: run.count_work() >= step - 2, pause=0.05)
+    pods.agents[name].pause()
+    try:
+        await asyncio.sleep(2 * PEER_WAIT_SECONDS)
+    finally:
+        pods.agents[name].unpause()
+
+
 async def _remove_pod(run: Run, job: LiveJob, pods: Pods) -> None:
     """Remove a pod while rank 0 waits at the point of the fault."""
     await eventually("the program reaches the fault", (run.directory / "killed").exists, pause=0.2)
-    names = {int(pod["metadata"]["labels"][LABEL_SLOT]): name for name, pod in job.pods().items()}
-    name, step = names[run.program.removed_slot], run.program.stored_step
+    name, step = _find_faulty_pod(run, job), run.program.stored_step
     if run.fault is Fault.EVICTED_POD:
         pods.has_capacity = False  # The successor is created early, as a spare, and would empty the disk.
         job.api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods/{name}", {})

@@ -78,6 +78,11 @@ class Run:
             "OMP_NUM_THREADS": "1",
         }
 
+    def count_work(self) -> int:
+        """Return the number of steps that the program has done so far, including repeated ones."""
+        journal = self.directory / "work"
+        return len(journal.read_text().splitlines()) if journal.exists() else 0
+
     def build_spec(self, store: Mapping[str, Any]) -> dict[str, Any]:
         """Return the spec of the DeepSeekJob, which leaves everything else at its default."""
         program = self.program
@@ -156,12 +161,12 @@ async def observe(run: Run, run_job: RunJob) -> Outcome:
             shutil.rmtree(run.volume / "pod")
         log = "\n".join(end.log for end in ends)
         (run.directory / "job.log").write_text(log)
-        journal, stored = run.directory / "work", ends[-1].stored
+        stored = ends[-1].stored
         uploaded = {path.decode() for content in stored.values() for path in FOREIGN_CONTENT.findall(content)}
         return Outcome(
             has_succeeded=all(end.has_succeeded for end in ends),
             restarts=sum(end.restarts for end in ends),
-            work=len(journal.read_text().splitlines()) if journal.exists() else 0,
+            work=run.count_work(),
             results=describe_results(run, colleague),
             changed_foreign_files=colleague.list_changed_files(),
             uploaded_foreign_files=tuple(sorted(uploaded)),

@@ -186,6 +186,12 @@ def _waits_for_peers(world: World) -> bool:
     return is_draining and world.job.capabilities.has_checkpoint_directory
 
 
+def _are_all_collecting(world: World) -> bool:
+    """Return whether the agents of a job with several pods can still agree on a checkpoint."""
+    reports = world.reports.values()
+    return world.job.nodes > 1 and len(reports) == world.job.nodes and all(report.is_collecting for report in reports)
+
+
 def _should_claim_run(world: World) -> bool:
     """Return whether the agent in slot 0 should record in the store that this job owns the run."""
     return world.job.status.attempt > 0 and world.job.has_store
@@ -317,6 +323,7 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
         save_cost_seconds=(get_save_cost_milliseconds(status) or 0) / 1000,
         prefers_automatic=prefers_automatic_save(world),
         wait_for_peers=_waits_for_peers(world),
+        are_all_collecting=_are_all_collecting(world),
     )
 
 
