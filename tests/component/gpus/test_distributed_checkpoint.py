@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.ipc.checkpoint_directory import Save, Scope
+from ciuic.ipc.checkpoint_directory import Scope
 from tests.support.simulated_gpus.attempts import run_attempt
 from tests.support.simulated_gpus.frameworks import Program
 
@@ -41,7 +41,9 @@ def test_an_asynchronous_save_is_reported_and_loads_fetch_what_they_read(tmp_pat
     attempt = run_attempt(
         tmp_path / "attempt", program, [str(saved), str(shard), str(stored)], remote_files={shard: stored}
     )
-    assert "step-1/.metadata" in attempt.saves[Save(str(saved), Scope.FILES)]
+    (save,) = attempt.saves
+    assert (save.path, save.paths, save.scope, save.is_declared) == (str(saved), (str(saved),), Scope.FILES, True)
+    assert "step-1/.metadata" in attempt.saves[save]
     assert [(seen.directories, seen.open_saves) for seen in attempt.observations.values()] == [
         ((str(saved.parent),), ())
     ] * 2
