@@ -37,10 +37,25 @@ def format_type(error: BaseException) -> str:
 
 def format_error(error: BaseException) -> str:
     """Return the class and the whole message, without the quoted source code that precedes a SyntaxError."""
+    error = _unwrap_remote_error(error)
     parts = traceback.format_exception_only(type(error), error)
     while len(parts) > 1 and parts[0].startswith(" "):
         del parts[0]
     return "".join(parts).strip()
+
+
+def _unwrap_remote_error(error: BaseException) -> BaseException:
+    """Return the exception that a Ray task has raised. The message of Ray's wrapper has it only after a traceback."""
+    for _ in range(MAX_CHAIN_LENGTH):
+        cause = getattr(error, "cause", None) if "RayTaskError" in _list_classes(error) else None
+        if not isinstance(cause, BaseException):
+            break
+        error = cause
+    return error
+
+
+def _list_classes(error: BaseException) -> set[str]:
+    return {kind.__name__ for kind in type(error).__mro__}
 
 
 def find_root(error: BaseException) -> BaseException:
@@ -69,7 +84,7 @@ def list_chain(error: BaseException, *, with_handled: bool = True) -> list[BaseE
 
 
 def _list_wrapped(error: BaseException) -> list[object]:
-    classes = {kind.__name__ for kind in type(error).__mro__}
+    classes = _list_classes(error)
     if "RayTaskError" in classes:
         return [getattr(error, "cause", None)]
     if "CheckpointException" in classes:

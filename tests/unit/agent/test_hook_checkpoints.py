@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 
-from ciuic.hook import batch_digest, training_stages
+from ciuic.hook import batch_digest, errors, training_stages
 from ciuic.hook.checkpoints import CheckpointEvents
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
@@ -276,6 +276,11 @@ class RayError(Exception):
 class RayTaskError(RayError):
     def __init__(self, cause: Exception) -> None:
         self.cause = cause
+
+
+def test_error_of_a_nested_ray_task_is_described_by_its_cause() -> None:
+    error = RayTaskError(RayTaskError(ValueError("no reward")))
+    assert errors.format_error(error) == "ValueError: no reward"
 
 
 @pytest.mark.parametrize(
