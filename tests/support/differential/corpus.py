@@ -141,7 +141,7 @@ def describe_sharded_program(setting: str, style: str, **fields: Any) -> Program
 
 
 LOST_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.LOST_POD}
-SLOW_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.SLOW_AGENT}
+PAUSED_AGENT: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.SLOW_AGENT}
 EVICTED_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.EVICTED_POD}
 
 CURRENT_PROGRAMS = (
@@ -183,9 +183,9 @@ CURRENT_PROGRAMS = (
     describe_sharded_program("shared", "marker", suite=DEFAULT),
     describe_sharded_program("shared", "adapter", fault=Fault.LOST_POD),
     *(describe_sharded_program("disks", style, storage=Storage.DISKS) for style in SAVE_STYLES),
-    describe_sharded_program("slow_first_agent", "marker", **SLOW_DISK),
+    describe_sharded_program("slow_first_agent", "marker", **PAUSED_AGENT),
     # This pod has no marker, and its agent has never seen the shard closed. The kill may have cut it off.
-    describe_sharded_program("slow_second_agent", "marker", **SLOW_DISK, faulty_slot=1, extra_work=10),
+    describe_sharded_program("slow_second_agent", "marker", **PAUSED_AGENT, faulty_slot=1, extra_work=10),
     describe_sharded_program("lost_disk", "mirror", **LOST_DISK, faulty_slot=1, suite=DEFAULT),
     describe_sharded_program("lost_disk", "marker", **LOST_DISK),
     describe_sharded_program(
