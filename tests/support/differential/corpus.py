@@ -137,7 +137,7 @@ SAVE_STYLES: dict[str, dict[str, Any]] = {
 
 def describe_sharded_program(setting: str, style: str, **fields: Any) -> Program:
     """Return a program with two pods that saves in one of the `SAVE_STYLES`."""
-    return Program(f"{setting}_{style}", "25", pods=2, stored_step=20, **SAVE_STYLES[style], **fields)
+    return Program(f"{setting}_{style}", "25", pods=2, stored_step=20, **(SAVE_STYLES[style] | fields))
 
 
 LOST_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.LOST_POD}
@@ -186,6 +186,11 @@ CURRENT_PROGRAMS = (
     describe_sharded_program("slow_first_agent", "marker", **PAUSED_AGENT),
     # This pod has no marker, and its agent has never seen the shard closed. The kill may have cut it off.
     describe_sharded_program("slow_second_agent", "marker", **PAUSED_AGENT, faulty_slot=1, extra_work=10),
+    # The guide's two remedies lose nothing.
+    describe_sharded_program("slow_second_agent", "adapter", **PAUSED_AGENT, faulty_slot=1),
+    describe_sharded_program(
+        "slow_second_agent_with_own", "marker", script="sharded.py --all-markers", **PAUSED_AGENT, faulty_slot=1
+    ),
     describe_sharded_program("lost_disk", "mirror", **LOST_DISK, faulty_slot=1, suite=DEFAULT),
     describe_sharded_program("lost_disk", "marker", **LOST_DISK),
     describe_sharded_program(

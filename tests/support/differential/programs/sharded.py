@@ -1,6 +1,7 @@
 """Two ranks save a shard each, and rank 0 then writes `state.json`. No file is ever renamed or linked.
 
 With --framework, a framework makes the saves. With --average, the result also needs the older checkpoints.
+With --all-markers, each rank writes `state.json`.
 """
 
 import json
@@ -57,7 +58,7 @@ for step in range(first + 1, 31):
             shard = {"name": f"shard {rank} of step {step}", "weight": weight}
             (save / f"shard-{rank}.json").write_text(json.dumps(shard))
             all_reduce(0)
-            if rank == 0:
+            if rank == 0 or "--all-markers" in sys.argv:
                 (save / "state.json").write_text(json.dumps({"step": step}))
 framework.end()
 if "--average" in sys.argv:
