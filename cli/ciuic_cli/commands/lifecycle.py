@@ -135,7 +135,7 @@ def _report_stop(job: Job, status: JobSummary) -> None:
 def describe_saved(job: JobSummary) -> str:
     if job.last_committed is None:
         return "No checkpoint of it is known to be in the store."
-    return f"Its newest checkpoint in the store is from step {job.last_committed.step:,}."
+    return f"Its newest known checkpoint in the store is from step {job.last_committed.step:,}."
 
 
 def resume_jobs(names: JobNames = None, selector: Selector = "", *, cluster_options: ClusterOptions) -> None:

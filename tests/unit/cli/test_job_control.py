@@ -42,7 +42,7 @@ def test_exec_passes_the_command_to_the_pod_of_the_rank(monkeypatch: pytest.Monk
                 "step": 1200,
                 "lastCommitted": {"step": 1000, "attempt": 1, "tier": "store", "at": "2020-01-01T00:00:00Z"},
             },
-            "Stopped tiny at step 1,200. Its newest checkpoint in the store is from step 1,000.\nTo continue:",
+            "Stopped tiny at step 1,200. Its newest known checkpoint in the store is from step 1,000.\nTo continue:",
         ),
         ({"state": "Suspended", "lastCommitted": None}, "No checkpoint of it is known to be in the store."),
         ({"state": "Complete"}, "finished before it was stopped"),

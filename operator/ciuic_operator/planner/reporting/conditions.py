@@ -54,8 +54,9 @@ def _observe_checkpoints(world: World, status: JobStatus) -> Observation:
     for reason in CHECKPOINT_PROBLEMS:
         if status.reason == reason or find_warning(status, reason):
             return Observation("False", reason)
-    if find_warning(status, Reason.AGENT_UNREACHABLE):
-        return Observation("Unknown", Reason.AGENT_UNREACHABLE)
+    for reason in (Reason.AGENT_UNREACHABLE, Reason.OPERATOR_MISMATCH):
+        if find_warning(status, reason):
+            return Observation("Unknown", reason)
     checkpoint = status.last_committed if world.job.has_store else status.last_checkpoint
     if checkpoint is None:
         return Observation("Unknown", "NoCheckpoint")
