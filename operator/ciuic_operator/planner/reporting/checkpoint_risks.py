@@ -54,7 +54,7 @@ def check_checkpoint_unused(world: World, status: JobStatus) -> Detection:
 
 def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
     """Show that nothing is saved yet, until a checkpoint appears or CheckpointUnused takes over."""
-    if find_warning(status, Reason.CHECKPOINT_UNUSED) is not None or status.state is State.FAILED:
+    if find_warning(status, Reason.CHECKPOINT_UNUSED) is not None or status.state in TERMINAL:
         return None
     use = _get_checkpoint_use(world, status)
     if use is None:

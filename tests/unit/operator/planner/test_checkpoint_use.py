@@ -6,10 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from ciuic_api.spec.alerts import AlertRoute
+from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.wire.messages import CheckpointUse, Finding, RankState, SaveReport
 from ciuic_operator import planner
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
+from ciuic_operator.planner.reporting.checkpoint_risks import check_checkpoint_not_detected
 from tests.support.builders import (
     NOW,
     PODS,
@@ -60,6 +62,14 @@ def test_unused_path_is_shown_early_and_alerts_once(evidence: dict[str, Any]) ->
     assert [entry.reason for entry in confirmed.warnings] == ["CheckpointUnused"]
     assert alerts == ["CheckpointUnused"] and observe(confirmed, **evidence)[1] == []
     assert not find_warning(observe(confirmed, detected=True)[0], "CheckpointUnused")
+
+
+@pytest.mark.parametrize("state", sorted(TERMINAL))
+def test_finished_script_is_not_said_to_be_starting(state: State) -> None:
+    early, _ = observe(status(), running_seconds=600)
+    finished = status(state=state, warnings=early.warnings)
+    script = job(finished, training=None, command=["python", "train.py"])
+    assert check_checkpoint_not_detected(world(script, PODS, {}), finished) is None
 
 
 def test_steps_before_the_first_save_to_a_directory_cause_no_alert() -> None:
