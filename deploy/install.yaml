@@ -244,11 +244,11 @@ spec:
                   rule: '!has(self.rankWeights) || (type(self.microBatchSize) == int && self.microBatchSize > 1) || has(self.deepspeed)'
                 - message: training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to
                     a number, or remove accumulation.mode
-                  rule: type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'
+                  rule: self.microBatchSize != 'auto' || self.accumulation.mode == 'Fixed'
                 - message: training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples
                     per rank and optimizer step, for example 16
-                  rule: type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)
-                    || has(self.deepspeed)
+                  rule: self.microBatchSize != 'auto' || (has(self.accumulation.steps) && self.accumulation.steps > 1) ||
+                    has(self.deepspeed)
                 - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset, and its default is for
                     the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
                   rule: (!has(self.model.preset) || self.model.preset == 'Tiny') || self.learningRate.peak <= 0.002
@@ -853,7 +853,7 @@ spec:
                     minimum: 8
                     maximum: 1048576
                     x-kubernetes-validations:
-                    - message: training.sequenceLength must be a number or auto; 4096 is common
+                    - message: training.sequenceLength must be a number without quotes, or auto; 4096 is common
                       rule: type(self) == int || self == 'auto'
                     x-kubernetes-int-or-string: true
                   microBatchSize:
@@ -864,7 +864,7 @@ spec:
                     minimum: 1
                     maximum: 65536
                     x-kubernetes-validations:
-                    - message: training.microBatchSize must be a number or auto; smaller values use less memory
+                    - message: training.microBatchSize must be a number without quotes, or auto; smaller values use less memory
                       rule: type(self) == int || self == 'auto'
                     x-kubernetes-int-or-string: true
                   activationCheckpointing:
@@ -1379,8 +1379,11 @@ spec:
                         description: The size of each pod's memory-backed snapshot volume. Defaults to the estimated size
                           of 3 snapshots per rank, or 5 with `peers`. With less, the built-in trainer keeps 2 snapshots, uses
                           the disk, or takes none.
-                        pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
+                        pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
+                        x-kubernetes-validations:
+                        - message: it must be a size, for example 512Mi or 8Gi
+                          rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   checkpointEverySteps:
                     type: integer
                     description: The number of optimizer steps between checkpoints in the store.
@@ -2220,8 +2223,11 @@ spec:
                   shm:
                     type: string
                     description: The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit.
-                    pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
+                    pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
+                    x-kubernetes-validations:
+                    - message: it must be a size, for example 512Mi or 8Gi
+                      rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   transparentHugePages:
                     type: string
                     description: '`Disabled` turns off transparent huge pages for the training processes. `Inherit` uses the
@@ -2270,8 +2276,11 @@ spec:
                   size:
                     type: string
                     description: The size limit of an EmptyDir cache. By default, only the node's disk limits it.
-                    pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
+                    pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
+                    x-kubernetes-validations:
+                    - message: it must be a size, for example 512Mi or 8Gi
+                      rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
               scheduling:
                 type: object
                 description: Controls how the job's pods get their nodes. To use Kueue, set the label kueue.x-k8s.io/queue-name
@@ -3754,8 +3763,11 @@ spec:
                   shm:
                     type: string
                     description: The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit.
-                    pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
+                    pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
+                    x-kubernetes-validations:
+                    - message: it must be a size, for example 512Mi or 8Gi
+                      rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   transparentHugePages:
                     type: string
                     description: '`Disabled` turns off transparent huge pages for the training processes. `Inherit` uses the

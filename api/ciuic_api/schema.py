@@ -165,8 +165,13 @@ def without_nulls(value: Any) -> Any:
 
 
 Name = Annotated[str, Field(min_length=1, max_length=253)]
-QUANTITY = r"^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$"
-Quantity = Annotated[str, Field(max_length=32), Field(pattern=QUANTITY)]
+QUANTITY = r"^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$"
+Quantity = Annotated[
+    str,
+    Field(pattern=QUANTITY),
+    # The API server's own message shows only the pattern.
+    checked(f"self.matches('{QUANTITY}')", "it must be a size, for example 512Mi or 8Gi", max_length=32),
+]
 """A Kubernetes quantity, for example 512Mi."""
 
 _UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "E": 10**18} | {

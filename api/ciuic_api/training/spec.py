@@ -439,7 +439,7 @@ def _number_or_auto(value: Any) -> Any:
 
 def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
     """Declare a field that is either `auto` or an integer in an inclusive range."""
-    rule = cel("type(self) == int || self == 'auto'", f"{field} must be a number or auto; {remedy}")
+    rule = cel("type(self) == int || self == 'auto'", f"{field} must be a number without quotes, or auto; {remedy}")
     return Field(json_schema_extra={"x-kubernetes-int-or-string": True, "minimum": low, "maximum": high} | rules(rule))
 
 
@@ -490,12 +490,12 @@ class Training(Schema):
             " one sample; raise microBatchSize, or remove rankWeights",
         ),
         cel(
-            "type(self.microBatchSize) == int || self.accumulation.mode == 'Fixed'",
+            "self.microBatchSize != 'auto' || self.accumulation.mode == 'Fixed'",
             "training.microBatchSize auto requires a fixed number of samples per step;"
             " set microBatchSize to a number, or remove accumulation.mode",
         ),
         cel(
-            "type(self.microBatchSize) == int || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
+            "self.microBatchSize != 'auto' || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
             " || has(self.deepspeed)",
             "training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples per rank"
             " and optimizer step, for example 16",

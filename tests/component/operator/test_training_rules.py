@@ -115,9 +115,9 @@ LLAMA = {
         ),
         ({"eval": {"everyEpochs": 0}}, "must not be 0; use at least 0.001"),
         ({"sequenceLength": 4}, "training.sequenceLength in body should be greater than or equal to 8"),
-        ({"sequenceLength": "long"}, "training.sequenceLength must be a number or auto"),
+        ({"sequenceLength": "long"}, "training.sequenceLength must be a number without quotes, or auto"),
         ({"microBatchSize": "auto"}, "requires accumulation.steps above 1; set it to the number of samples"),
-        ({"microBatchSize": "all"}, "training.microBatchSize must be a number or auto"),
+        ({"microBatchSize": "all"}, "training.microBatchSize must be a number without quotes, or auto"),
         ({"microBatchSize": 0}, "training.microBatchSize in body should be greater than or equal to 1"),
         (
             {"microBatchSize": "auto", "accumulation": {"steps": 8, "mode": "ByStep"}},
@@ -144,6 +144,16 @@ LLAMA = {
 )
 def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
     assert message in applied(api, training).error
+
+
+def test_quoted_number_is_not_taken_for_auto(api: ApiServer) -> None:
+    error = applied(api, {"microBatchSize": "4"}).error
+    assert "without quotes" in error and "auto requires" not in error
+
+
+def test_invalid_size_is_rejected_with_an_example(api: ApiServer) -> None:
+    error = applied(api, {}, memory={"shm": "8GB"}).error
+    assert "memory.shm" in error and "8GB" in error and "for example 512Mi or 8Gi" in error
 
 
 def test_pretrained_model_needs_no_sizes(api: ApiServer) -> None:
