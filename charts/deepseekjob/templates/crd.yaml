@@ -2555,6 +2555,36 @@ spec:
                               items:
                                 type: string
                                 maxLength: 65536
+                            volumeMounts:
+                              type: array
+                              maxItems: 256
+                              x-kubernetes-list-type: map
+                              x-kubernetes-list-map-keys:
+                              - mountPath
+                              items:
+                                type: object
+                                required:
+                                - mountPath
+                                x-kubernetes-preserve-unknown-fields: true
+                                properties:
+                                  mountPath:
+                                    type: string
+                                    maxLength: 4096
+                      volumes:
+                        type: array
+                        maxItems: 256
+                        x-kubernetes-list-type: map
+                        x-kubernetes-list-map-keys:
+                        - name
+                        items:
+                          type: object
+                          required:
+                          - name
+                          x-kubernetes-preserve-unknown-fields: true
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 4096
           status:
             type: object
             description: The observed state of the job.
@@ -3940,6 +3970,36 @@ spec:
                               items:
                                 type: string
                                 maxLength: 65536
+                            volumeMounts:
+                              type: array
+                              maxItems: 256
+                              x-kubernetes-list-type: map
+                              x-kubernetes-list-map-keys:
+                              - mountPath
+                              items:
+                                type: object
+                                required:
+                                - mountPath
+                                x-kubernetes-preserve-unknown-fields: true
+                                properties:
+                                  mountPath:
+                                    type: string
+                                    maxLength: 4096
+                      volumes:
+                        type: array
+                        maxItems: 256
+                        x-kubernetes-list-type: map
+                        x-kubernetes-list-map-keys:
+                        - name
+                        items:
+                          type: object
+                          required:
+                          - name
+                          x-kubernetes-preserve-unknown-fields: true
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 4096
     additionalPrinterColumns:
     - name: Default for
       type: string

@@ -98,3 +98,17 @@ async def test_submitting_a_fixed_script_retries_the_job(
     finally:
         kubelet.cancel()
         pods.stop()
+
+
+def test_two_managers_can_each_mount_a_volume(job: LiveJob) -> None:
+    for manager in ("platform", "team"):
+        container = {"name": "trainer", "volumeMounts": [{"name": manager, "mountPath": f"/{manager}"}]}
+        pod = {"containers": [container], "volumes": [{"name": manager, "emptyDir": {}}]}
+        spec = {"nodes": 1, "command": ["true"], "podTemplate": {"spec": pod}}
+        body = {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "tiny"}, "spec": spec}
+        options = ("-n", job.namespace, "--server-side", f"--field-manager={manager}")
+        job.api.kubectl("apply", *options, "-f", "-", stdin=body)
+
+    merged = job.body()["spec"]["podTemplate"]["spec"]
+    assert {volume["name"] for volume in merged["volumes"]} == {"platform", "team"}
+    assert {mount["name"] for mount in merged["containers"][0]["volumeMounts"]} == {"platform", "team"}

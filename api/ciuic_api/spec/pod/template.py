@@ -11,6 +11,19 @@ _MAP: dict[str, Any] = {
     "maxProperties": 64,
     "additionalProperties": {"type": "string", "maxLength": 4096},
 }
+
+
+def _build_keyed_list(key: str) -> dict[str, Any]:
+    """Return the schema of a list whose items server-side apply merges by `key`, as it does in a Pod."""
+    item = {
+        "type": "object",
+        "properties": {key: {"type": "string", "maxLength": 4096}},
+        "required": [key],
+        "x-kubernetes-preserve-unknown-fields": True,
+    }
+    return {"type": "array", "maxItems": 256, "items": item, **keyed_by(key)}
+
+
 _ENV_ITEM: dict[str, Any] = {
     "type": "object",
     "properties": {"name": {"type": "string", "maxLength": 256, "description": "The name of the variable."}},
@@ -26,6 +39,7 @@ _CONTAINER: dict[str, Any] = {
         "env": {"type": "array", "maxItems": 128, "items": _ENV_ITEM, **keyed_by("name")},
         "command": _ARGUMENTS,
         "args": _ARGUMENTS,
+        "volumeMounts": _build_keyed_list("mountPath"),
     },
     "required": ["name"],
     "x-kubernetes-preserve-unknown-fields": True,
@@ -38,6 +52,7 @@ _POD_SPEC: dict[str, Any] = {
         "restartPolicy": {"type": "string", "maxLength": 16},
         "terminationGracePeriodSeconds": {"type": "integer"},
         "containers": {"type": "array", "maxItems": 16, "items": _CONTAINER, **keyed_by("name")},
+        "volumes": _build_keyed_list("name"),
     },
     "x-kubernetes-preserve-unknown-fields": True,
 }
