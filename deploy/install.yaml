@@ -2837,18 +2837,24 @@ spec:
                   properties:
                     type:
                       type: string
+                      description: The aspect of the job, for example Admitted or Complete.
                     status:
                       type: string
+                      description: True, False or Unknown.
                     reason:
                       type: string
+                      description: The cause of the status, as one word in CamelCase.
                     message:
                       type: string
+                      description: The details, for people.
                       maxLength: 2048
                     lastTransitionTime:
                       type: string
+                      description: The time when the status last changed.
                       format: date-time
                     observedGeneration:
                       type: integer
+                      description: The generation of the job that the condition describes.
                 x-kubernetes-list-map-keys:
                 - type
               lastFailure:

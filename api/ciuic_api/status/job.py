@@ -294,11 +294,17 @@ afterward."""
 
 class Condition(Schema):
     type: str
+    """The aspect of the job, for example Admitted or Complete."""
     status: str
+    """True, False or Unknown."""
     reason: str
+    """The cause of the status, as one word in CamelCase."""
     message: Annotated[str, Truncated(MESSAGE_MAX), OMIT_IF_EMPTY] = ""
+    """The details, for people."""
     last_transition_time: str
+    """The time when the status last changed."""
     observed_generation: int = 0
+    """The generation of the job that the condition describes."""
 
 
 class NamedMetric(Schema):
