@@ -4,6 +4,7 @@ import json
 import subprocess
 import uuid
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -18,14 +19,22 @@ OPTIMIZERS = ("python", "/scripts/deepspeed_optimizers.py")
 CPU_ADAM_RESULT = json.dumps({"CPUAdam": [0.5, 1.5, 0.5, 1.0]})
 
 
+@contextmanager
+def build_image(tag: str, arguments: dict[str, str]) -> Iterator[str]:
+    """Build the trainer image, yield its name, and remove it."""
+    layout, name = Layout.from_environment(), f"ciuic/deepseek-train:{tag}"
+    builds.build(layout, name, ROOT / builds.IMAGES["trainer"].dockerfile, ROOT, arguments)
+    try:
+        yield name
+    finally:
+        images.ctr(layout, "images", "rm", builds.qualify_name(name))
+
+
 @pytest.fixture(scope="module", params=["13", "12"])
 def image(request: pytest.FixtureRequest) -> Iterator[str]:
-    layout, name = Layout.from_environment(), f"ciuic/deepseek-train:test-cuda{request.param}"
     # One architecture keeps the build short.
-    arguments = {"CUDA": request.param, "TORCH_CUDA_ARCH_LIST": "9.0"}
-    builds.build(layout, name, ROOT / builds.IMAGES["trainer"].dockerfile, ROOT, arguments)
-    yield name
-    images.ctr(layout, "images", "rm", builds.qualify_name(name))
+    with build_image(f"test-cuda{request.param}", {"CUDA": request.param, "TORCH_CUDA_ARCH_LIST": "9.0"}) as name:
+        yield name
 
 
 def run_in_image(image: str, directory: Path, *command: str, has_gpu: bool) -> subprocess.CompletedProcess[str]:
@@ -66,7 +75,9 @@ def test_deepspeed_optimizers_need_no_compiler(image: str, tmp_path: Path, has_g
 
 
 def test_an_image_without_cuda_ops_says_what_to_do(tmp_path: Path) -> None:
-    result = run_in_image(builds.IMAGES["trainer"].name, tmp_path, *OPTIMIZERS, has_gpu=True)
+    # The local cluster's image does not serve, because it also lacks the CPU ops.
+    with build_image("test-cpu-ops", {"CUDA_OPS": "0"}) as name:
+        result = run_in_image(name, tmp_path, *OPTIMIZERS, has_gpu=True)
     assert CPU_ADAM_RESULT in result.stdout
     assert result.returncode != 0 and "built with CUDA_OPS=0" in result.stdout
 
