@@ -5,7 +5,9 @@ import os
 import re
 import time
 import uuid
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -32,6 +34,17 @@ OPERATOR_NICENESS = -15
 
 The attacks need most of one. If the attacker and the API server take half of it, a restart takes 3 to 6 s.
 """
+
+
+def raise_priority(pid: int) -> None:
+    """Give a process that leads its own session the priority `OPERATOR_NICENESS`."""
+    for thread in Path(f"/proc/{pid}/task").iterdir():  # Any thread can hold the interpreter lock.
+        with suppress(ProcessLookupError):
+            os.setpriority(os.PRIO_PROCESS, int(thread.name), OPERATOR_NICENESS)
+    # With autogroups, niceness counts only within a session, and each session has its own. See sched(7).
+    autogroup = Path(f"/proc/{pid}/autogroup")
+    if autogroup.exists():
+        autogroup.write_text(str(OPERATOR_NICENESS))
 
 
 async def start_job(job: LiveJob, nodes: int) -> LiveJob:
@@ -63,7 +76,7 @@ async def test_other_tenant_recovers_during_attacks(
     ports = Ports(operator.agent_server_port, free_ports(1)[0], operator.metrics_port)
     await operator.start(CIUIC_WEBHOOK_PORT=str(ports.webhook), CIUIC_LEASE_SECONDS="15")
     assert operator.process is not None
-    os.setpriority(os.PRIO_PROCESS, operator.process.pid, OPERATOR_NICENESS)
+    raise_priority(operator.process.pid)
     # Each job is killed once, because repeated failures would add a backoff.
     usual_job, *victims = [await start_job(replace(job, name=f"job{n}", agents={}), 2) for n in range(1 + KILLS)]
     usual_seconds = await measure_restart_seconds(usual_job)
