@@ -23,7 +23,7 @@ from benchmarks.endurance.training import SLOTS
 from benchmarks.fault_matrix.cases import node_lost, restart_nodes
 from benchmarks.fault_matrix.environments import restart_operator
 from ciuic.protocol.units import format_bytes
-from tests.support import ROOT
+from tests.support import ROOT, host_load
 from tests.support.browsers import launch_browser, run_dashboard
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
@@ -225,14 +225,16 @@ def render_sizes(observations: Observations) -> list[str]:
 
 def measure() -> str:
     """Run the job through its faults, and return the report."""
-    expected_weights = training.train_without_faults(STEPS)
+    with host_load.ignore_load():
+        expected_weights = training.train_without_faults(STEPS)
     command = training.build_command(steps=STEPS, save_steps=SAVE_STEPS, sleep_seconds=SLEEP_SECONDS)
     with training.run_job(command) as job:
         observations = inject_faults(job)
         status = training.wait_for_completion(job)
         observations.pod_uids.update(job.uids().values())
         weights = training.find_weights(job.log())
-        save_picture(job)
+        with host_load.ignore_load():  # The browser's short-lived processes can look like other work.
+            save_picture(job)
     stored = status["checkpoints"]["stored"]
     checkpoint_megabytes = stored["sizeBytes"] / stored["count"] / 1e6
     lines = [

@@ -107,6 +107,11 @@ class Monitor:
                 first, self._last = self._last, self.take_sample()
                 self.load = self.load or find_load_during(first, self._last)
 
+    def reset(self, load: str | None) -> None:
+        """Begin a new interval, and replace what was found so far with `load`."""
+        with self._lock:
+            self._last, self.load = self.take_sample(), load
+
 
 def _is_infrastructure(process: psutil.Process) -> bool:
     """Return whether a process works for the benchmark without descending from it.
@@ -139,6 +144,17 @@ def watch_host() -> Iterator[None]:
     finally:
         finished.set()
         _monitors.remove(monitor)
+
+
+@contextmanager
+def ignore_load() -> Iterator[None]:
+    """Ignore other work during a part of the benchmark that is not timed. An earlier disturbance still counts."""
+    earlier = take_disturbance()
+    try:
+        yield
+    finally:
+        for monitor in _monitors:
+            monitor.reset(earlier)
 
 
 def take_disturbance() -> str | None:

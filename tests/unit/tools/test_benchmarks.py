@@ -73,3 +73,14 @@ def test_disturbed_result_is_not_recorded(monkeypatch: pytest.MonkeyPatch, tmp_p
         until(lambda: host_load._monitors[0].load)
         write("## Result\n", page)
     assert page.read_text() == "# Benchmarks\n"
+
+
+@pytest.mark.parametrize("earlier", [None, "a compiler ran"])
+def test_only_load_in_an_untimed_part_is_ignored(monkeypatch: pytest.MonkeyPatch, earlier: str | None) -> None:
+    monitor = host_load.Monitor()
+    monitor.load = earlier
+    monkeypatch.setattr(host_load, "_monitors", [monitor])
+    monkeypatch.setattr(host_load, "find_load_during", lambda *_: None)
+    with host_load.ignore_load():
+        monitor.load = "a browser ran"
+    assert host_load.take_disturbance() == earlier
