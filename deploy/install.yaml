@@ -1382,7 +1382,7 @@ spec:
                         pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
                         x-kubernetes-validations:
-                        - message: it must be a size, for example 512Mi or 8Gi
+                        - message: The value must be a size, for example 512Mi or 8Gi
                           rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   checkpointEverySteps:
                     type: integer
@@ -2226,7 +2226,7 @@ spec:
                     pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                     x-kubernetes-validations:
-                    - message: it must be a size, for example 512Mi or 8Gi
+                    - message: The value must be a size, for example 512Mi or 8Gi
                       rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   transparentHugePages:
                     type: string
@@ -2279,7 +2279,7 @@ spec:
                     pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                     x-kubernetes-validations:
-                    - message: it must be a size, for example 512Mi or 8Gi
+                    - message: The value must be a size, for example 512Mi or 8Gi
                       rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
               scheduling:
                 type: object
@@ -2837,7 +2837,7 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: The aspect of the job, for example Admitted or Complete.
+                      description: The name of the condition, for example Admitted or Complete.
                     status:
                       type: string
                       description: True, False or Unknown.
@@ -2846,7 +2846,7 @@ spec:
                       description: The cause of the status, as one word in CamelCase.
                     message:
                       type: string
-                      description: The details, for people.
+                      description: A human-readable explanation of the status.
                       maxLength: 2048
                     lastTransitionTime:
                       type: string
@@ -3802,7 +3802,7 @@ spec:
                     pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                     x-kubernetes-validations:
-                    - message: it must be a size, for example 512Mi or 8Gi
+                    - message: The value must be a size, for example 512Mi or 8Gi
                       rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   transparentHugePages:
                     type: string

@@ -170,7 +170,7 @@ Quantity = Annotated[
     str,
     Field(pattern=QUANTITY),
     # The API server's own message shows only the pattern.
-    checked(f"self.matches('{QUANTITY}')", "it must be a size, for example 512Mi or 8Gi", max_length=32),
+    checked(f"self.matches('{QUANTITY}')", "The value must be a size, for example 512Mi or 8Gi", max_length=32),
 ]
 """A Kubernetes quantity, for example 512Mi."""
 

@@ -294,13 +294,13 @@ afterward."""
 
 class Condition(Schema):
     type: str
-    """The aspect of the job, for example Admitted or Complete."""
+    """The name of the condition, for example Admitted or Complete."""
     status: str
     """True, False or Unknown."""
     reason: str
     """The cause of the status, as one word in CamelCase."""
     message: Annotated[str, Truncated(MESSAGE_MAX), OMIT_IF_EMPTY] = ""
-    """The details, for people."""
+    """A human-readable explanation of the status."""
     last_transition_time: str
     """The time when the status last changed."""
     observed_generation: int = 0

@@ -1377,7 +1377,7 @@ spec:
                         pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                         maxLength: 32
                         x-kubernetes-validations:
-                        - message: it must be a size, for example 512Mi or 8Gi
+                        - message: The value must be a size, for example 512Mi or 8Gi
                           rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   checkpointEverySteps:
                     type: integer
@@ -2221,7 +2221,7 @@ spec:
                     pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                     x-kubernetes-validations:
-                    - message: it must be a size, for example 512Mi or 8Gi
+                    - message: The value must be a size, for example 512Mi or 8Gi
                       rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   transparentHugePages:
                     type: string
@@ -2274,7 +2274,7 @@ spec:
                     pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                     x-kubernetes-validations:
-                    - message: it must be a size, for example 512Mi or 8Gi
+                    - message: The value must be a size, for example 512Mi or 8Gi
                       rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
               scheduling:
                 type: object
@@ -2832,7 +2832,7 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: The aspect of the job, for example Admitted or Complete.
+                      description: The name of the condition, for example Admitted or Complete.
                     status:
                       type: string
                       description: True, False or Unknown.
@@ -2841,7 +2841,7 @@ spec:
                       description: The cause of the status, as one word in CamelCase.
                     message:
                       type: string
-                      description: The details, for people.
+                      description: A human-readable explanation of the status.
                       maxLength: 2048
                     lastTransitionTime:
                       type: string
@@ -3797,7 +3797,7 @@ spec:
                     pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                     x-kubernetes-validations:
-                    - message: it must be a size, for example 512Mi or 8Gi
+                    - message: The value must be a size, for example 512Mi or 8Gi
                       rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   transparentHugePages:
                     type: string

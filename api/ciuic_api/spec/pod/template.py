@@ -105,7 +105,7 @@ POD_TEMPLATE_SCHEMA: dict[str, Any] = {
     ],
 }
 """The podTemplate schema. It declares the fields that the CEL rules or the operator depend on, because CEL cannot read
-fields under x-kubernetes-preserve-unknown-fields."""
+fields under x-kubernetes-preserve-unknown-fields. It also declares the lists that merge by key."""
 ENV_SCHEMA: dict[str, Any] = {
     "maxItems": 128,
     "items": _ENV_ITEM,
