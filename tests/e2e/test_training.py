@@ -85,7 +85,7 @@ def test_losses_are_identical_after_a_killed_rank_a_hang_and_a_lost_pod(
     assert after[0] == before[0] and after[1] != before[1]
     assert_same_losses(job, uninterrupted.run)
     assert s3.manifests(run_name)[-1] == (STEPS, 4)
-    assert "PodConfigError" not in dict(job.events()), "a full quota is not an error"
+    assert dict(job.events()).get("PodConfigError") is None, "a full quota is not an error"
 
 
 def test_killed_rank_resumes_from_memory(

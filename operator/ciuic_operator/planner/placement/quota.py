@@ -169,14 +169,16 @@ def free_resource_quota(world: World, plan: Plan) -> Plan:
     """Remove the pods that fill a ResourceQuota although they do no work.
 
     A terminating pod counts until its kubelet confirms its end, or else for twice its grace period and up to five more
-    minutes. Removing it does not shorten that grace period on a node that is alive. `count/pods` also counts finished
-    pods.
+    minutes. Removing it does not shorten that grace period on a node that is alive.
+
+    If a pod stops well after its grace period, the quota controller overlooks the change. The pod then counts until the
+    kubelet has emptied its volumes and removed it. `count/pods` counts all finished pods.
     """
     if not world.exceeds_quota:
         return plan
     actions = list(plan.actions)
     for pod in world.pods:
-        is_abandoned = pod.deleting and (world.is_gone(pod) or is_silent(world, pod))
+        is_abandoned = pod.deleting and (pod.has_terminated or world.is_gone(pod) or is_silent(world, pod))
         is_counted = pod.has_terminated and "count/pods" in world.pod_rejection and plan.status.state not in TERMINAL
         if is_abandoned or is_counted:
             actions += delete_pods([pod], "a new pod needs its quota", grace_seconds=0)
