@@ -45,6 +45,16 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the shard belongs to an automatic save, which the script has not made in its own directory."""
     required_ranks: int | None = None
     """The number of ranks that a job must have to load the save, if it is known that it cannot be resharded."""
+    variant: int | msgspec.UnsetType = msgspec.UNSET
+    """For an index of files, its checksum, which the upload fills in. Two uploads of the same files make different
+    chunks and therefore different indexes, and neither may overwrite the other."""
+
+    @property
+    def object_name(self) -> str:
+        """The name of the shard in its checkpoint's directory of the store."""
+        if self.variant is msgspec.UNSET:
+            return f"rank-{self.rank:05d}"
+        return f"rank-{self.rank:05d}-{self.variant:08x}"
 
     @property
     def crc32(self) -> int:
@@ -71,6 +81,12 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_automatic(self) -> bool:
         return any(shard.is_automatic for shard in self.shards)
+
+    def has_same_save(self, other: "Manifest") -> bool:
+        """Return whether both manifests describe one save of a script, possibly in different chunks."""
+        if not self.has_files or self.checkpoint != other.checkpoint:
+            return False
+        return [shard.token for shard in self.shards] == [shard.token for shard in other.shards]
 
     def find_size_obstacle(self, ranks: int | None) -> str:
         """Return why a job with this number of ranks cannot load the checkpoint, or "". None stands for any number."""

@@ -6,7 +6,8 @@ pins/                                         the checkpoints that users, forks,
 code/                                         the code snapshots of jobs with `spec.code`, and their package versions
 fingerprint.json                              the settings of the built-in trainer's last start; it is overwritten
 attempts/<attempt>.<uid>.json                 its parent and restored checkpoint; written before its first manifest
-steps/<step>.a<attempt>.<uid>/rank-%05d       a shard, or the index of a pod's files
+steps/<step>.a<attempt>.<uid>/rank-%05d       a shard of the built-in trainer
+steps/<step>.a<attempt>.<uid>/rank-%05d-<crc> a shard of a script, which is the index of a pod's files
 steps/<step>.a<attempt>.<uid>/rank-%05d.json  the shard's size and checksums; written after the shard
 steps/<step>.a<attempt>.<uid>/batch-%05d      the digests of a pod's next batches; optional, and written later
 manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written after all shard records
@@ -28,7 +29,9 @@ requests. The order of the requests therefore carries all guarantees:
 - A checkpoint exists if and only if its manifest does. The manifest is written last and deleted first, so an
   interruption leaves only shards that no reader uses and that retention collects.
 - Whoever finds a manifest can also trace its lineage, because the attempt records are written before it.
-- A key always gets the same content, so every write can be repeated after a lost response.
+- The key of a shard or chunk always gets the same content, so every write can be repeated after a lost response.
+- A pod, the holder of its replica and its successor may all upload the same files, each into its own chunks. The key
+  of an index therefore contains its checksum. Only the record is overwritten, and a manifest has its own copy of that.
 - No job can overwrite another's data, because `<uid>` is the UID of the writer. Objects
   are neither read nor deleted if the claims assign their attempt number to another job than their writer. This is what
   keeps a run safe in stores without conditional writes, where two jobs can briefly believe that they own it.
@@ -158,11 +161,8 @@ class CheckpointRepository:
         """Return the name under which this job stores a checkpoint or an attempt."""
         return f"{identifier}.{self._job_uid}"
 
-    def _shard_key(self, name: str, rank: int) -> str:
-        return self._key("steps", name, f"rank-{rank:05d}")
-
-    def _first_record_key(self, name: str) -> str:
-        return f"{self._shard_key(name, 0)}.json"
+    def _record_key(self, name: str, rank: int) -> str:
+        return self._key("steps", name, f"rank-{rank:05d}.json")
 
     def _manifest_key(self, name: str) -> str:
         return self._key("manifests", f"{name}.json")
@@ -365,7 +365,7 @@ class CheckpointRepository:
         prefix = self._key("steps", self._locate(manifest.checkpoint), "")
         listed = {entry.key: entry.size_bytes for entry in self._store.list(prefix)}
         for shard in manifest.shards:
-            key = f"{prefix}rank-{shard.rank:05d}"
+            key = prefix + shard.object_name
             if key not in listed:
                 raise DamagedCheckpointError(f"rank-{shard.rank:05d} is missing")
             if listed[key] != shard.size_bytes:
@@ -430,11 +430,14 @@ class CheckpointRepository:
     def put_shard(self, record: ShardRecord, body: RangeReader) -> None:
         """Upload a shard and then its record.
 
-        This is idempotent, because the key identifies the checkpoint and rank.
+        Any pod may repeat this, even after the commit. The record of an index must already have its checksums.
         """
         if self._is_inherited(record.checkpoint):
             return
-        key = self._shard_key(self._name(record.checkpoint), record.rank)
+        if record.token:
+            record = msgspec.structs.replace(record, variant=record.crc32)
+        name = self._name(record.checkpoint)
+        key = self._key("steps", name, record.object_name)
         reader = ChecksumReader(body)
         try:
             self._store.upload(key, reader)
@@ -442,7 +445,7 @@ class CheckpointRepository:
             if (key, record.size_bytes) not in [(entry.key, entry.size_bytes) for entry in self._store.list(key)]:
                 raise
         record = msgspec.structs.replace(record, block_size_bytes=BLOCK_BYTES, crc32s=reader.finish())
-        call_with_retries(partial(self._store.put, f"{key}.json", msgspec.json.encode(record)))
+        call_with_retries(partial(self._store.put, self._record_key(name, record.rank), msgspec.json.encode(record)))
 
     def put_file(self, name: str, content: Path | bytes, is_needed: Callable[[], bool] = lambda: True) -> str:
         """Upload a file that is not part of a checkpoint, such as an output, a log or diagnostics, and return its URI.
@@ -536,7 +539,8 @@ class CheckpointRepository:
             return []
         names = {_basename(entry.key) for entry in self._store.list(self._key("steps", self._name(checkpoint), ""))}
         missing = [rank for rank in range(world_size) if f"rank-{rank:05d}.json" not in names]
-        if missing == [0] and "rank-00000" in names and checkpoint in self._list_committed():
+        has_first_shard = any(name.startswith("rank-00000") for name in names)
+        if missing == [0] and has_first_shard and checkpoint in self._list_committed():
             return []  # A deletion has removed the first record and was then called off.
         if missing:
             return missing
@@ -553,11 +557,22 @@ class CheckpointRepository:
         if chunk := self.find_missing_chunk(manifest.chunks):
             raise WriteConflictError(f"its chunk {chunk} has been deleted")
         self.record_lineage(checkpoint.attempt, lineage)
-        self._put_once(self._manifest_key(self._name(checkpoint)), manifest)
+        try:
+            self._put_once(self._manifest_key(self._name(checkpoint)), manifest)
+        except WriteConflictError:
+            if not self._has_committed_save(manifest):
+                raise
         return []
 
+    def _has_committed_save(self, manifest: Manifest) -> bool:
+        """Return whether another upload of the same files has been committed."""
+        try:
+            return self.get_manifest(manifest.checkpoint).has_same_save(manifest)
+        except (DamagedCheckpointError, ObjectNotFoundError, StoreRejectedError):
+            return False
+
     def _read_shard_record(self, checkpoint: CheckpointId, rank: int, world_size: int) -> ShardRecord:
-        key = f"{self._shard_key(self._name(checkpoint), rank)}.json"
+        key = self._record_key(self._name(checkpoint), rank)
         try:
             record = msgspec.json.decode(self._store.get(key)[0], type=ShardRecord)
         except msgspec.DecodeError as error:
@@ -582,7 +597,7 @@ class CheckpointRepository:
         pin = Pin(checkpoint=checkpoint, user=user, reason=reason, kind=kind, expires=expires)
         key = self.pins.add(pin)
         try:
-            self._store.get(self._first_record_key(name))
+            self._store.get(self._record_key(name, 0))
             self._store.get(self._manifest_key(name))
         except ObjectNotFoundError:
             self.pins.remove(key)
@@ -638,7 +653,7 @@ class CheckpointRepository:
                 continue
             if not may_delete():
                 return
-            self._store.delete(self._first_record_key(name))  # From now on, `pin` refuses the checkpoint.
+            self._store.delete(self._record_key(name, 0))  # From now on, `pin` refuses the checkpoint.
             if self._is_pinned(checkpoint):
                 continue
             if not may_delete():
@@ -733,7 +748,11 @@ class CheckpointRepository:
 
     def open_reader(self, manifest: Manifest, is_needed: Callable[[], bool] = lambda: True) -> ShardReader:
         name = self._locate(manifest.checkpoint)
-        return ShardReader(self._store, manifest, partial(self._shard_key, name), is_needed, chunk_key=self._chunk_key)
+
+        def get_shard_key(rank: int) -> str:
+            return self._key("steps", name, manifest.shards[rank].object_name)
+
+        return ShardReader(self._store, manifest, get_shard_key, is_needed, chunk_key=self._chunk_key)
 
 
 def _request_each(call: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:

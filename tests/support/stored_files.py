@@ -31,7 +31,9 @@ def upload_part(run: CheckpointRepository, local: LocalPart, writer: ChunkWriter
 def read_stored_files(run: Path, checkpoint: str, slot: int | None = None) -> dict[str, bytes]:
     """Read a checkpoint with the standard library, so that the result does not depend on the code under test."""
     files = {}
-    for index in sorted(run.glob(f"steps/{checkpoint}.*/rank-{'?????' if slot is None else f'{slot:05d}'}")):
+    for index in sorted(run.glob(f"steps/{checkpoint}.*/rank-{'?????' if slot is None else f'{slot:05d}'}*")):
+        if index.suffix == ".json":
+            continue
         for name, entry in json.loads(index.read_bytes())["files"].items():
             extents = entry.get("extents", ())
             pieces = ((run / "chunks" / chunk).read_bytes()[start : start + size] for chunk, start, size in extents)

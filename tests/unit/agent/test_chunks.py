@@ -90,6 +90,30 @@ def test_interrupted_transfer_continues_in_both_directions(run: Run) -> None:
     assert run.download() == read_tree(run.root)
 
 
+@pytest.mark.parametrize("has_create_if_absent", [True, False])
+def test_checkpoint_stays_intact_if_another_pod_uploads_it_again(run: Run, has_create_if_absent: bool) -> None:
+    run.store.has_create_if_absent = has_create_if_absent
+    (run.root / "model").write_bytes(b"weights")
+    run.commit()
+    manifest = run.repository.get_manifest(FIRST)
+    upload_part(run.repository, view_part(describe_part(run.root, FIRST)))
+    assert run.download() == read_tree(run.root)
+    assert run.repository.commit(FIRST, LINEAGE, 1) == [] and run.repository.get_manifest(FIRST) == manifest
+
+    run.commit(20)
+    apply_retention(run.repository, 1, LINEAGE)
+    assert run.repository.list_chunks() == manifest.chunks, "the chunks of the second upload are deleted"
+
+
+def test_another_save_of_a_committed_step_is_refused(run: Run) -> None:
+    (run.root / "model").write_bytes(b"weights")
+    run.commit()
+    upload_part(run.repository, view_part(describe_part(run.root, FIRST, token="another")))
+    with pytest.raises(WriteConflictError):
+        run.repository.commit(FIRST, LINEAGE, 1)
+    assert run.download() == read_tree(run.root)
+
+
 def test_small_files_share_one_request_in_each_direction(run: Run) -> None:
     for number in range(300):
         (run.root / str(number)).write_bytes(os.urandom(number))
