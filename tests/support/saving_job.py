@@ -199,7 +199,7 @@ class SavingJob:
         for pod in self.pods:
             for upload in pod.saves.list_pending()[:1]:
                 try:
-                    pod.saves.upload(upload, lambda shard: self.run.put_shard(*shard), lambda: True)
+                    pod.saves.upload(upload, lambda shard: self.run.put_shard(*shard) if shard else None, lambda: True)
                 except SourceDamagedError:
                     pod.saves.abandon(upload.checkpoint)
                 self.run.commit(upload.checkpoint, self.lineage, len(self.pods))

@@ -317,7 +317,7 @@ class ScriptSource(CheckpointSource):
         """Return whether a terminating pod should stay for `upload_update`."""
         return self.last_started is not None and self.last_started.has_last_update
 
-    def upload(self, upload: Upload, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]) -> None:
+    def upload(self, upload: Upload, put_shard: Callable[[Shard | None], None], is_needed: Callable[[], bool]) -> None:
         """Upload the files of a part and then its index. A retry continues with the same writer."""
         checkpoint, number = upload
         if number == OWN_SAVE:
@@ -333,9 +333,12 @@ class ScriptSource(CheckpointSource):
         try:
             # A part with an unreadable record must not stay pending.
             with finishing_upload(tier, upload), suppress(SnapshotNotFoundError):
-                stored = writer.upload(tier.open(checkpoint), is_needed)
-                put_shard(stored.build_shard(number))
-                self._uploaded, self._uploaded_batches = stored, ()
+                local = tier.open(checkpoint)
+                if checkpoint in self._repository.list_checkpoints():  # Another pod has uploaded its copy of the part.
+                    put_shard(None)
+                else:
+                    put_shard(writer.upload(local, is_needed).build_shard(number))
+                self._uploaded, self._uploaded_batches = local.part, ()
         finally:
             self._storage.uploading = None
 

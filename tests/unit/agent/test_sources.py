@@ -22,7 +22,7 @@ from ciuic_store.tiers import PartTier
 from tests.support.builders import agent_config
 from tests.support.checkpoint_files import write_file
 from tests.support.saving_job import create_source
-from tests.support.stored_files import describe_part
+from tests.support.stored_files import describe_part, upload_part, view_part
 
 SAVE, DATA = CheckpointId(10, 1), b"the weights"
 UPLOAD = Upload(SAVE, 0)
@@ -83,6 +83,16 @@ def test_part_stays_pending_until_the_store_has_it(pod: Pod) -> None:
     assert not pod.source.list_pending() and pod.source.follow(CONTEXT) == {SAVE}
     assert pod.run.commit(SAVE, CONTEXT.lineage, 1) == []
     assert len(pod.find_copies()) == 2
+
+
+@pytest.mark.parametrize("pod", ["files"], indirect=True)
+def test_save_that_another_pod_has_committed_is_not_uploaded_again(pod: Pod) -> None:
+    write_file(pod.directory / "other/model", DATA.decode())
+    upload_part(pod.run, view_part(describe_part(pod.directory / "other", SAVE, is_automatic=True)))
+    assert pod.run.commit(SAVE, CONTEXT.lineage, 1) == []
+    chunks = pod.run.list_chunks()
+    pod.upload()
+    assert not pod.source.list_pending() and pod.run.list_chunks() == chunks
 
 
 def test_canceled_upload_is_not_repeated(pod: Pod) -> None:
