@@ -157,9 +157,9 @@ def run_ranks(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     monkeypatch.setattr(protocol, "_read_orders", read_orders)
     monkeypatch.setenv(MIN_INTERVAL_ENV, "0")
 
-    def run(*ranks: Rank, timeout_seconds: float = GUARD_SECONDS) -> None:
+    def run(*ranks: Rank, timeout_seconds: float = GUARD_SECONDS, store: Store | None = None) -> None:
         monkeypatch.setattr(protocol, "REQUEST_TIMEOUTS_SECONDS", (timeout_seconds,) * 4)
-        store, collective = Store(), threading.Barrier(len(ranks), timeout=GUARD_SECONDS)
+        store, collective = store or Store(), threading.Barrier(len(ranks), timeout=GUARD_SECONDS)
 
         def run_one(rank: Rank) -> None:
             current.rank = rank
@@ -203,6 +203,25 @@ def test_ranks_that_cannot_save_stop_together(run_ranks: Callable[..., None], mo
     run_ranks(*ranks)
     assert [(rank.stopped_step, rank.state.stop, rank.saves) for rank in ranks] == [(3, StopSave.IMPOSSIBLE, [])] * 2
     assert hold.call_count == 2
+
+
+def test_slow_rank_keeps_its_save_although_the_store_ends_with_the_first_pod(
+    run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr("ciuic.hook.saves.meetings.MIN_POLL_SECONDS", 0.2)
+    monkeypatch.setenv(MIN_INTERVAL_ENV, "3600")
+
+    def make_rank(name: str) -> Rank:
+        orders = Orders(prefers_automatic=True, overhead_fraction=0.02, automatic_directory=str(tmp_path / name))
+        return Rank(lambda step: replace(orders, is_stopping=step >= 3))
+
+    def check_connection() -> None:
+        if any(rank.stopped_step is not None for rank in ranks):
+            raise ConnectionResetError
+
+    ranks = [make_rank("first"), make_rank("second")]
+    run_ranks(*ranks, store=Store(check_connection))
+    assert [(rank.saves, rank.state.stop) for rank in ranks] == [([("automatic", 3)], StopSave.SAVED)] * 2
 
 
 def test_a_request_that_one_pod_never_gets_is_given_up(run_ranks: Callable[..., None]) -> None:

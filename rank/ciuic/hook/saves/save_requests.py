@@ -11,7 +11,7 @@ Lifecycle
 3. A rank that has a reason to save joins a meeting for this step; see `meetings.py`. The reason is an order, or the
    schedule: each decision names the step of the next meeting, so automatic saves need no message from outside.
 4. If all ranks have come, they save. A second meeting tells them whether all have succeeded, and how long it took.
-5. After the save for a stop, the ranks wait for SIGTERM, so that no further step is lost.
+5. After the save for a stop, the ranks meet once more and then wait for SIGTERM, so that no further step is lost.
 
 Invariants
 ----------
@@ -29,6 +29,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -129,6 +130,7 @@ class Meeting(enum.IntEnum):
     DECISION = 0
     AFTER_AUTOMATIC_SAVE = 1
     AFTER_REQUESTED_SAVE = 2
+    BEFORE_STOP = 3
 
 
 def _number_meeting(step: int, meeting: Meeting) -> int:
@@ -514,7 +516,17 @@ class _Loop:
             self._publish(answer=Answer(decision.request_id, step))
         if decision.is_stop:
             log(f"saved step {step} before the job stops")
+            self._wait_until_all_have_reported(step)
             self._hold(StopSave.SAVED)
+
+    def _wait_until_all_have_reported(self, step: int) -> None:
+        """Keep the ranks' store alive until every rank has read the save's outcome and has told its agent.
+
+        Each agent ends its ranks as soon as they hold, and one of those pods hosts the store.
+        """
+        number = _number_meeting(step, Meeting.BEFORE_STOP)
+        with suppress(Exception):  # The store may vanish during this meeting too, but no rank needs its outcome.
+            self._meetings.meet(number, {}, lambda _: True, SCHEDULED_TIMEOUT_SECONDS)
 
     @passing_errors()
     def _save_requested(self, step: int, *, is_saved: bool) -> None:
