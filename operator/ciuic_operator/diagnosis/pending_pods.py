@@ -95,8 +95,16 @@ class Delay(NamedTuple):
     """A remedy that is more specific than the one in the catalog."""
 
 
+def is_stranded(world: World, pod: Pod) -> bool:
+    """Return whether a pod cannot start because Kubernetes has marked its node as unavailable."""
+    node = world.get_node(pod)
+    return pod.phase == "Pending" and pod.uid not in world.agents and node is not None and node.unreachable
+
+
 def explain_pending_pod(world: World, pod: Pod) -> Delay:
     """Explain why a pod's agent has not connected."""
+    if is_stranded(world, pod):
+        return Delay(Reason.WAITING_FOR_PODS, f"node {pod.node} is unavailable, so pod {pod.name} cannot start")
     if pod.waiting_reason in IMAGE_REASONS and pod.init_container == AGENT_INIT_CONTAINER:
         cause = f"the agent image of pod {pod.name} cannot be pulled: {pod.waiting_message}"
         if registry_remedy := _find_remedy(REGISTRY_REMEDIES, pod.waiting_message):

@@ -22,6 +22,7 @@ from ciuic_operator.diagnosis.pending_pods import (
     REASON_PRIORITY,
     explain_pending_pod,
     find_rejection_remedy,
+    is_stranded,
 )
 from ciuic_operator.model.plan import (
     Action,
@@ -336,10 +337,12 @@ def _replace_crashed_pod(world: World, pod: Pod) -> Plan:
 
 
 def _is_blocked_by_node(world: World, pod: Pod) -> bool:
-    """Return whether a pod's image or configuration error is probably caused by its node, since identical pods run."""
+    """Return whether a new pod's node is unavailable, or probably causes its error since identical pods run."""
     has_run = pod.running_since is not None or pod.restarts or pod.exit_message
     if has_run or pod.node is None or has_tried_another_node(world):
         return False
+    if is_stranded(world, pod):  # Kubernetes would evict it only after another five minutes.
+        return world.job.restarts_on(Detector.LOST_POD) and not world.reconnecting
     if pod_age_seconds(world, pod) < FIRST_CONNECT_TIMEOUT_SECONDS or 2 * len(world.slot_agents) < world.job.nodes:
         return False
     reason = explain_pending_pod(world, pod).reason
