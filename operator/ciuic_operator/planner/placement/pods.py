@@ -337,7 +337,10 @@ def _replace_crashed_pod(world: World, pod: Pod) -> Plan:
 
 
 def _is_blocked_by_node(world: World, pod: Pod) -> bool:
-    """Return whether a new pod's node is unavailable, or probably causes its error since identical pods run."""
+    """Return whether a new pod's node keeps it from starting.
+
+    Either the node is unavailable, or the pod has an image or configuration error although identical pods run.
+    """
     has_run = pod.running_since is not None or pod.restarts or pod.exit_message
     if has_run or pod.node is None or has_tried_another_node(world):
         return False

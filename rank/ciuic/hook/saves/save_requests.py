@@ -520,12 +520,13 @@ class _Loop:
             self._hold(StopSave.SAVED)
 
     def _wait_until_all_have_reported(self, step: int) -> None:
-        """Keep the ranks' store alive until every rank has read the save's outcome and has told its agent.
+        """Wait until every rank has read the save's outcome and has told its agent.
 
-        Each agent ends its ranks as soon as they hold, and one of those pods hosts the store.
+        An agent sends SIGTERM as soon as its own ranks are done. In one pod, that also ends the TCPStore from which
+        the other ranks read the outcome.
         """
         number = _number_meeting(step, Meeting.BEFORE_STOP)
-        with suppress(Exception):  # The store may vanish during this meeting too, but no rank needs its outcome.
+        with suppress(Exception):  # The TCPStore may end during this meeting too, but no rank needs its outcome.
             self._meetings.meet(number, {}, lambda _: True, SCHEDULED_TIMEOUT_SECONDS)
 
     @passing_errors()
