@@ -45,7 +45,7 @@ from ciuic_operator.process import tune_garbage_collector
 from ciuic_operator.runtime.agent_server import certificates
 from ciuic_operator.runtime.agent_server.auth import POD_UID, Authenticator, Extra
 from ciuic_operator.runtime.agent_server.server import AgentServer
-from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.informer import ObjectCache
 from ciuic_operator.runtime.kube.objects import POD_INDEXES, PodRecord
 from ciuic_operator.runtime.tenant_limits import TenantLimits
 from tests.support import benchmark_report, builders
@@ -290,7 +290,7 @@ class Operator:
         self.jobs = JobCache()
         self.passes = 0
         self.quiet_jobs: set[str] = set()
-        self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
+        self.pods: ObjectCache[PodRecord] = ObjectCache(POD_INDEXES, lambda before, after: None)
         for number, (job, name) in enumerate(names):
             pod = builders.pod(number % PODS, name=name, uid=name)
             self.pods.update_from_response(

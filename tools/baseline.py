@@ -28,7 +28,7 @@ from ciuic_api.wire import messages
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt
 from ciuic_store.manifest import Manifest, RunMetadata
-from ciuic_store.parts import Part
+from ciuic_store.parts import CheckpointPart
 from ciuic_store.pins import Pin
 
 Facts = dict[str, Any]
@@ -44,7 +44,7 @@ STRUCTS: dict[str, Any] = {
     "record.spec": records.AcceptedSpec,
     "store.manifest": Manifest,
     "store.run": RunMetadata,
-    "store.part": Part,
+    "store.part": CheckpointPart,
     "store.attempt": Attempt,
     "store.owner": messages.Owner,
     "store.pin": Pin,

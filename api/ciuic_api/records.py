@@ -23,7 +23,7 @@ MAX_DECODED_BYTES = 32 * 1024**2
 T = TypeVar("T")
 
 
-class Part(enum.StrEnum):
+class RecordKind(enum.StrEnum):
     """The records of a job. They are separate objects because they change at different rates."""
 
     RANKS = "ranks"
@@ -200,11 +200,11 @@ class Failures(msgspec.Struct, frozen=True):
     """The newest incidents, oldest first."""
 
 
-def record_name(job: str, part: Part) -> str:
+def record_name(job: str, part: RecordKind) -> str:
     return f"{job}.{part}"
 
 
-def build_record(namespace: str, job: str, job_uid: str, part: Part, content: msgspec.Struct) -> dict[str, Any]:
+def build_record(namespace: str, job: str, job_uid: str, part: RecordKind, content: msgspec.Struct) -> dict[str, Any]:
     """Return the Kubernetes object for a record. It is owned by the job, so it is deleted with the job."""
     owner = {"apiVersion": API_VERSION, "kind": KIND, "name": job, "uid": job_uid}
     return {

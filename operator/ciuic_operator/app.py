@@ -36,7 +36,7 @@ from ciuic_operator.runtime.agent_server.server import AgentServer
 from ciuic_operator.runtime.clock import SteadyClock, system_time
 from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, CONFIG_MAPS, NODES, PODS, JobKey, Kube, Page
 from ciuic_operator.runtime.kube.events import EventRecorder
-from ciuic_operator.runtime.kube.informer import R, Store, Watch
+from ciuic_operator.runtime.kube.informer import ObjectCache, R, Watch
 from ciuic_operator.runtime.kube.objects import (
     ASCEND_NAMESPACE,
     POD_INDEXES,
@@ -125,14 +125,16 @@ def build_components(
             wake_jobs_on(after.node)
 
     jobs = JobCache(default_image=config.trainer_image, agent_image=config.agent_image)
-    pods: Store[PodRecord] = Store(
+    pods: ObjectCache[PodRecord] = ObjectCache(
         POD_INDEXES,
         pod_changed,
         is_owned=lambda pod: jobs.has_job(pod.namespace, pod.owner),
         merge=lambda before, record: replace_start_time(before, record, now()),
     )
-    nodes: Store[NodeRecord] = Store({"name": lambda record: record.node.name}, node_changed)
-    ascend_devices: Store[AscendRecord] = Store({"node": lambda record: record.node}, ascend_devices_changed)
+    nodes: ObjectCache[NodeRecord] = ObjectCache({"name": lambda record: record.node.name}, node_changed)
+    ascend_devices: ObjectCache[AscendRecord] = ObjectCache(
+        {"node": lambda record: record.node}, ascend_devices_changed
+    )
     pod_watches = {namespace: _build_pod_watch(kube, namespace, pods, jobs) for namespace in kube.namespaces}
     node_watch = _build_watch(kube, "nodes", NODES, nodes, functools.partial(parse_node, table=config.node_signals))
     watches: list[Watch[Any]] = [*pod_watches.values(), node_watch]
@@ -325,7 +327,7 @@ def build_components(
     )
 
 
-def _build_pod_watch(kube: Kube, namespace: str, pods: Store[PodRecord], jobs: JobCache) -> Watch[PodRecord]:
+def _build_pod_watch(kube: Kube, namespace: str, pods: ObjectCache[PodRecord], jobs: JobCache) -> Watch[PodRecord]:
     async def list_pods() -> AsyncIterator[Page]:
         # The cache limits the pods that belong to no job, so it must know the jobs that kopf has not delivered yet.
         _, keys = await kube.list_job_keys_in(namespace)
@@ -339,7 +341,12 @@ def _build_pod_watch(kube: Kube, namespace: str, pods: Store[PodRecord], jobs: J
 
 
 def _build_watch(
-    kube: Kube, name: str, resource: Resource, store: Store[R], parse: Callable[..., R], namespace: str = ALL_NAMESPACES
+    kube: Kube,
+    name: str,
+    resource: Resource,
+    store: ObjectCache[R],
+    parse: Callable[..., R],
+    namespace: str = ALL_NAMESPACES,
 ) -> Watch[R]:
     pages = functools.partial(kube.pages, resource, namespace)
     stream = functools.partial(kube.watch, resource, namespace=namespace)

@@ -14,7 +14,7 @@ from ciuic_store.snapshots.memory_tier import (
     SnapshotHeader,
     SnapshotNotFoundError,
 )
-from ciuic_store.tiers import PartSummary, Shard
+from ciuic_store.tiers import PartSummary, ShardObject
 
 
 class BuffersBusyError(MemoryTierError):
@@ -58,12 +58,12 @@ class BufferTier(MemoryTier):
             raise BuffersBusyError(f"all snapshot buffers of rank {self._rank} are in use")
 
     @contextmanager
-    def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[Shard]:
+    def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[ShardObject]:
         """Pin a snapshot for its upload. Reading raises ShardCorrupt unless it is intact."""
         pinned, header = self.pin(checkpoint)
         try:
             payload = pinned.payload()
-            yield Shard(
+            yield ShardObject(
                 _describe(header, read_best_checkpoint(payload)), MemoryReader(payload, is_needed, header.crc32)
             )
         finally:

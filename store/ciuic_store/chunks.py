@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from ciuic_store.backends.transfers import MemoryReader, RangeReader, run_concurrently
 from ciuic_store.manifest import BLOCK_BYTES, list_blocks
-from ciuic_store.parts import Extent, FileChangedError, FileEntry, FileVersion, LocalPart, Part, Role
+from ciuic_store.parts import CheckpointPart, Extent, FileChangedError, FileEntry, FileRole, FileVersion, LocalPart
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
 from ciuic_store.snapshots import checksum
@@ -68,7 +68,7 @@ class ChunkWriter:
         """Return the chunks of the last stored part."""
         return {extent.chunk for entry in self._previous.values() for extent in entry.extents}
 
-    def upload(self, local: LocalPart, is_needed: Callable[[], bool]) -> Part:
+    def upload(self, local: LocalPart, is_needed: Callable[[], bool]) -> CheckpointPart:
         """Upload the pieces that the store lacks, and return the part with their places. Call it again after an error.
 
         Raises StoreError, TransferCanceledError, OSError, or FileChangedError if a file of the save itself has changed.
@@ -82,7 +82,7 @@ class ChunkWriter:
             if piece not in self._pieces
         ]
         # The script may overwrite the save at any time, so it goes first.
-        missing.sort(key=lambda item: part.files[item[0]].role is not Role.SAVE)
+        missing.sort(key=lambda item: part.files[item[0]].role is not FileRole.SAVE)
         run_concurrently(
             lambda pieces: self._upload_chunk(local, pieces, is_needed), _group(missing), CONCURRENT_CHUNKS
         )
@@ -92,7 +92,7 @@ class ChunkWriter:
             path = Path(part.root, name)
             stored = self._locate(path, entry)
             may_be_state = entry.role.is_saved and not part.name and path.exists()
-            if stored is None and (entry.role is Role.SAVE or may_be_state):
+            if stored is None and (entry.role is FileRole.SAVE or may_be_state):
                 raise FileChangedError(name)
             if stored is None and path.exists():
                 self.changed.append(name)
@@ -129,14 +129,14 @@ class ChunkWriter:
 
         reader = ChecksumReader(RangeReader(len(piece.span), read, is_needed))
         try:
-            earlier = self._find_start_of_log(piece) if local.part.files[name].role is Role.LOG else None
+            earlier = self._find_start_of_log(piece) if local.part.files[name].role is FileRole.LOG else None
             if earlier is not None and earlier.crc32s == reader.finish():
                 self._pieces[piece] = earlier
                 return
             self._repository.put_chunk(chunk, reader)
             self._pieces[piece] = _Stored(Extent(chunk, 0, len(piece.span)), reader.finish())
         except FileChangedError:
-            if local.part.files[name].role is Role.SAVE:
+            if local.part.files[name].role is FileRole.SAVE:
                 raise
 
     def _find_start_of_log(self, piece: _Piece) -> _Stored | None:

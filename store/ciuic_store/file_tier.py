@@ -23,7 +23,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location
 from ciuic_store.manifest import DamagedCheckpointError, list_blocks
-from ciuic_store.parts import FileChangedError, FileTree, LocalPart, Part, apply_version
+from ciuic_store.parts import CheckpointPart, FileChangedError, FileTree, LocalPart, apply_version
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
@@ -113,7 +113,7 @@ class FileTier:
 
     # --- Writing. A part is prepared beside the tier's directory, and then enters it with one rename. ---
 
-    def add(self, part: Part, directory: Path) -> None:
+    def add(self, part: CheckpointPart, directory: Path) -> None:
         """Take over the files in `part.root`, which is on the volume of `directory`.
 
         Raises FileChangedError or OSError.
@@ -207,7 +207,7 @@ def _preparing(directory: Path) -> Iterator[Path]:
         shutil.rmtree(partial, ignore_errors=True)
 
 
-def _commit(partial: Path, part: Part, directory: Path) -> None:
+def _commit(partial: Path, part: CheckpointPart, directory: Path) -> None:
     index = msgspec.json.encode(part)
     (partial / RECORD_FILE).write_bytes(msgspec.json.encode(_Record(msgspec.Raw(index), checksum.crc32(index))))
     directory.mkdir(exist_ok=True)
@@ -219,10 +219,10 @@ def _load_part(path: Path, slot: int, _modified_ns: int) -> LocalPart:
     record = msgspec.json.decode((path / RECORD_FILE).read_bytes(), type=_Record)
     if checksum.crc32(record.index) != record.crc32:
         raise SnapshotNotFoundError(f"the index in {path} fails its checksum")
-    return _view_files(msgspec.json.decode(record.index, type=Part), slot, path / "files")
+    return _view_files(msgspec.json.decode(record.index, type=CheckpointPart), slot, path / "files")
 
 
-def _view_files(part: Part, slot: int, root: Path) -> LocalPart:
+def _view_files(part: CheckpointPart, slot: int, root: Path) -> LocalPart:
     return LocalPart(part, slot, lambda name: (root / name, part.files[name].version))
 
 

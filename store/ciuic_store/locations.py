@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, list_blocks
-from ciuic_store.parts import FileEntry, Part, Role, SaveKind, decode_part
+from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, SaveKind, decode_part
 from ciuic_store.shards import ShardReader
 from ciuic_store.volume_watch import watch_volume
 
@@ -30,7 +30,7 @@ class Block(NamedTuple):
 class Location:
     """One pod's part in one place. Its methods raise DamagedCheckpointError, StoreError or TransferCanceledError."""
 
-    def __init__(self, reader: ShardReader, rank: int, part: Part | None = None) -> None:
+    def __init__(self, reader: ShardReader, rank: int, part: CheckpointPart | None = None) -> None:
         """Read the index, which is shard `rank` of the reader, unless `part` is given."""
         self._reader, self._rank = reader, rank
         if part is None:
@@ -113,11 +113,11 @@ class Fetcher:
     def __init__(self, *openers: Opener) -> None:
         self._openers = openers
         self._locations: dict[tuple[int, int], Location] = {}
-        self._parts: dict[int, Part] = {}
+        self._parts: dict[int, CheckpointPart] = {}
         self._replaced: dict[int, Location] = {}
         self._written: set[tuple[Path, int]] = set()
 
-    def read_parts(self) -> dict[int, Part]:
+    def read_parts(self) -> dict[int, CheckpointPart]:
         """Return the part of each pod by its slot."""
         first = self.read_part(0)
         parts = run_concurrently(self.read_part, range(first.nodes))
@@ -125,7 +125,7 @@ class Fetcher:
             raise DamagedCheckpointError("its parts belong to different saves")
         return dict(enumerate(parts))
 
-    def read_part(self, slot: int) -> Part:
+    def read_part(self, slot: int) -> CheckpointPart:
         if slot not in self._parts:
             self._parts[slot] = self._try_locations(slot, lambda location: location.part)
         return self._parts[slot]
@@ -211,7 +211,7 @@ def list_saved_files(reader: ShardReader, least_kind: SaveKind = SaveKind.FRAMEW
     found: dict[str, Location] = {}
     for location in locations:
         for name, entry in location.part.files.items():
-            is_wanted = first.kind < least_kind or entry.role is Role.SAVE
+            is_wanted = first.kind < least_kind or entry.role is FileRole.SAVE
             if is_wanted and (name not in found or entry.step > found[name].part.files[name].step):
                 found[name] = location
     prefix = f"{first.name}/"

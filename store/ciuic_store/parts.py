@@ -23,7 +23,7 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, list_blocks
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
-from ciuic_store.tiers import Shard
+from ciuic_store.tiers import ShardObject
 from ciuic_store.volume_watch import watch_volume
 
 MAX_LINK_STEPS = 256
@@ -86,7 +86,7 @@ def read_sample(path: Path | str, size_bytes: int) -> int | None:
     return checksum
 
 
-class Role(enum.IntEnum):
+class FileRole(enum.IntEnum):
     """The relation of a file to a checkpoint's save.
 
     If the pods of a shared volume disagree, the highest role counts.
@@ -103,7 +103,7 @@ class Role(enum.IntEnum):
     @property
     def is_saved(self) -> bool:
         """Whether the file is only of use together with the others that have its step."""
-        return self >= Role.OLDER_SAVE
+        return self >= FileRole.OLDER_SAVE
 
 
 class Extent(NamedTuple):
@@ -116,7 +116,7 @@ class Extent(NamedTuple):
 
 class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     version: FileVersion
-    role: Role = Role.OTHER
+    role: FileRole = FileRole.OTHER
     step: int = NO_STEP
     """The step of the checkpoint with whose save this version was written."""
     sample: int | None = None
@@ -154,7 +154,7 @@ class SaveRecord(NamedTuple):
     """The time of its last file. A file that changes later is no longer a part of it."""
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The files that one pod contributes to a checkpoint.
 
     Paths are relative to `root`. Those in the directories of earlier stages are absolute.
@@ -217,7 +217,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
                 sizes[chunk] = max(sizes.get(chunk, 0), offset + size_bytes)
         return sizes
 
-    def build_shard(self, slot: int) -> Shard:
+    def build_shard(self, slot: int) -> ShardObject:
         index = memoryview(msgspec.json.encode(self))
         record = ShardRecord(
             rank=slot,
@@ -230,16 +230,16 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             is_automatic=self.is_automatic,
             required_ranks=self.world_size if self.is_rank_local else None,
         )
-        return Shard(record, MemoryReader(index))
+        return ShardObject(record, MemoryReader(index))
 
 
-def decode_part(index: bytes) -> Part:
+def decode_part(index: bytes) -> CheckpointPart:
     """Parse an index.
 
     Raises DamagedCheckpointError for one that no agent writes, since others may write to the store.
     """
     try:
-        part = msgspec.json.decode(index, type=Part)
+        part = msgspec.json.decode(index, type=CheckpointPart)
     except (ValueError, msgspec.DecodeError) as error:
         raise DamagedCheckpointError(f"its file index cannot be read: {error}") from error
     for name in (part.name, *part.files, *part.saves, *part.kept):
@@ -260,12 +260,12 @@ class LocalPart:
     Reading a changed file raises FileChangedError, or SnapshotNotFoundError for a peer.
     """
 
-    def __init__(self, part: Part, slot: int, locate: Callable[[str], tuple[Path, FileVersion]]) -> None:
+    def __init__(self, part: CheckpointPart, slot: int, locate: Callable[[str], tuple[Path, FileVersion]]) -> None:
         """`locate` returns the path from which a file is read, and the version that it must have there."""
         self.part, self.slot, self.locate = part, slot, locate
 
     @cached_property
-    def shard(self) -> Shard:
+    def shard(self) -> ShardObject:
         return self.part.build_shard(self.slot)
 
     @cached_property
@@ -287,7 +287,7 @@ class LocalPart:
                 error.filename = error.filename or str(path)  # Only `open` names the file.
                 raise
             present = read_version(path)
-            is_intact = present == version or (entry.role is not Role.SAVE and entry.is_start_of(path, present))
+            is_intact = present == version or (entry.role is not FileRole.SAVE and entry.is_start_of(path, present))
         if len(data) != len(span) or not is_intact:
             raise FileChangedError(name)
         return data

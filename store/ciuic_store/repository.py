@@ -83,7 +83,7 @@ from ciuic_store.manifest import (
     merge_attempts,
     read_manifest,
 )
-from ciuic_store.parts import Part, decode_part
+from ciuic_store.parts import CheckpointPart, decode_part
 from ciuic_store.pins import Pin, PinKind, PinRefusedError, PinSet
 from ciuic_store.retention import (
     MAX_ATTEMPTS_WITH_OUTPUTS,
@@ -481,7 +481,7 @@ class CheckpointRepository:
             return msgspec.json.decode(data, type=tuple[BatchDigest, ...])
         return ()
 
-    def put_update(self, attempt: int, slot: int, part: Part) -> None:
+    def put_update(self, attempt: int, slot: int, part: CheckpointPart) -> None:
         """Store a pod's index of what its directory holds since its last checkpoint."""
         self._store.put(self._key("mirror", self._name(attempt), f"{slot}.json"), msgspec.json.encode(part))
 

@@ -36,7 +36,7 @@ class PartSummary(msgspec.Struct, frozen=True):
     persist: bool
 
 
-class Shard(NamedTuple):
+class ShardObject(NamedTuple):
     """One object for the store. `body` is valid only while its upload is open."""
 
     record: ShardRecord

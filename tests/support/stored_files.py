@@ -6,23 +6,27 @@ from typing import Any
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.chunks import ChunkWriter
-from ciuic_store.parts import FileEntry, LocalPart, Part, Role, SaveKind, list_versions
+from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, LocalPart, SaveKind, list_versions
 from ciuic_store.repository import CheckpointRepository
 
 
-def describe_part(root: Path | str, checkpoint: CheckpointId, slot: int = 0, nodes: int = 1, **fields: Any) -> Part:
+def describe_part(
+    root: Path | str, checkpoint: CheckpointId, slot: int = 0, nodes: int = 1, **fields: Any
+) -> CheckpointPart:
     """Return a part whose save has all files in a directory."""
     if "files" not in fields:
-        fields["files"] = {name: FileEntry(version, Role.SAVE) for name, version in list_versions(Path(root)).items()}
+        fields["files"] = {
+            name: FileEntry(version, FileRole.SAVE) for name, version in list_versions(Path(root)).items()
+        }
     defaults: dict[str, Any] = {"token": "save", "kind": SaveKind.FRAMEWORK, "name": ".", "world_size": nodes}
-    return Part(checkpoint=checkpoint, root=str(root), slots=(slot,), nodes=nodes, **defaults | fields)
+    return CheckpointPart(checkpoint=checkpoint, root=str(root), slots=(slot,), nodes=nodes, **defaults | fields)
 
 
-def view_part(part: Part) -> LocalPart:
+def view_part(part: CheckpointPart) -> LocalPart:
     return LocalPart(part, part.slots[0], lambda name: (Path(part.root, name), part.files[name].version))
 
 
-def upload_part(run: CheckpointRepository, local: LocalPart, writer: ChunkWriter | None = None) -> Part:
+def upload_part(run: CheckpointRepository, local: LocalPart, writer: ChunkWriter | None = None) -> CheckpointPart:
     stored = (writer or ChunkWriter(run)).upload(local, lambda: True)
     run.put_shard(*stored.build_shard(local.slot))
     return stored

@@ -26,7 +26,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Finding
 from ciuic_store.file_tier import PARTIAL_PREFIX, FileTier
-from ciuic_store.parts import Part
+from ciuic_store.parts import CheckpointPart
 from ciuic_store.snapshots.memory_tier import MemoryTierFull
 
 logger = logging.getLogger(__name__)
@@ -94,7 +94,7 @@ class AutomaticSaveStorage:
     def is_incoming(self, directory: Path) -> bool:
         return directory.parent in (root / INCOMING_DIR for root in self._roots.values())
 
-    def add_part(self, part: Part) -> None:
+    def add_part(self, part: CheckpointPart) -> None:
         """Keep a save that the ranks have written below `incoming`. Raises FileChangedError or OSError."""
         (slot,) = part.slots
         for path in self._find(f"{POOL_DIR}/*/*"):

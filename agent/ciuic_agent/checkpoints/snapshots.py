@@ -21,7 +21,7 @@ from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import Mark, MemoryTierFull, SnapshotNotFoundError
-from ciuic_store.tiers import Shard, Tiers, list_missing
+from ciuic_store.tiers import ShardObject, Tiers, list_missing
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,9 @@ class SnapshotSource(CheckpointSource):
                 marked.add(Upload(checkpoint, number))
         return marked
 
-    def upload(self, upload: Upload, put_shard: Callable[[Shard | None], None], is_needed: Callable[[], bool]) -> None:
+    def upload(
+        self, upload: Upload, put_shard: Callable[[ShardObject | None], None], is_needed: Callable[[], bool]
+    ) -> None:
         tier = self._upload_tiers.get(upload.number)
         if not isinstance(tier, BufferTier):  # The job was resized.
             return

@@ -39,7 +39,7 @@ from ciuic_api.wire.messages import Directive, RetentionPolicy
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.parts import FileChangedError
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
-from ciuic_store.tiers import PartHeader, PartTier, Shard, Tiers, discard_parts, list_snapshots
+from ciuic_store.tiers import PartHeader, PartTier, ShardObject, Tiers, discard_parts, list_snapshots
 
 logger = logging.getLogger(__name__)
 
@@ -234,7 +234,9 @@ class CheckpointSource(ABC):
     # --- Uploads: blocking methods ---
 
     @abstractmethod
-    def upload(self, upload: Upload, put_shard: Callable[[Shard | None], None], is_needed: Callable[[], bool]) -> None:
+    def upload(
+        self, upload: Upload, put_shard: Callable[[ShardObject | None], None], is_needed: Callable[[], bool]
+    ) -> None:
         """Pass the shard of a pending upload to `put_shard`, unless it has just vanished.
 
         It is protected from the job meanwhile. None stands for a shard that is already in the store.

@@ -47,7 +47,7 @@ from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, Inventory, Traits, select_deletions
-from ciuic_store.tiers import Shard
+from ciuic_store.tiers import ShardObject
 from ciuic_store.volume_watch import DEADLINE_SECONDS
 
 logger = logging.getLogger(__name__)
@@ -391,7 +391,7 @@ class Uploader:
         """Upload one piece of a checkpoint. Returns its size in bytes, or 0 if it was skipped."""
         checkpoint, started_at, size_bytes = upload.checkpoint, self._clock(), 0
 
-        def put_shard(shard: Shard | None) -> None:
+        def put_shard(shard: ShardObject | None) -> None:
             nonlocal size_bytes
             if shard is None:
                 self._queue_commit(checkpoint, context)

@@ -17,7 +17,7 @@ from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 
 from ciuic.ipc import exits, processes
-from ciuic.ipc.processes import FatalError, ProcessRecord, Program, Role
+from ciuic.ipc.processes import FatalError, ProcessRecord, ProcessRole, Program
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, find_exit, signal_group
 from ciuic_store.redaction import redact
 
@@ -98,7 +98,7 @@ class ProgramExits:
     def find_error(self, local_rank: int, exit_code: int) -> FatalError | None:
         """Return the exception behind a command's exit code, which may be empty, or None if no program has a record."""
         failure, last = self._failures.get(local_rank), self._last_exits.get(local_rank)
-        if failure is not None and failure.program.role is Role.WORKER:
+        if failure is not None and failure.program.role is ProcessRole.WORKER:
             return failure.error
         if last is None:
             return None
@@ -118,22 +118,22 @@ class ProgramExits:
     def has_running_worker(self, local_rank: int) -> bool:
         for record in processes.read_records(self._directory):
             program = self._describe_program(record)
-            is_worker = program.role is Role.WORKER and program.local_rank == local_rank
+            is_worker = program.role is ProcessRole.WORKER and program.local_rank == local_rank
             if is_worker and record.pid not in self._ended and exits.read_own_code(self._directory, record.pid) is None:
                 return True
         return False
 
     def _describe_program(self, record: ProcessRecord) -> Program:
         if record.pid in self._trainers:
-            return replace(record.program, role=Role.WORKER)
+            return replace(record.program, role=ProcessRole.WORKER)
         return record.program
 
     def _add(self, record: ProcessRecord, exit_code: int, now: float) -> None:
         program = self._describe_program(record)
         self._trainers.discard(record.pid)
-        if program.role in (Role.NONE, Role.TOOL):
+        if program.role in (ProcessRole.NONE, ProcessRole.TOOL):
             return
-        is_stopped_service = exit_code < 0 and program.is_background and program.role is Role.PROGRAM
+        is_stopped_service = exit_code < 0 and program.is_background and program.role is ProcessRole.PROGRAM
         is_tolerated = record.is_tolerated and not self.is_stopping
         if exit_code and is_tolerated:
             logger.warning(
@@ -143,10 +143,10 @@ class ProgramExits:
             exit_code = 0
         ended = ProgramExit(record.pid, program, record.error, exit_code, now)
         local_rank = program.local_rank % self.ranks_per_node
-        self._has_worker = self._has_worker or program.role is Role.WORKER
+        self._has_worker = self._has_worker or program.role is ProcessRole.WORKER
         if program.started_at >= self._latest.get(local_rank, ended).program.started_at:
             self._latest[local_rank] = ended
-        if ended.exit_code and program.role in (Role.WORKER, Role.LAUNCHER):
+        if ended.exit_code and program.role in (ProcessRole.WORKER, ProcessRole.LAUNCHER):
             self._failures.setdefault(local_rank, ended)
 
 

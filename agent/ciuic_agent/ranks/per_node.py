@@ -18,7 +18,7 @@ import psutil
 
 from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import Fact
-from ciuic.ipc.processes import Evidence, ProcessRecord, Role, Worker
+from ciuic.ipc.processes import Evidence, ProcessRecord, ProcessRole, Worker
 from ciuic.system import procfs
 from ciuic_agent.ranks import shell
 from ciuic_agent.ranks.hidden_failures import ProgramExits, add_error, log_hidden_failure
@@ -328,7 +328,7 @@ class LauncherProcesses(RankProcesses):
             if self._is_stopping and (rank.reaped_code is not None or rank.pid is not None):
                 continue  # The worker's own result counts. A launcher always fails when it gets SIGTERM.
             log_hidden_failure(rank, failure)
-            if failure.program.role is not Role.WORKER:
+            if failure.program.role is not ProcessRole.WORKER:
                 self._workers.pop(rank.rank, None)
                 rank.lines.clear()
             add_error(rank, failure.error)

@@ -33,7 +33,7 @@ from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Activity, Measurement, Phase, Progress, ProgressReader, Source
-from ciuic.ipc.ray_cluster import RayProcess, Role
+from ciuic.ipc.ray_cluster import RayProcess, RayRole
 from ciuic.protocol.named_values import MAX_VALUES
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.interpreter import is_python
@@ -107,7 +107,7 @@ def find_failed_actor(lines: Sequence[str]) -> Actor | None:
 
 
 def _name_process(pid: int, process: RayProcess) -> str:
-    if process.role is Role.ACTOR:
+    if process.role is RayRole.ACTOR:
         return Actor(name=process.name, pid=pid).label
     return f"The Ray {process.role.value} process (pid {pid})"
 
@@ -227,7 +227,7 @@ class RayCluster(RankProcesses):
         if exit_code is None:
             return None
         if self._is_stopping:
-            return None if self._list_running(Role.ACTOR) else STOPPED_EXIT_CODE
+            return None if self._list_running(RayRole.ACTOR) else STOPPED_EXIT_CODE
         if self.has_driver_succeeded:
             return None if self.list_pids() else 0
         return exit_code or None  # Without --block, `ray start` leaves the node running.
@@ -237,7 +237,7 @@ class RayCluster(RankProcesses):
         success."""
         exit_code = self._command.exit_code
         if exit_code or self._is_stopping:
-            if exit_code == 0 and self._list_running(Role.DRIVER):
+            if exit_code == 0 and self._list_running(RayRole.DRIVER):
                 return None  # A detached driver may still be saving.
             return exit_code
         has_ended = exit_code == 0 and not self._is_driver_pending()
@@ -272,19 +272,19 @@ class RayCluster(RankProcesses):
         They need Ray and their actors, in every pod, to save a last checkpoint.
         """
         self._is_stopping = True
-        drivers = self._list_running(Role.DRIVER)
+        drivers = self._list_running(RayRole.DRIVER)
         for pid in drivers:
             if pid not in self._signaled:
                 self._signaled.add(pid)
                 send_signal(pid, signal.SIGTERM)
-        if not drivers and (self._is_head or not self._list_running(Role.ACTOR)):
+        if not drivers and (self._is_head or not self._list_running(RayRole.ACTOR)):
             super().terminate()
 
     def kill(self) -> None:
         self._is_stopping = True
         super().kill()
 
-    def _list_running(self, role: Role) -> list[int]:
+    def _list_running(self, role: RayRole) -> list[int]:
         return [pid for pid, record in self._running.items() if record.role is role]
 
     def _scan(self, now: float) -> None:
@@ -293,18 +293,18 @@ class RayCluster(RankProcesses):
         for pid in self.progress.readers:
             record = processes.read_record(self._directory, pid)
             process = record.ray
-            if process.role is Role.NONE or not procfs.is_running(pid):
+            if process.role is RayRole.NONE or not procfs.is_running(pid):
                 continue
             self._running[pid] = process
             self._group_timeout_seconds = max(self._group_timeout_seconds, record.group_timeout_seconds)
-            if process.role in (Role.ACTOR, Role.DRIVER):
+            if process.role in (RayRole.ACTOR, RayRole.DRIVER):
                 self._notifier.watch(pid)
 
     def _forget(self, record: ProcessRecord, now: float) -> None:
         self._running.pop(record.pid, None)
         self._has_supervisor_ended |= record.ray.name == ray_cluster.JOB_SUPERVISOR
         ray_cluster.remove_files(self._directory, record.pid)
-        if record.ray.role is not Role.ACTOR or record.has_ended or self._is_stopping:
+        if record.ray.role is not RayRole.ACTOR or record.has_ended or self._is_stopping:
             return
         before, self._memory = self._memory, cgroup_memory.read_memory_stats()
         oom_kill = cgroup_memory.detect_oom_kill(before, self._memory)
@@ -340,7 +340,7 @@ class RayCluster(RankProcesses):
     def describe_processes(self) -> list[RankInfo]:
         """Return the command's output and the processes whose stacks best explain a stall."""
         self._activity.begin_inspection(time.monotonic())
-        first, roles = self._first, list(Role)
+        first, roles = self._first, list(RayRole)
 
         def order(pid: int) -> tuple[bool, bool, int, int]:
             stat, process = procfs.read_stat(pid), self._running[pid]

@@ -14,7 +14,7 @@ from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, STATE_PREFIX, Briefing
 from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_declared_save
 from ciuic_agent.checkpoints.source import Ending, SourceOutputs
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
-from ciuic_agent.saves.coordinator import Assignment, Coordinator, Orders, Pod, Proposal
+from ciuic_agent.saves.coordinator import Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
 from ciuic_agent.saves.disk import move_file
 from ciuic_agent.saves.plan import RangeServer
 from ciuic_agent.saves.preparation import Preparation
@@ -29,7 +29,7 @@ from ciuic_api.wire.messages import CheckpointUse, Finding, ScriptCheckpoint
 from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import Part, SaveKind, read_version
+from ciuic_store.parts import CheckpointPart, SaveKind, read_version
 
 logger = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ class Attempt:
             self.ranges = RangeServer(plans, parent / "ranges")
         self._coordinator = None
         if directive.slot == 0:
-            pods: list[Pod] = [
+            pods: list[WatcherEndpoint] = [
                 watcher,
                 *(_RemotePod(group, slot, directive.attempt) for slot in range(1, config.nodes)),
             ]
@@ -131,7 +131,7 @@ class Attempt:
         self._exited_at = self._answered_at = math.inf
         self._is_abandoned = self._is_deferring = False
         self._problem = ""
-        self.update: Part | None = None
+        self.update: CheckpointPart | None = None
         """The update of the mirror that waits for its upload."""
         self.update_at = time.monotonic() + UPDATE_SECONDS
         self.use = CheckpointUse(newest=self._describe_newest())

@@ -41,7 +41,7 @@ from ciuic_agent.threads import Worker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Finding
-from ciuic_store.parts import FileChangedError, FileEntry, Part, Role, SaveKind, list_versions
+from ciuic_store.parts import CheckpointPart, FileChangedError, FileEntry, FileRole, SaveKind, list_versions
 from ciuic_store.snapshots.memory_tier import MemoryTierError
 from ciuic_store.tiers import discard_parts, list_snapshots
 
@@ -159,7 +159,7 @@ class Collector:
         finally:
             shutil.rmtree(directory, ignore_errors=True)
 
-    def _describe(self, save: AutomaticSave) -> Part:
+    def _describe(self, save: AutomaticSave) -> CheckpointPart:
         """Return the signed record of this pod's part of a save.
 
         Raises ValueError if the save could not be restored.
@@ -172,7 +172,7 @@ class Collector:
         processes.refresh()
         restored_stages = briefing.stages if briefing else ()
         digests = [other.digest for other in _read_reported(attempt_dir) if other.step == save.step and other.digest]
-        part = Part(
+        part = CheckpointPart(
             checkpoint=CheckpointId(save.step, directive.attempt),
             root=str(root),
             name=str(name),
@@ -180,7 +180,7 @@ class Collector:
             token=f"automatic-{save.step}",
             kind=SaveKind.FRAMEWORK,
             nodes=self._config.nodes,
-            files={file: FileEntry(version, Role.SAVE, save.step) for file, version in list_versions(root).items()},
+            files={file: FileEntry(version, FileRole.SAVE, save.step) for file, version in list_versions(root).items()},
             world_size=self._config.nodes * self._config.ranks_per_node,
             prefers_newest=processes.uses_ray,
             stages=_list_stages([*restored_stages, *processes.list_stages()], save, str(root / name)),

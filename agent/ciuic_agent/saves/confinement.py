@@ -27,7 +27,7 @@ from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.saves.patterns import is_within_any
 from ciuic_agent.saves.plan import RestorePlan
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import FileTree, Part
+from ciuic_store.parts import CheckpointPart, FileTree
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class PathSigner:
     def verify(self, signature: str, *paths: str) -> bool:
         return hmac.compare_digest(signature.encode(), self.sign(*paths).encode())
 
-    def sign_part(self, part: Part, roots: Iterable[str] = ()) -> Part:
+    def sign_part(self, part: CheckpointPart, roots: Iterable[str] = ()) -> CheckpointPart:
         """Sign the watched directories, those of the stages, and all links."""
         directories = {*roots, *(stage.directory for stage in part.stages if stage.directory)}
         return replace(
@@ -88,7 +88,7 @@ def confine_plan(
     return plan
 
 
-def _list_links(part: Part) -> list[tuple[str, str]]:
+def _list_links(part: CheckpointPart) -> list[tuple[str, str]]:
     return [(name, entry.version.link) for name, entry in part.files.items() if entry.version.link]
 
 

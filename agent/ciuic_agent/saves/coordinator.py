@@ -27,7 +27,7 @@ from ciuic_agent.saves.rules import CompleteSave, Offer, Settings, View
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import run_concurrently
-from ciuic_store.parts import FileEntry, Part, SaveKind
+from ciuic_store.parts import CheckpointPart, FileEntry, SaveKind
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class Assignment(msgspec.Struct, frozen=True):
     """The files of a shared volume with the slot that stores each, or None if the pod stores what it has offered."""
 
 
-class Pod(Protocol):
+class WatcherEndpoint(Protocol):
     """A pod's watcher, or a connection to it. A method returns None if the pod does not answer."""
 
     def look(self, orders: Orders) -> View | None: ...
@@ -92,8 +92,8 @@ class Coordinator:
         self,
         config: AgentConfig,
         attempt: int,
-        pods: Sequence[Pod],
-        restored: Part | None,
+        pods: Sequence[WatcherEndpoint],
+        restored: CheckpointPart | None,
         is_step_taken: Callable[[int], bool] = lambda step: False,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:

@@ -38,7 +38,7 @@ from ciuic_agent.saves.rules import UNKNOWN_VOLUME
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.parts import FileVersion, Part, SaveKind, SaveRecord, read_version
+from ciuic_store.parts import CheckpointPart, FileVersion, SaveKind, SaveRecord, read_version
 from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
@@ -87,7 +87,7 @@ class Journal(msgspec.Struct, kw_only=True):
     batches: dict[int, tuple[BatchDigest, ...]] = {}
     """The batches that followed the last saves of each attempt."""
 
-    def list_next_batches(self, part: Part) -> tuple[BatchDigest, ...]:
+    def list_next_batches(self, part: CheckpointPart) -> tuple[BatchDigest, ...]:
         return tuple(batch for batch in self.batches.get(part.checkpoint.attempt, ()) if batch.step == part.saved_step)
 
 

@@ -17,7 +17,7 @@ import msgspec
 
 from ciuic_agent.saves.disk import Disk, copy_file, read_record
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.parts import FileEntry, FileVersion, LocalPart, Part, Role, read_version
+from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, LocalPart, read_version
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartSummary
 
@@ -38,13 +38,13 @@ class Holdings:
     def __init__(self, disk: Disk, *, has_store: bool) -> None:
         self._disk, self._has_store = disk, has_store
         self.parts: dict[CheckpointId, LocalPart] = {}
-        self.stored: dict[CheckpointId, Part] = {}
+        self.stored: dict[CheckpointId, CheckpointPart] = {}
         """The parts that this pod has uploaded, with their places in the store."""
         self.uploading: CheckpointId | None = None
         """The checkpoint that slot 0 has told all pods to upload."""
         self.has_saved = False
         """Whether the script has saved in this pod, so that the pod has seen how much memory that takes."""
-        self._next: Part | None = None
+        self._next: CheckpointPart | None = None
         self._held: dict[str, Path] = {}
         """The links and copies by `_identify`."""
 
@@ -53,10 +53,10 @@ class Holdings:
         for root in self._disk.journal.roots:
             self._held |= {path.stem: path for path in self._disk.get_own_dir(root).glob("held/*")}
         for path in self._disk.get_own_dir(self._disk.home).glob("*.part.json"):
-            if (part := read_record(path, Part)) is None:
+            if (part := read_record(path, CheckpointPart)) is None:
                 continue
             self.parts = self.parts | {part.checkpoint: self.view(part)}
-            if stored := read_record(path.with_name(f"{part.checkpoint}.stored.json"), Part):
+            if stored := read_record(path.with_name(f"{part.checkpoint}.stored.json"), CheckpointPart):
                 self.stored = self.stored | {part.checkpoint: stored}
 
     # --- Reading ---
@@ -67,10 +67,10 @@ class Holdings:
         pending = [checkpoint for checkpoint in self.parts if uploaded is None or checkpoint > uploaded]
         return sorted(pending, reverse=True) if self._has_store else []
 
-    def view(self, part: Part) -> LocalPart:
+    def view(self, part: CheckpointPart) -> LocalPart:
         return LocalPart(part, self._disk.slot, partial(self._locate, part))
 
-    def _locate(self, part: Part, name: str) -> tuple[Path, FileVersion]:
+    def _locate(self, part: CheckpointPart, name: str) -> tuple[Path, FileVersion]:
         path, entry = Path(part.root, name), part.files[name]
         held = self.find_copy(str(path), entry)
         if held is None:
@@ -106,7 +106,7 @@ class Holdings:
 
     # --- Adding ---
 
-    def hold(self, part: Part, overwritten: Set[str]) -> bool:
+    def hold(self, part: CheckpointPart, overwritten: Set[str]) -> bool:
         """Protect the files of the next part, and return whether its save is still intact.
 
         `overwritten` names need a copy.
@@ -128,7 +128,7 @@ class Holdings:
             self._create(path, new[path], ".link", os.link)
         for path in sorted(copied, key=lambda path: new[path].version.size_bytes):
             self._create(path, new[path], ".copy", copy_file)
-        saved = {path: entry for path, entry in new.items() if entry.role is Role.SAVE}
+        saved = {path: entry for path, entry in new.items() if entry.role is FileRole.SAVE}
         return all(self.find_copy(path, entry) or read_version(path) == entry.version for path, entry in saved.items())
 
     def _create(self, path: str, entry: FileEntry, suffix: str, create: Callable[[Path, Path], object]) -> None:
@@ -142,7 +142,7 @@ class Holdings:
         with suppress(OSError):
             held.unlink()
 
-    def add(self, part: Part, *, is_stored: bool = False) -> None:
+    def add(self, part: CheckpointPart, *, is_stored: bool = False) -> None:
         """Offer a part for uploads and restores, once all pods have theirs."""
         self._disk.write_record(f"{part.checkpoint}.part.json", msgspec.json.encode(part))
         if is_stored:
@@ -151,12 +151,12 @@ class Holdings:
         kept = {*sorted(self.parts)[-MAX_PARTS:], self.uploading, max(self.stored, default=None)}
         self.discard(lambda checkpoint: checkpoint not in kept)
 
-    def mark_uploaded(self, stored: Part) -> None:
+    def mark_uploaded(self, stored: CheckpointPart) -> None:
         if stored.checkpoint in self.parts:
             self._record_upload(stored)
             self._release_unneeded()
 
-    def _record_upload(self, stored: Part) -> None:
+    def _record_upload(self, stored: CheckpointPart) -> None:
         self._disk.write_record(f"{stored.checkpoint}.stored.json", msgspec.json.encode(stored))
         self.stored = self.stored | {stored.checkpoint: stored}
 
@@ -206,14 +206,14 @@ def _identify(path: str, entry: FileEntry) -> str:
     return hashlib.sha256(repr((path, tuple(entry.version), entry.step)).encode()).hexdigest()[:24]
 
 
-def _list_keys(part: Part) -> set[str]:
+def _list_keys(part: CheckpointPart) -> set[str]:
     return {_identify(str(Path(part.root, name)), entry) for name, entry in part.files.items()}
 
 
-def _list_saved(part: Part) -> dict[str, FileEntry]:
-    return {name: entry for name, entry in part.files.items() if entry.role is Role.SAVE}
+def _list_saved(part: CheckpointPart) -> dict[str, FileEntry]:
+    return {name: entry for name, entry in part.files.items() if entry.role is FileRole.SAVE}
 
 
-def _count_saved_bytes(part: Part) -> int:
+def _count_saved_bytes(part: CheckpointPart) -> int:
     """Return the space that one save needs on the volume. The pods that share it have about equal parts."""
     return len(part.slots) * sum(entry.version.size_bytes for entry in _list_saved(part).values())

@@ -37,7 +37,7 @@ from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location, Opener
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.parts import FileEntry, Part, Role, SaveKind, SaveRecord, apply_version
+from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, SaveKind, SaveRecord, apply_version
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.volume_watch import watch_volume
 
@@ -63,9 +63,9 @@ class RestoredFile(msgspec.Struct, frozen=True, kw_only=True):
 class RestorePlan:
     """A checkpoint with the paths that it has in this pod."""
 
-    part: Part
+    part: CheckpointPart
     """The description from slot 0. Its paths are those of the job that saved it."""
-    parts: Mapping[int, Part]
+    parts: Mapping[int, CheckpointPart]
     fetcher: Fetcher
     root: str
     name: str
@@ -93,7 +93,7 @@ class RestorePlan:
 
     def is_required(self, path: str) -> bool:
         """Return whether a resume needs a file exactly as it was, unlike one that the checkpoint merely carries."""
-        return self.files[path].entry.role is Role.SAVE or is_within_any(path, self.list_kept())
+        return self.files[path].entry.role is FileRole.SAVE or is_within_any(path, self.list_kept())
 
     def list_remote(self) -> list[str]:
         """Return the files of which ranks fetch only the parts that they need."""
@@ -121,7 +121,7 @@ class RestorePlan:
         """
         files = dict(self.files)
         for path, file in files.items():
-            if not file.is_own and file.entry.role is Role.SAVE and file.entry.version.size_bytes > BLOCK_BYTES:
+            if not file.is_own and file.entry.role is FileRole.SAVE and file.entry.version.size_bytes > BLOCK_BYTES:
                 files[path] = msgspec.structs.replace(file, is_remote=True)
         return replace(self, files=files)
 
@@ -173,7 +173,7 @@ def open_stored(
 def build_plan(
     config: AgentConfig,
     fetcher: Fetcher,
-    parts: Mapping[int, Part],
+    parts: Mapping[int, CheckpointPart],
     slot: int,
     *,
     members: Sequence[int] = (),
@@ -194,7 +194,7 @@ def build_plan(
         is_own = not volume.isdisjoint(part.slots) if has_same_topology else 0 in volume
         older = {name for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED} - {*part.kept}
         for name, entry in part.files.items():
-            is_in_older_save = entry.role is not Role.SAVE and find_container(name.rpartition("/")[0], older)
+            is_in_older_save = entry.role is not FileRole.SAVE and find_container(name.rpartition("/")[0], older)
             if is_in_older_save and not is_own:
                 continue
             is_foreign = has_same_topology and not is_own and not entry.version.link
@@ -213,7 +213,7 @@ def build_plan(
     )
 
 
-def _relocate_stages(first: Part, own: Part, root: str) -> tuple[TrainingStage, ...]:
+def _relocate_stages(first: CheckpointPart, own: CheckpointPart, root: str) -> tuple[TrainingStage, ...]:
     """Return the training stages of slot 0 with the paths that they have below `root`, and this pod's identities."""
 
     def relocate(path: str | None) -> str | None:
@@ -230,7 +230,7 @@ def _relocate_stages(first: Part, own: Part, root: str) -> tuple[TrainingStage, 
     return tuple(stages)
 
 
-def _can_fetch_later(config: AgentConfig, part: Part, name: str) -> bool:
+def _can_fetch_later(config: AgentConfig, part: CheckpointPart, name: str) -> bool:
     """Return whether another pod's file can wait until a rank asks for it."""
     if is_private(name) and not part.prefers_newest:
         return True
@@ -243,7 +243,7 @@ def _can_fetch_later(config: AgentConfig, part: Part, name: str) -> bool:
     return is_read_by_range(name, config.disabled_adapters)
 
 
-def _choose_root(config: AgentConfig, saved_root: str, first: Part) -> str:
+def _choose_root(config: AgentConfig, saved_root: str, first: CheckpointPart) -> str:
     """Return the directory that a checkpoint was saved in, unless `checkpoint.directory` has changed since."""
     if not config.checkpoint_directory or first.has_discovered_root:
         return saved_root

@@ -44,7 +44,7 @@ from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreUnre
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher, Location
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import Part
+from ciuic_store.parts import CheckpointPart
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.tiers import list_missing
 from ciuic_store.volume_watch import watch_volume
@@ -283,7 +283,7 @@ class Preparation:
         if part is not None and is_as_saved and plan.checkpoint not in (None, *self.holdings.parts):
             self.holdings.add(part, is_stored=True)
 
-    def read_next_batches(self, part: Part) -> tuple[BatchDigest, ...]:
+    def read_next_batches(self, part: CheckpointPart) -> tuple[BatchDigest, ...]:
         """Return the batches that followed a save in this slot.
 
         There are none if neither the disk nor the store has them.

@@ -31,7 +31,7 @@ from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import FileVersion, Role, SaveKind, read_version
+from ciuic_store.parts import FileRole, FileVersion, SaveKind, read_version
 
 logger = logging.getLogger(__name__)
 
@@ -138,7 +138,7 @@ class Preparer:
         if not any(pod.has_survived for pod in pods):
             return Outcome(self._name(path for path in self._files if self._differs(path)))
 
-        saved = [path for path, file in self._files.items() if file.entry.role is Role.SAVE and file.is_own]
+        saved = [path for path, file in self._files.items() if file.entry.role is FileRole.SAVE and file.is_own]
         replaced = [path for path in saved if self._differs(path)]
         deleted = [path for path in saved if not os.path.lexists(path)]
         must_rewind = bool(undone or (unfinished and deleted)) or any(pod.must_rewind for pod in pods)
@@ -152,7 +152,9 @@ class Preparer:
         elif replaced and not must_rewind:
             logger.info("leaving %s as it is, because the script has finished it after the checkpoint", replaced[0])
         if has_other_disks:  # An older save may have been overwritten on only some disks.
-            older = [path for path, file in self._files.items() if file.entry.role is Role.OLDER_SAVE and file.is_own]
+            older = [
+                path for path, file in self._files.items() if file.entry.role is FileRole.OLDER_SAVE and file.is_own
+            ]
             undone |= {path for path in older if os.path.lexists(path) and self._differs(path)}
         outdated = (path for path in self._files if self._is_outdated(path, unfinished | undone, must_rewind))
         return Outcome(self._name(outdated))
@@ -166,7 +168,7 @@ class Preparer:
 
     def _differs(self, path: str) -> bool:
         entry, present = self._files[path].entry, read_version(path)
-        has_grown = entry.role is not Role.SAVE and has_been_appended_to(path, entry, present)
+        has_grown = entry.role is not FileRole.SAVE and has_been_appended_to(path, entry, present)
         return present != entry.version and not has_grown
 
     def _is_outdated(self, path: str, moved: Set[str], must_rewind: bool) -> bool:
@@ -177,7 +179,7 @@ class Preparer:
         if not os.path.lexists(path):  # The script may have deleted it on purpose.
             is_required = self._plan.is_required(path) and (must_rewind or bool(self._plan.name))
             return not file.is_own or is_required or (must_rewind and is_pointer(path))
-        follows_save = file.entry.role in (Role.SAVE, Role.COMPANION) or is_pointer(path)
+        follows_save = file.entry.role in (FileRole.SAVE, FileRole.COMPANION) or is_pointer(path)
         return follows_save and (must_rewind or not file.is_own) and self._differs(path)
 
     def _move_saves(self, names: Iterable[str], reason: str) -> set[str]:
@@ -239,7 +241,7 @@ class Preparer:
         logger.warning("moved %s from %s to %s, because %s", ", ".join(names), disk.root, place, reason)
 
     def _count_saved_bytes(self) -> int:
-        return sum(file.entry.version.size_bytes for file in self._files.values() if file.entry.role is Role.SAVE)
+        return sum(file.entry.version.size_bytes for file in self._files.values() if file.entry.role is FileRole.SAVE)
 
     def _delete_old_moves(self, newest_step: int) -> None:
         """Keep the newest moves, and the one with the highest step until training has reached that step again."""

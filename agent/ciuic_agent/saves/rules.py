@@ -118,7 +118,7 @@ class CompleteSave(msgspec.Struct, frozen=True, kw_only=True):
     kept: tuple[str, ...] = ()
     step: int | None = None
     saved_step: int | None = None
-    """See `Part.saved_step`."""
+    """See `CheckpointPart.saved_step`."""
 
 
 def select_report(saves: Sequence[Save], reporters: int) -> Save | None:

@@ -49,10 +49,10 @@ from ciuic_store.chunks import ChunkWriter
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import FileChangedError, Part
+from ciuic_store.parts import CheckpointPart, FileChangedError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
-from ciuic_store.tiers import PartHolder, Shard, Tiers, list_snapshots
+from ciuic_store.tiers import PartHolder, ShardObject, Tiers, list_snapshots
 
 UPDATE_PAUSE_FACTOR = 10
 """Updates take at most this part of the time."""
@@ -105,8 +105,8 @@ class ScriptSource(CheckpointSource):
         """The chunks that only the last update has."""
         self._changed: list[list[str]] = []
         """The files that have changed during each of the last uploads."""
-        self._unstored: Part | None = None
-        self._uploaded: Part | None = None
+        self._unstored: CheckpointPart | None = None
+        self._uploaded: CheckpointPart | None = None
         self._uploaded_batches: tuple[BatchDigest, ...] = ()
         self._room_findings: tuple[Finding, ...] | None = None
 
@@ -317,7 +317,9 @@ class ScriptSource(CheckpointSource):
         """Return whether a terminating pod should stay for `upload_update`."""
         return self.last_started is not None and self.last_started.has_last_update
 
-    def upload(self, upload: Upload, put_shard: Callable[[Shard | None], None], is_needed: Callable[[], bool]) -> None:
+    def upload(
+        self, upload: Upload, put_shard: Callable[[ShardObject | None], None], is_needed: Callable[[], bool]
+    ) -> None:
         """Upload the files of a part and then its index. A retry continues with the same writer."""
         checkpoint, number = upload
         if number == OWN_SAVE:
@@ -343,7 +345,7 @@ class ScriptSource(CheckpointSource):
             self._storage.uploading = None
 
     def _upload_own_save(
-        self, checkpoint: CheckpointId, put_shard: Callable[[Shard], None], is_needed: Callable[[], bool]
+        self, checkpoint: CheckpointId, put_shard: Callable[[ShardObject], None], is_needed: Callable[[], bool]
     ) -> None:
         """Upload a save in the script's directory. It counts as uploaded once `put_shard` has returned."""
         local, writer = self.holdings.parts.get(checkpoint), self._writer

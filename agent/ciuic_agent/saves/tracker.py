@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from ciuic_agent.saves.patterns import Declarations, is_within, is_within_any
 from ciuic_agent.saves.rules import PATIENCE_SECONDS, QUIET_SECONDS, Changes
-from ciuic_store.parts import NO_STEP, SAMPLE_BYTES, FileEntry, FileVersion, Role, read_sample, read_version
+from ciuic_store.parts import NO_STEP, SAMPLE_BYTES, FileEntry, FileRole, FileVersion, read_sample, read_version
 
 RESTLESS_CHANGES = 3
 SURVIVAL_SECONDS = 0.5
@@ -109,7 +109,7 @@ class Tracker:
         self._earlier_groups: dict[str, int] = {}
         """The groups of the known files that were saved before the last group of their checkpoint. Each is a save of
         its own."""
-        self._saves = [{path for path, entry in known.items() if entry.role is Role.SAVE}]
+        self._saves = [{path for path, entry in known.items() if entry.role is FileRole.SAVE}]
         """The files of the last two saves."""
         self._repeated: set[str] = set()
         """The files that more than one save has written."""
@@ -122,7 +122,7 @@ class Tracker:
         """Make a file the job's without counting it as a change."""
         known = self.known.get(path)
         entry = _carry(known) if known is not None and known.version == version else _read_entry(path, version)
-        self.files[path] = _File(entry, is_log=known is not None and known.role is Role.LOG)
+        self.files[path] = _File(entry, is_log=known is not None and known.role is FileRole.LOG)
 
     def ignore(self, files: Listing) -> None:
         """Take note of files that are about to be listed for the first time, and that the job has not written."""
@@ -255,7 +255,7 @@ class Tracker:
         return self._declarations.declares(path) or is_within_any(path, self.scan.reported)
 
     def _replaces_stored_file(self, path: str) -> bool:
-        return path in self.known and self.known[path].role is not Role.LOG
+        return path in self.known and self.known[path].role is not FileRole.LOG
 
     def _has_settled(self, file: _File) -> bool:
         """Return whether the ranks have moved on since a file was closed."""
@@ -356,15 +356,15 @@ class Tracker:
         entries, unfinished = {}, set()
         for path, file in self.files.items():
             if path in saved:
-                entries[path] = replace(file.entry, role=Role.SAVE, step=step)
+                entries[path] = replace(file.entry, role=FileRole.SAVE, step=step)
             elif file.is_log:
-                entries[path] = replace(file.entry, role=Role.LOG)
+                entries[path] = replace(file.entry, role=FileRole.LOG)
             elif self._is_being_written(path, file):
                 unfinished.add(path)
                 if path in self.known:
                     entries[path] = _carry(self.known[path])
             elif path in self._group and path in self._changed:
-                entries[path] = replace(file.entry, role=Role.COMPANION, step=step)
+                entries[path] = replace(file.entry, role=FileRole.COMPANION, step=step)
             else:
                 entries[path] = file.entry
         return entries, unfinished
@@ -380,11 +380,11 @@ class Tracker:
             return None
         entries = {}
         for path, file in self.files.items():
-            is_of_save = path in self.known and self.known[path].role not in (Role.OTHER, Role.LOG)
+            is_of_save = path in self.known and self.known[path].role not in (FileRole.OTHER, FileRole.LOG)
             is_of_next_save = path in self._changed and self._is_declared(path)
             has_rested = self._is_finished(file) or (file.is_restless and not self.scan.was_killed)
             if file.is_log:
-                entries[path] = replace(file.entry, role=Role.LOG)
+                entries[path] = replace(file.entry, role=FileRole.LOG)
             elif is_of_save:
                 entries[path] = self.known[path]
             elif has_rested and not is_of_next_save and not self._is_being_written(path, file):
@@ -395,7 +395,7 @@ class Tracker:
 
     def accept(self, entries: Mapping[str, FileEntry]) -> None:
         """Continue from a checkpoint. It has the files of all pods on the volume."""
-        saved = {path for path, entry in entries.items() if entry.role is Role.SAVE}
+        saved = {path for path, entry in entries.items() if entry.role is FileRole.SAVE}
         self._repeated = (self._repeated & entries.keys()) | (saved & self.known.keys())
         self._earlier_groups = {
             path: group for path, group in self._earlier_groups.items() if path in entries and path not in saved
@@ -411,7 +411,7 @@ class Tracker:
             if entry is None or entry.version != file.entry.version:
                 continue
             file.entry, file.is_log = _carry(entry), file.is_log and not entry.role.is_saved
-            if entry.role is Role.SAVE or self._declarations.find_entry(path) is None:
+            if entry.role is FileRole.SAVE or self._declarations.find_entry(path) is None:
                 self._changed.discard(path)
         self._group &= self._changed
         self._is_group_closed = not self._group
@@ -513,7 +513,9 @@ def has_been_appended_to(path: str, before: FileEntry, present: FileVersion | No
 
 def _carry(entry: FileEntry) -> FileEntry:
     """Return the entry that an unchanged file has in later checkpoints."""
-    return FileEntry(entry.version, Role.OLDER_SAVE if entry.role.is_saved else Role.OTHER, entry.step, entry.sample)
+    return FileEntry(
+        entry.version, FileRole.OLDER_SAVE if entry.role.is_saved else FileRole.OTHER, entry.step, entry.sample
+    )
 
 
 def _read_entry(path: str, version: FileVersion) -> FileEntry:

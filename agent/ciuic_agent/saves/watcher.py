@@ -32,7 +32,7 @@ from ciuic_agent.saves.tracker import Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_store.parts import FileEntry, FileVersion, Part, Role, SaveKind, SaveRecord
+from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, SaveKind, SaveRecord
 
 logger = logging.getLogger(__name__)
 
@@ -54,11 +54,14 @@ class _Candidate:
     stages: dict[str, TrainingStage]
     kept: Sequence[str]
     digests: tuple[Digest, ...]
-    part: Part | None = None
+    part: CheckpointPart | None = None
 
 
 class Watcher:
-    """A `Pod`. Other threads may read the public attributes and call `look`. The other methods block on the volume."""
+    """The `WatcherEndpoint` of this pod.
+
+    Other threads may read the public attributes and call `look`. The other methods block on the volume.
+    """
 
     def __init__(
         self,
@@ -366,7 +369,7 @@ class Watcher:
 
     # --- The parts of a checkpoint ---
 
-    def _get_own_part(self) -> Part | None:
+    def _get_own_part(self) -> CheckpointPart | None:
         local = self._holdings.parts.get(self.newest.checkpoint) if self.newest else None
         return local.part if local else None
 
@@ -411,10 +414,12 @@ class Watcher:
             digests += [digest for digest in self._digests if digest.step in sorted(present)[-MAX_OLDER_DIGESTS:]]
         return tuple(digests)
 
-    def _describe_part(self, candidate: _Candidate, files: dict[str, FileEntry]) -> Part:
+    def _describe_part(self, candidate: _Candidate, files: dict[str, FileEntry]) -> CheckpointPart:
         disk, proposal, save = self._disk, candidate.proposal, candidate.proposal.save
         assert save.kind is not None
-        saved = {path: entry.version.modified_ns for path, entry in candidate.files.items() if entry.role is Role.SAVE}
+        saved = {
+            path: entry.version.modified_ns for path, entry in candidate.files.items() if entry.role is FileRole.SAVE
+        }
         paths = set(saved) if save.kind is SaveKind.OBSERVED else set(candidate.paths) - disk.journal.roots.keys()
         # Without a stage, the script itself has reported the save, and may need the older ones.
         kind = save.kind if proposal.stages else min(save.kind, SaveKind.DECLARED)
@@ -441,8 +446,8 @@ class Watcher:
         )
         return self._signer.sign_part(part, disk.journal.roots)
 
-    def _describe_empty_part(self) -> Part:
-        return Part(
+    def _describe_empty_part(self) -> CheckpointPart:
+        return CheckpointPart(
             checkpoint=CheckpointId(0, self.attempt),
             token=NO_CHECKPOINT,
             kind=SaveKind.MIRRORED,
@@ -456,7 +461,7 @@ class Watcher:
             has_discovered_root=self._disk.is_discovered(self._disk.root),
         )
 
-    def describe_update(self) -> Part | None:
+    def describe_update(self) -> CheckpointPart | None:
         """Return this pod's part with what has changed besides the save, or None if there is nothing new to store.
 
         A shared volume outlives its pods, so it needs no updates.

@@ -25,7 +25,7 @@ from deepseekjob import Job
 from deepseekjob.cluster.job_summary import may_have_outputs, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
-from deepseekjob.cluster.ownership import Part
+from deepseekjob.cluster.ownership import ObjectKind
 from deepseekjob.cluster.purge import PurgePlan, PurgeRefusedError, list_owned_runs, plan_purge, purge_run
 from deepseekjob.cluster.store import locate_deleted_run, locate_run, open_run_store
 from deepseekjob.cluster.store_pod import read_published
@@ -188,8 +188,8 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
                 plan.location.run,
                 f"{plan.modified:%Y-%m-%d %H:%M}",
                 len(plan.ownership.uids),
-                len(plan.parts[Part.MANIFESTS]),
-                _format_size(plan.parts[Part.MODEL] + plan.parts[Part.OUTPUTS]),
+                len(plan.parts[ObjectKind.MANIFESTS]),
+                _format_size(plan.parts[ObjectKind.MODEL] + plan.parts[ObjectKind.OUTPUTS]),
                 _format_size(plan.objects),
             )
             for plan in plans
@@ -214,12 +214,15 @@ def _print_plan(plan: PurgePlan) -> None:
         created = datetime.fromtimestamp(job.created, UTC)
         result = "completed" if job.state == State.COMPLETE else "not completed"
         print_result(f"Job {plan.owner.name} was created on {created:%Y-%m-%d at %H:%M} UTC and has {result}.")
-    records = (Part.MANIFESTS, Part.RECORDS, Part.STARTS, Part.SUMMARIES, Part.CLAIMS)
+    records = (ObjectKind.MANIFESTS, ObjectKind.RECORDS, ObjectKind.STARTS, ObjectKind.SUMMARIES, ObjectKind.CLAIMS)
     rows = [
-        ("the exported model", parts[Part.MODEL]),
-        ("outputs, including any final model", parts[Part.OUTPUTS]),
-        (f"{format_count(len(parts[Part.MANIFESTS]), 'checkpoint')} and saved files", parts[Part.CHECKPOINT_DATA]),
-        ("uploaded code", parts[Part.CODE]),
+        ("the exported model", parts[ObjectKind.MODEL]),
+        ("outputs, including any final model", parts[ObjectKind.OUTPUTS]),
+        (
+            f"{format_count(len(parts[ObjectKind.MANIFESTS]), 'checkpoint')} and saved files",
+            parts[ObjectKind.CHECKPOINT_DATA],
+        ),
+        ("uploaded code", parts[ObjectKind.CODE]),
         ("logs, metrics and records", [entry for part in records for entry in parts[part]]),
     ]
     table = ((content, len(objects), _format_size(objects)) for content, objects in rows if objects)

@@ -12,7 +12,7 @@ from ciuic_api.status.job import State
 from ciuic_api.stored_status import unpack_status
 from ciuic_api.wire.agent_config import SCRATCH_PATH
 from ciuic_api.wire.preflight import GpuFact
-from deepseekjob.cluster.job_summary import JobSummary, Pod, read_preflight, summarize_job
+from deepseekjob.cluster.job_summary import JobSummary, PodSummary, read_preflight, summarize_job
 from deepseekjob.cluster.kube import EXEC_TIMEOUT_SECONDS, Cluster, Json
 from deepseekjob.errors import ApiUnreachableError, ClientError
 
@@ -237,6 +237,6 @@ def _judge_gpu_direct(is_used: bool | None) -> Result:
     )
 
 
-def _list_pods(job: JobSummary) -> list[Pod]:
+def _list_pods(job: JobSummary) -> list[PodSummary]:
     """Return the running pods of the job in slot order."""
     return [pod for pod in job.pods if pod.phase == "Running" and pod.slot >= 0]

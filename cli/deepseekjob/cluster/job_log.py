@@ -31,7 +31,7 @@ from ciuic_store.backends.base import Store
 from ciuic_store.run_archive import RunArchive, Segment
 from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
 
-from .job_summary import JobSummary, Pod, has_ended, summarize_job
+from .job_summary import JobSummary, PodSummary, has_ended, summarize_job
 from .kube import Cluster, Json
 from .location import RunLocation
 
@@ -159,7 +159,7 @@ class JobLog:
         self._wait_for_pod_status()
         return self._catch_up(self._list_pods(), self._list_deleted(self._last.next_incarnation), tail)
 
-    def _catch_up(self, pods: Sequence[Pod], deleted: set[int], tail: int | None = None) -> Iterator[LogLine]:
+    def _catch_up(self, pods: Sequence[PodSummary], deleted: set[int], tail: int | None = None) -> Iterator[LogLine]:
         """Yield the undelivered lines of some live pods, and of the deleted pods with the given incarnations."""
         live = {pod.incarnation: self._read_pod(pod, tail) for pod in pods}
         partial = {pod.incarnation for pod in pods if not self._is_whole(pod, live[pod.incarnation])}
@@ -195,7 +195,7 @@ class JobLog:
             yield make_notice(f"Old lines and those of deleted pods may be missing, because {problem}")
         yield from join({}, [])
 
-    def _read_pod(self, pod: Pod, tail: int | None) -> list[LogLine]:
+    def _read_pod(self, pod: PodSummary, tail: int | None) -> list[LogLine]:
         if tail is not None:
             # Reading a whole log is slow, so first try a tail that probably has enough lines of the selected rank.
             lines = self._read_containers(pod, TAIL_FACTOR * tail + LINES_PER_MARKER + 1)
@@ -203,7 +203,7 @@ class JobLog:
                 return lines
         return self._read_containers(pod, None)
 
-    def _read_containers(self, pod: Pod, server_tail: int | None) -> list[LogLine]:
+    def _read_containers(self, pod: PodSummary, server_tail: int | None) -> list[LogLine]:
         """Read the log of the pod's previous container, if it has restarted, and then that of its current one."""
         lines: list[LogLine] = []
         for previous in (True, False):
@@ -214,7 +214,7 @@ class JobLog:
                 lines += _decode_finite(list(texts), pod.slot)
         return lines
 
-    def _is_whole(self, pod: Pod, lines: Sequence[LogLine]) -> bool:
+    def _is_whole(self, pod: PodSummary, lines: Sequence[LogLine]) -> bool:
         """Return whether `lines` continue what was delivered, up to the pod's current container and without a gap."""
         cursor = self._get_cursor(pod.incarnation)
         last = cursor.position
@@ -230,7 +230,7 @@ class JobLog:
             last = max(last, position)
         return True
 
-    def _covers_tail(self, pods: Sequence[Pod], logs: Iterable[Sequence[LogLine]], tail: int | None) -> bool:
+    def _covers_tail(self, pods: Sequence[PodSummary], logs: Iterable[Sequence[LogLine]], tail: int | None) -> bool:
         """Return whether the live pods have the last `tail` lines, and these are newer than the pods that they
         replaced."""
         if not tail:
@@ -285,7 +285,7 @@ class JobLog:
                 retry_at[pod.incarnation] = time.monotonic() + POLL_SECONDS
                 threading.Thread(target=self._stream, args=(pod, arrived), daemon=True).start()
 
-    def _stream(self, pod: Pod, arrived: _Arrivals) -> None:
+    def _stream(self, pod: PodSummary, arrived: _Arrivals) -> None:
         """Pass on a pod's lines until its container exits. The stream starts at the beginning, which has a position."""
         error: ClientError | None = ApiUnreachableError("the log was interrupted")
         cursor = self._get_cursor(pod.incarnation)
@@ -354,7 +354,7 @@ class JobLog:
             time.sleep(2 * FAST_POLL_SECONDS)
             self._poll()
 
-    def _list_pods(self) -> list[Pod]:
+    def _list_pods(self) -> list[PodSummary]:
         """Return the selected pods that have a log."""
         for pod in self._last.pods:
             if not self._selection.includes_slot(pod.slot):

@@ -29,7 +29,7 @@ Json = Mapping[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pod:
+class PodSummary:
     name: str
     slot: int
     incarnation: int
@@ -79,7 +79,7 @@ class JobSummary(JobStatus):
     """The nodes that the user has excluded through the job's annotation."""
     created: str | None
     """The time at which the job was created."""
-    pods: tuple[Pod, ...]
+    pods: tuple[PodSummary, ...]
     """The job's pods, ordered by slot. Each has a `name`, a `slot`, a `node` and a `phase`."""
     retry_pending: bool
     """True if the job has failed, and the operator has yet to act on an edit or a restart request that retries it."""
@@ -268,12 +268,12 @@ def has_watchdog(job: Json) -> bool:
     return labels.get(LABEL_WATCHDOG) == "true" or "watchdog" in (job.get("spec") or {})
 
 
-def _parse_pod(body: Json) -> Pod:
+def _parse_pod(body: Json) -> PodSummary:
     metadata, status = body["metadata"], body.get("status") or {}
     labels = metadata.get("labels", {})
     container = get_container_status(body)
     state, restarts = container.get("state") or {}, container.get("restartCount", 0)
-    return Pod(
+    return PodSummary(
         name=metadata["name"],
         slot=parse_slot_label(labels.get(LABEL_SLOT)),
         incarnation=int(labels.get(LABEL_INCARNATION, -1)),

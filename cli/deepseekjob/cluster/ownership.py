@@ -18,7 +18,7 @@ from ciuic_store.run_archive import RunSummary
 from .results import LAST_EXPORT_FILES
 
 
-class Part(enum.Enum):
+class ObjectKind(enum.Enum):
     """The kinds of objects in the order of their deletion. Those that show who owns the others come last."""
 
     MANIFESTS = enum.auto()
@@ -35,29 +35,29 @@ class Part(enum.Enum):
 _UID = r"(?P<uid>[\w-]+)"
 _ATTEMPT = r"(?P<attempt>\d{1,18})"
 _CHECKPOINT_KEYS = {
-    rf"manifests/\d+\.a{_ATTEMPT}\.{_UID}\.json": Part.MANIFESTS,
-    rf"steps/\d+\.a{_ATTEMPT}\.{_UID}/.*": Part.CHECKPOINT_DATA,
-    rf"chunks/\d+/\d+\.a{_ATTEMPT}\.{_UID}\.[\w-]+": Part.CHECKPOINT_DATA,
-    rf"attempts/{_ATTEMPT}\.{_UID}\.json": Part.RECORDS,
+    rf"manifests/\d+\.a{_ATTEMPT}\.{_UID}\.json": ObjectKind.MANIFESTS,
+    rf"steps/\d+\.a{_ATTEMPT}\.{_UID}/.*": ObjectKind.CHECKPOINT_DATA,
+    rf"chunks/\d+/\d+\.a{_ATTEMPT}\.{_UID}\.[\w-]+": ObjectKind.CHECKPOINT_DATA,
+    rf"attempts/{_ATTEMPT}\.{_UID}\.json": ObjectKind.RECORDS,
 }
 """A fork copies these with the UID of their first writer."""
 _JOB_KEYS = {
-    rf"mirror/\d+\.{_UID}/.*": Part.RECORDS,
-    rf"outputs/a\d+\.{_UID}/.*": Part.OUTPUTS,
-    rf"archive/log/{_UID}/.*": Part.RECORDS,
-    rf"archive/history/{_UID}\.json\.gz": Part.RECORDS,
-    rf"archive/jobs/{_UID}\.json": Part.SUMMARIES,
+    rf"mirror/\d+\.{_UID}/.*": ObjectKind.RECORDS,
+    rf"outputs/a\d+\.{_UID}/.*": ObjectKind.OUTPUTS,
+    rf"archive/log/{_UID}/.*": ObjectKind.RECORDS,
+    rf"archive/history/{_UID}\.json\.gz": ObjectKind.RECORDS,
+    rf"archive/jobs/{_UID}\.json": ObjectKind.SUMMARIES,
 }
 _ATTEMPT_KEYS = {
-    rf"diagnostics/a{_ATTEMPT}/.*": Part.RECORDS,
-    rf"logs/attempt-{_ATTEMPT}/.*": Part.RECORDS,
-    rf"pins/\d+\.a{_ATTEMPT}\.\w+\.json": Part.RECORDS,
-    rf"starts/{_ATTEMPT}": Part.STARTS,
+    rf"diagnostics/a{_ATTEMPT}/.*": ObjectKind.RECORDS,
+    rf"logs/attempt-{_ATTEMPT}/.*": ObjectKind.RECORDS,
+    rf"pins/\d+\.a{_ATTEMPT}\.\w+\.json": ObjectKind.RECORDS,
+    rf"starts/{_ATTEMPT}": ObjectKind.STARTS,
 }
 _SHARED_KEYS = {
-    r"code/[0-9a-f]{64}\.(tar\.gz|\w+\.requirements\.txt)": Part.CODE,
-    r"code/[0-9a-f]+\.listing\.json": Part.RECORDS,
-    r"fingerprint\.json|archive/(failed|dropped)\.json|diagnostics/profiles/[^/]*": Part.RECORDS,
+    r"code/[0-9a-f]{64}\.(tar\.gz|\w+\.requirements\.txt)": ObjectKind.CODE,
+    r"code/[0-9a-f]+\.listing\.json": ObjectKind.RECORDS,
+    r"fingerprint\.json|archive/(failed|dropped)\.json|diagnostics/profiles/[^/]*": ObjectKind.RECORDS,
 }
 """All jobs below a prefix use these."""
 
@@ -75,13 +75,13 @@ class Ownership:
     copied_attempts: range
     """The attempts of a checkpoint that was copied here, and that one of the jobs has continued."""
     has_shared_objects: bool
-    named: Mapping[str, Part]
+    named: Mapping[str, ObjectKind]
     """The paths of the claims and of the exported model."""
 
     def has_attempt(self, attempt: int) -> bool:
         return attempt in self.attempts or attempt in self.copied_attempts
 
-    def find_part(self, path: str) -> Part | None:
+    def find_part(self, path: str) -> ObjectKind | None:
         """Return the kind of an object, or None if the jobs do not own it. `path` is relative to the prefix."""
         for pattern, part in _CHECKPOINT_KEYS.items():
             match = re.fullmatch(pattern, path)
@@ -128,7 +128,7 @@ def find_ownership(
         if not other_owners and not has_earlier_run:
             copied_attempts = range(first)
 
-    named = {f"claims/{claim.key.rpartition('/')[2]}": Part.CLAIMS for claim in own_claims}
+    named = {f"claims/{claim.key.rpartition('/')[2]}": ObjectKind.CLAIMS for claim in own_claims}
     if _owns_model(uids, summaries):
         named |= _list_model_files(objects)
     return Ownership(
@@ -158,7 +158,7 @@ def _exports_to_run(job: RunSummary) -> bool:
     return False
 
 
-def _list_model_files(objects: Mapping[str, ObjectInfo]) -> dict[str, Part]:
+def _list_model_files(objects: Mapping[str, ObjectInfo]) -> dict[str, ObjectKind]:
     """Return the files of an export. The trainer marks only an empty directory, but a user may add files afterward."""
     root = f"{EXPORT_DIRECTORY}/"
     if root + EXPORT_PROVENANCE not in objects:
@@ -166,4 +166,4 @@ def _list_model_files(objects: Mapping[str, ObjectInfo]) -> dict[str, Part]:
     files = [path for path in objects if path.startswith(root)]
     if ends := [objects[root + name].modified for name in LAST_EXPORT_FILES if root + name in objects]:
         files = [path for path in files if objects[path].modified <= max(ends)]
-    return dict.fromkeys(files, Part.MODEL) | {root + EXPORT_PROVENANCE: Part.RECORDS}
+    return dict.fromkeys(files, ObjectKind.MODEL) | {root + EXPORT_PROVENANCE: ObjectKind.RECORDS}

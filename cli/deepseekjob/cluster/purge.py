@@ -29,7 +29,7 @@ from deepseekjob.notices import report_warning
 
 from .kube import Json
 from .location import RunLocation
-from .ownership import Ownership, Part, find_ownership
+from .ownership import ObjectKind, Ownership, find_ownership
 
 RUN_DIRECTORIES = frozenset(
     {
@@ -56,7 +56,7 @@ class PurgePlan:
     known_claims: Sequence[Claim]
     other_runs: tuple[str, ...]
     """The key prefixes of the runs that are nested in this one."""
-    parts: dict[Part, list[ObjectInfo]]
+    parts: dict[ObjectKind, list[ObjectInfo]]
     """The objects to delete."""
     kept: list[ObjectInfo]
 
@@ -68,7 +68,7 @@ class PurgePlan:
     def modified(self) -> datetime:
         return max(entry.modified for entry in self.objects)
 
-    def find_part(self, key: str) -> Part | None:
+    def find_part(self, key: str) -> ObjectKind | None:
         """Return the kind of an object, or None if it stays."""
         path = key.removeprefix(f"{self.location.prefix}/")
         if path == key or key.startswith(self.other_runs) or not is_plain_path(path.removesuffix("/")):
@@ -190,7 +190,7 @@ def _select_objects(
         ownership=find_ownership(uids, listed, claims, owners, summaries),
         known_claims=claims,
         other_runs=tuple(nested - {root}),
-        parts={part: [] for part in Part},
+        parts={part: [] for part in ObjectKind},
         kept=[],
     )
     for entry in listed.values():
@@ -265,7 +265,7 @@ def purge_run(store: Store, plan: PurgePlan, report_objects: Callable[[int], obj
 
     for part, entries in plan.parts.items():
         keys, concurrency = [entry.key for entry in entries], MAX_CONCURRENCY
-        if part is Part.CLAIMS:  # The newest claim names the owner, so it is the last to go.
+        if part is ObjectKind.CLAIMS:  # The newest claim names the owner, so it is the last to go.
             order = {claim.key: index for index, claim in enumerate(claims.list_claims())}
             keys, concurrency = sorted(keys, key=lambda key: order.get(key, -1)), 1
         for start in range(0, len(keys), BATCH_OBJECTS):
@@ -273,7 +273,7 @@ def purge_run(store: Store, plan: PurgePlan, report_objects: Callable[[int], obj
                 raise PurgeRefusedError(f"a job has started in {plan.location.uri} during the purge, which was stopped")
             with ThreadPoolExecutor(concurrency, "purge") as pool:
                 report_objects(len(list(pool.map(delete, keys[start : start + BATCH_OBJECTS]))))
-        if part is Part.CHECKPOINT_DATA:
+        if part is ObjectKind.CHECKPOINT_DATA:
             for upload in store.list_incomplete_uploads(root):
                 if plan.find_part(upload.key):
                     store.abort(upload)

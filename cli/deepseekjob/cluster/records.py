@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import TypeVar
 
-from ciuic_api.records import RECORD_PLURAL, Failures, History, Part, RankTable, parse_record, record_name
+from ciuic_api.records import RECORD_PLURAL, Failures, History, RankTable, RecordKind, parse_record, record_name
 from deepseekjob.errors import ApiRejectedError, NotFoundError
 
 from .kube import JOBS, Cluster, Json
@@ -12,15 +12,15 @@ T = TypeVar("T")
 
 
 def read_ranks(cluster: Cluster, job: Json) -> RankTable | None:
-    return _read_record(cluster, job, Part.RANKS, RankTable)
+    return _read_record(cluster, job, RecordKind.RANKS, RankTable)
 
 
 def read_history(cluster: Cluster, job: Json) -> History | None:
-    return _read_record(cluster, job, Part.HISTORY, History)
+    return _read_record(cluster, job, RecordKind.HISTORY, History)
 
 
 def read_failures(cluster: Cluster, job: Json) -> Failures | None:
-    return _read_record(cluster, job, Part.FAILURES, Failures)
+    return _read_record(cluster, job, RecordKind.FAILURES, Failures)
 
 
 def read_if_allowed(read: Callable[[Cluster, Json], T | None], cluster: Cluster, job: Json) -> tuple[T | None, str]:
@@ -33,7 +33,7 @@ def read_if_allowed(read: Callable[[Cluster, Json], T | None], cluster: Cluster,
         return None, str(error)
 
 
-def _read_record(cluster: Cluster, job: Json, part: Part, model: type[T]) -> T | None:
+def _read_record(cluster: Cluster, job: Json, part: RecordKind, model: type[T]) -> T | None:
     metadata = job["metadata"]
     path = f"{JOBS}/namespaces/{metadata['namespace']}/{RECORD_PLURAL}/{record_name(metadata['name'], part)}"
     try:

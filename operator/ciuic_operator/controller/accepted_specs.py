@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from ciuic_api import records
-from ciuic_api.records import AcceptedSpec, Part
+from ciuic_api.records import AcceptedSpec, RecordKind
 from ciuic_api.spec.job_class import ClassError, JobClass, awaits_class, pin_class, select_class
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import update_status
@@ -95,7 +95,7 @@ class AcceptedSpecs:
             return
         job = parsed.job
         try:
-            record = await self._kube.get_record(job.namespace, records.record_name(job.name, Part.SPEC))
+            record = await self._kube.get_record(job.namespace, records.record_name(job.name, RecordKind.SPEC))
             accepted = records.parse_record(record, uid, AcceptedSpec)
             if accepted is not None:
                 self._jobs.restore(uid, await self._kube.get_job(job.namespace, job.name), accepted)
@@ -133,7 +133,9 @@ class AcceptedSpecs:
         assert parsed.source is not None
         try:
             content = parsed.source.to_record()
-            await self._kube.apply_record(records.build_record(job.namespace, job.name, job.uid, Part.SPEC, content))
+            await self._kube.apply_record(
+                records.build_record(job.namespace, job.name, job.uid, RecordKind.SPEC, content)
+            )
         except KubeError as error:
             log.warning("%s/%s: cannot save the accepted spec: %s", job.namespace, job.name, error)
             self._next_write_at[job.uid] = self._clock() + RETRY_SECONDS

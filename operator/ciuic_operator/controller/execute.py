@@ -46,7 +46,7 @@ from ciuic_operator.runtime.errors import (
 from ciuic_operator.runtime.kube.client import Kube
 from ciuic_operator.runtime.kube.events import EventRecorder
 from ciuic_operator.runtime.kube.flow_control import FairSemaphore
-from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.informer import ObjectCache
 from ciuic_operator.runtime.kube.objects import PodRecord
 
 from .job_cache import JobCache
@@ -127,7 +127,7 @@ class Executor:
 
     kube: Kube
     jobs: JobCache
-    pods: Store[PodRecord]
+    pods: ObjectCache[PodRecord]
     render: Callable[[Job, int, int], PodBody]
     """This callback builds a pod manifest from a job, a slot and an incarnation."""
     groups: GroupController

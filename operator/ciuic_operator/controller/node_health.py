@@ -15,7 +15,7 @@ from ciuic_operator.model.node_signals import (
     sort_signals,
 )
 from ciuic_operator.model.world import Node, Pod
-from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.informer import ObjectCache
 from ciuic_operator.runtime.kube.objects import ASCEND_NAMESPACE, AscendRecord, NodeRecord
 
 MAX_AVOIDED_NODES = 64
@@ -34,8 +34,8 @@ class _Survey(NamedTuple):
 class NodeHealth:
     def __init__(
         self,
-        nodes: Store[NodeRecord],
-        ascend_devices: Store[AscendRecord],
+        nodes: ObjectCache[NodeRecord],
+        ascend_devices: ObjectCache[AscendRecord],
         table: SignalTable = NO_SIGNALS,
         max_flagged_percent: int = DEFAULT_MAX_FLAGGED_PERCENT,
     ) -> None:

@@ -21,7 +21,7 @@ from ciuic_operator.model.world import Agent, Job, Node, Pod, SchedulerState, Wo
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.runtime.errors import KubeError, NotFound, Unavailable
 from ciuic_operator.runtime.kube.client import JobKey, PodEvent
-from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.informer import ObjectCache
 from ciuic_operator.runtime.kube.objects import MAX_MESSAGE_CHARACTERS, NodeRecord, PodRecord
 
 from .claims import ClaimCache
@@ -113,8 +113,8 @@ class Observer:
     """Builds the World of a job from the caches, the agent server and a few lookups in the API server."""
 
     jobs: JobCache
-    pods: Store[PodRecord]
-    nodes: Store[NodeRecord]
+    pods: ObjectCache[PodRecord]
+    nodes: ObjectCache[NodeRecord]
     agents: Callable[[str], Mapping[str, Agent]]
     """This callback returns a job's agents by pod UID."""
     server_uptime: Callable[[], float]

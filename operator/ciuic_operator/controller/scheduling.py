@@ -27,7 +27,7 @@ from ciuic_operator.model.plan import ChangeGroup, CreatePod, PodBody
 from ciuic_operator.model.world import Job, SchedulerState
 from ciuic_operator.runtime.errors import Conflict, Forbidden, Gone, Invalid, KubeError, NotFound
 from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, JsonObject, Kube, Page
-from ciuic_operator.runtime.kube.informer import Store, Watch
+from ciuic_operator.runtime.kube.informer import ObjectCache, Watch
 from ciuic_operator.runtime.kube.objects import MAX_ANNOTATION_CHARACTERS
 
 log = logging.getLogger(__name__)
@@ -82,7 +82,7 @@ class GroupCache:
         self._listed = asyncio.Event()
         """This event is set once the first list has succeeded or failed."""
         self.error: str | None = None
-        self.store: Store[GroupRecord] = Store(
+        self.store: ObjectCache[GroupRecord] = ObjectCache(
             {"owner": lambda record: record.owner},
             self._on_change,
             lambda record: has_job(record.namespace, record.owner),

@@ -27,7 +27,7 @@ from typing import Any
 from ciuic.ipc import launchers, processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
 from ciuic.ipc.exits import get_own_code_file
-from ciuic.ipc.processes import FatalError, ProcessRecord, Program, Role
+from ciuic.ipc.processes import FatalError, ProcessRecord, ProcessRole, Program
 from ciuic.system import procfs
 
 from . import errors, shell_scripts
@@ -115,7 +115,7 @@ def find_calling_program(directory: Path) -> ProcessRecord | None:
     if Fact.LAUNCHER.read(directory) or ray_cluster.MEMBER_ENV in os.environ:
         return None
     caller = find_recorded_ancestor(directory)
-    if caller is None or caller.program.role not in (Role.PROGRAM, Role.TOOL):
+    if caller is None or caller.program.role not in (ProcessRole.PROGRAM, ProcessRole.TOOL):
         return None
     return caller
 
@@ -125,11 +125,11 @@ def is_launcher_called_by_program(directory: Path) -> bool:
     is_above_launcher = False
     for pid in procfs.list_ancestors(os.getpid()):
         role = processes.read_record(directory, pid).program.role
-        if is_above_launcher and role in (Role.PROGRAM, Role.TOOL):
+        if is_above_launcher and role in (ProcessRole.PROGRAM, ProcessRole.TOOL):
             arguments = os.fsdecode(procfs.read_file(pid, "cmdline")).split("\0")[:2]
             if launchers.FRONT_ENDS.isdisjoint(Path(argument).name for argument in arguments):
                 return True
-        is_above_launcher |= role is Role.LAUNCHER
+        is_above_launcher |= role is ProcessRole.LAUNCHER
     return False
 
 
@@ -143,7 +143,7 @@ class ExitRecorder:
         self._program = Program()
         self._handled_at_exit: BaseException | None = None
 
-    def assume_role(self, role: Role, local_rank: int) -> None:
+    def assume_role(self, role: ProcessRole, local_rank: int) -> None:
         """Record what this process does for the job, and watch for its end."""
         if self._stream is None:
             is_background = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # A shell does this for `command &`.
@@ -151,7 +151,7 @@ class ExitRecorder:
             self._watch_exit()
         program = replace(self._program, role=role, local_rank=local_rank)
         processes.publish(self._directory, program=program, is_tolerated=bool(shell_scripts.is_failure_tolerated()))
-        if role is Role.WORKER and (caller := find_calling_program(self._directory)):
+        if role is ProcessRole.WORKER and (caller := find_calling_program(self._directory)):
             processes.publish(self._directory, is_tolerated=True, trains_for=caller.pid)
 
     def _watch_exit(self) -> None:

@@ -30,7 +30,7 @@ from ciuic.ipc import progress as progress_files
 from ciuic.ipc.attempt_directory import SITE_DIR, Fact, get_attempt_dir
 from ciuic.ipc.processes import Evidence
 from ciuic.ipc.rank_env import PROGRESS_FILE
-from ciuic.ipc.ray_cluster import JOB_SUPERVISOR, MAX_NAME_CHARACTERS, RayProcess, Role
+from ciuic.ipc.ray_cluster import JOB_SUPERVISOR, MAX_NAME_CHARACTERS, RayProcess, RayRole
 from ciuic.system import procfs, ptrace
 
 from . import exits, launcher_support, registration
@@ -103,14 +103,14 @@ def _attach_worker(module: Any) -> None:
 def _register_connection(*args: Any, **kwargs: Any) -> None:
     mode, directory = get_argument(args, kwargs, 2, "mode", WORKER_MODE), get_attempt_dir()
     if mode == WORKER_MODE and is_member():
-        _get_member().update(role=Role.WORKER)
+        _get_member().update(role=RayRole.WORKER)
     if mode != DRIVER_MODE or _is_ray_program() or not ray_cluster.get_directory(directory).exists():
         return
     if "LOCAL_RANK" in os.environ and not is_member():
         return
     ancestors = (processes.read_record(directory, pid).ray for pid in procfs.list_ancestors(os.getpid()))
     # An actor's child may connect too.
-    if all(ancestor.role is Role.NONE or ancestor.name == JOB_SUPERVISOR for ancestor in ancestors):
+    if all(ancestor.role is RayRole.NONE or ancestor.name == JOB_SUPERVISOR for ancestor in ancestors):
         checkpoints.lead()
         _get_member().become_driver()
 
@@ -119,8 +119,8 @@ def _register_actor(_title: str, next_title: str) -> None:
     """Take an actor's class from the process title that Ray sets between its calls."""
     if is_member() and next_title != IDLE_TITLE:
         member = _get_member()
-        if member.record.role is not Role.ACTOR:
-            member.update(role=Role.ACTOR, name=next_title.removeprefix("ray::")[:MAX_NAME_CHARACTERS])
+        if member.record.role is not RayRole.ACTOR:
+            member.update(role=RayRole.ACTOR, name=next_title.removeprefix("ray::")[:MAX_NAME_CHARACTERS])
             if member.record.name == JOB_SUPERVISOR:
                 os.environ[ray_cluster.MEMBER_ENV] = ray_cluster.COMMAND
 
@@ -139,19 +139,19 @@ class Member(registration.Registration):
     def __init__(self, directory: Path, position: registration.Position | None) -> None:
         super().__init__(directory, position)
         self._topology = None  # Ray's process groups may have any size.
-        self.record = RayProcess(Role.CHILD)
+        self.record = RayProcess(RayRole.CHILD)
 
     def has_training_ancestor(self) -> bool:
         return False
 
     def register_program(self, is_tool: bool) -> None:
         if not is_tool and exits.find_recorded_ancestor(self._directory) is None:
-            self._exit_recorder.assume_role(processes.Role.PROGRAM, 0)
+            self._exit_recorder.assume_role(processes.ProcessRole.PROGRAM, 0)
 
     def become_driver(self) -> None:
         """Make the job depend on how this process ends."""
-        self._exit_recorder.assume_role(processes.Role.WORKER, 0)
-        self.update(role=Role.DRIVER)
+        self._exit_recorder.assume_role(processes.ProcessRole.WORKER, 0)
+        self.update(role=RayRole.DRIVER)
 
     def register_launcher(self, name: str) -> None:
         """Do nothing, because the workers of a launcher are members like any other."""

@@ -23,7 +23,7 @@ from pathlib import Path
 from ciuic import progress
 from ciuic.ipc import fault_injection, flight_recorder, launchers, processes
 from ciuic.ipc.attempt_directory import Fact
-from ciuic.ipc.processes import Evidence, ProcessRecord, Program, Role, Worker
+from ciuic.ipc.processes import Evidence, ProcessRecord, ProcessRole, Program, Worker
 from ciuic.ipc.rank_env import PROGRESS_FILE
 from ciuic.system import procfs, ptrace
 
@@ -129,9 +129,9 @@ class Registration:
     def register_program(self, is_tool: bool) -> None:
         """Record a Python program that is neither a launcher nor a child from `multiprocessing`."""
         parent = exits.find_recorded_ancestor(self._directory)
-        if parent is None or parent.program.role is Role.LAUNCHER:
+        if parent is None or parent.program.role is ProcessRole.LAUNCHER:
             is_orphan = os.getsid(0) not in (self._pid, *procfs.list_ancestors(self._pid))
-            role = Role.TOOL if is_tool or is_orphan else Role.PROGRAM
+            role = ProcessRole.TOOL if is_tool or is_orphan else ProcessRole.PROGRAM
             self._exit_recorder.assume_role(role, self._find_local_rank())
         if self._position is None:
             atexit.register(self._request_rank_after_crash)
@@ -149,7 +149,7 @@ class Registration:
         if is_per_node() and (shell_scripts.count_launchers() or 0) > 1:
             Fact.SEVERAL_LAUNCHERS.record(self._directory)
         self._name_launcher(name)
-        self._exit_recorder.assume_role(Role.LAUNCHER, self._find_local_rank())
+        self._exit_recorder.assume_role(ProcessRole.LAUNCHER, self._find_local_rank())
         pids = {self._pid, *procfs.list_ancestors(self._pid)}
         with self._lock_workers() as registered:
             self._worker = None
@@ -236,7 +236,7 @@ class Registration:
                 RANK=str(worker.rank), LOCAL_RANK=str(worker.local_rank), WORLD_SIZE=str(worker.world_size)
             )
         if _get_multiprocessing_target() is None:
-            self._exit_recorder.assume_role(Role.WORKER, self._find_local_rank())
+            self._exit_recorder.assume_role(ProcessRole.WORKER, self._find_local_rank())
         elif worker.evidence is Evidence.TRAINING and (parent := exits.find_recorded_ancestor(self._directory)):
             # A pool may terminate its processes, so only their parent knows whether the work has failed.
             processes.publish(self._directory, trains_for=parent.pid)

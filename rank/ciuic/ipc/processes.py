@@ -34,7 +34,7 @@ MAX_RECORDS = 2048
 REPLY_POLL_SECONDS = 0.01
 
 
-class Role(enum.IntEnum):
+class ProcessRole(enum.IntEnum):
     """The part that a Python process plays in the command, which decides whether its failure fails the job."""
 
     NONE = 0
@@ -52,7 +52,7 @@ class Role(enum.IntEnum):
 class Program:
     """The facts that decide what the exit of a process means."""
 
-    role: Role = Role.NONE
+    role: ProcessRole = ProcessRole.NONE
     local_rank: int = 0
     started_at: float = 0.0
     is_background: bool = False

@@ -20,7 +20,7 @@ JOB_SUPERVISOR = "JobSupervisor"
 MAX_NAME_CHARACTERS = 64
 
 
-class Role(str, enum.Enum):
+class RayRole(str, enum.Enum):
     DRIVER = "driver"
     """The process has called `ray.init`."""
     ACTOR = "actor"
@@ -33,7 +33,7 @@ class Role(str, enum.Enum):
 
 @dataclass(frozen=True)
 class RayProcess:
-    role: Role = Role.NONE
+    role: RayRole = RayRole.NONE
     name: str = ""
     """The class of an actor."""
     group: str = ""

@@ -106,7 +106,7 @@ class ShardHeader:
 
 
 @dataclass(frozen=True)
-class Shard:
+class ParsedShard:
     """A parsed checkpoint shard. Its tensors are views that are only valid as long as the underlying memory is."""
 
     identity: ShardIdentity
@@ -149,14 +149,14 @@ def parse_header(prefix: memoryview) -> ShardHeader | None:
         raise ShardFormatError(f"unreadable header: {error!r}") from error
 
 
-def parse_shard(payload: memoryview) -> Shard:
+def parse_shard(payload: memoryview) -> ParsedShard:
     """Parse a complete shard without copying its tensors. Raises ShardFormatError."""
     header = parse_header(payload)
     if header is None:
         raise ShardFormatError(f"the shard is truncated: it ends inside its header after {payload.nbytes} bytes")
     if header.total_bytes != payload.nbytes:
         raise ShardFormatError(f"the header describes {header.total_bytes} bytes, the shard has {payload.nbytes}")
-    return Shard(header.identity, header.state, header.specs, header.offsets, payload)
+    return ParsedShard(header.identity, header.state, header.specs, header.offsets, payload)
 
 
 class ShardCursor:

@@ -21,7 +21,7 @@ from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.runtime.errors import AlreadyExists, Conflict, NotFound
 from ciuic_operator.runtime.kube.client import Kube
 from ciuic_operator.runtime.kube.events import EventRecorder
-from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.informer import ObjectCache
 from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
 from tests.support.kube_objects import job_body, pod_body
 
@@ -51,7 +51,9 @@ class Cluster(Kube):
 
     def __post_init__(self) -> None:
         self.jobs.update(self.body)
-        self.pods: Store[PodRecord] = Store({"owner": lambda record: record.owner}, lambda before, after: None)
+        self.pods: ObjectCache[PodRecord] = ObjectCache(
+            {"owner": lambda record: record.owner}, lambda before, after: None
+        )
 
         self.sender = EventRecorder(self.create_event, lambda: NOW, lambda: self.now)
 

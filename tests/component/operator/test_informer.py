@@ -1,4 +1,4 @@
-"""Tests for the informer's Store and Watch against scripted API server responses."""
+"""Tests for the informer's ObjectCache and Watch against scripted API server responses."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
@@ -12,7 +12,7 @@ import pytest
 
 from ciuic_operator.runtime.errors import Gone, Unavailable, WatchTimeout
 from ciuic_operator.runtime.kube.client import ListMeta, Page
-from ciuic_operator.runtime.kube.informer import MAX_UNOWNED_PER_NAMESPACE, Store, Watch
+from ciuic_operator.runtime.kube.informer import MAX_UNOWNED_PER_NAMESPACE, ObjectCache, Watch
 from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
 from tools.processes.waiting import eventually
 
@@ -49,11 +49,11 @@ def page(*items: dict[str, Any], version: int) -> Page:
 
 
 class Log:
-    """This wraps a Store and records each change as a pair of pod phases."""
+    """This wraps an ObjectCache and records each change as a pair of pod phases."""
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
-        self.store: Store[PodRecord] = Store(
+        self.store: ObjectCache[PodRecord] = ObjectCache(
             {"owner": lambda record: record.owner, "node": lambda record: record.pod.node}, self._changed
         )
 
@@ -301,14 +301,14 @@ async def test_bookmarks_are_progress() -> None:
 
 def test_error_in_a_change_handler_does_not_stop_the_store() -> None:
     changed = Mock(side_effect=[RuntimeError("unexpected"), None])
-    store: Store[PodRecord] = Store({}, changed)
+    store: ObjectCache[PodRecord] = ObjectCache({}, changed)
     store.put(record("bad", 1))
     store.put(record("good", 2))
     assert len(store) == changed.call_count == 2
 
 
 def test_unowned_objects_are_limited_for_each_namespace() -> None:
-    store: Store[PodRecord] = Store({}, lambda before, after: None, lambda pod: pod.owner == "job-uid")
+    store: ObjectCache[PodRecord] = ObjectCache({}, lambda before, after: None, lambda pod: pod.owner == "job-uid")
     strays = [replace(record(f"stray-{n}", 1), owner="") for n in range(MAX_UNOWNED_PER_NAMESPACE + 1)]
     assert [store.put(stray) for stray in strays].count(False) == 1
     assert store.put(record("owned", 1)) and store.put(replace(strays[-1], uid="elsewhere", namespace="other"))
@@ -318,7 +318,7 @@ def test_unowned_objects_are_limited_for_each_namespace() -> None:
 
 
 def test_watches_of_different_namespaces_do_not_affect_each_other() -> None:
-    store: Store[PodRecord] = Store({}, lambda before, after: None)
+    store: ObjectCache[PodRecord] = ObjectCache({}, lambda before, after: None)
     record = parse_pod(msgspec.json.encode(body("p", 5)))
     store.advance(9, "other")
     store.update_from_response(record)

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from ciuic_api.device_claims import CLAIM_TEMPLATES, CLAIMS, DEVICE_CLASSES
-from ciuic_api.records import RECORD_PLURAL, History, Part, build_record
+from ciuic_api.records import RECORD_PLURAL, History, RecordKind, build_record
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_api.stored_status import pack_status
@@ -85,7 +85,7 @@ async def all_calls(kube: Kube) -> None:
     await kube.list_classes()
     await kube.delete_job("team", "tiny", "uid")
     await kube.get_record("team", "tiny.ranks")
-    await kube.apply_record(build_record("team", "tiny", "uid", Part.HISTORY, History()))
+    await kube.apply_record(build_record("team", "tiny", "uid", RecordKind.HISTORY, History()))
     await kube.write_node_record(await kube.get_node_record())
     await kube.write_node_record({"metadata": {}})
     for resource in (PODS, NODES, client.CONFIG_MAPS, *client.GROUPS):

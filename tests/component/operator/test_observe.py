@@ -27,7 +27,7 @@ from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import Agent, Node
 from ciuic_operator.runtime.errors import KubeError, NotFound, Unavailable
 from ciuic_operator.runtime.kube.client import JobKey, PodEvent
-from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.informer import ObjectCache
 from ciuic_operator.runtime.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_pod
 from tests.support.kube_objects import job_body, pod_body
 
@@ -55,8 +55,8 @@ class Sources:
         self.jobs = JobCache()
         self.body.setdefault("status", {}).setdefault("nextIncarnation", 2)
         self.jobs.update(self.body)
-        self.pods: Store[PodRecord] = Store(POD_INDEXES, lambda before, after: None)
-        self.nodes: Store[NodeRecord] = Store({"name": lambda r: r.node.name}, lambda before, after: None)
+        self.pods: ObjectCache[PodRecord] = ObjectCache(POD_INDEXES, lambda before, after: None)
+        self.nodes: ObjectCache[NodeRecord] = ObjectCache({"name": lambda r: r.node.name}, lambda before, after: None)
         self.observer = Observer(
             jobs=self.jobs,
             pods=self.pods,
@@ -68,7 +68,7 @@ class Sources:
             pod_events=self.pod_events,
             schedulers=AsyncMock(return_value={}),
             claims=ClaimCache(AsyncMock()),
-            node_health=NodeHealth(self.nodes, Store({"node": lambda r: r.node}, lambda before, after: None)),
+            node_health=NodeHealth(self.nodes, ObjectCache({"node": lambda r: r.node}, lambda before, after: None)),
             move_permits=MovePermits(),
             creation_errors=self.creation_errors,
             cluster="here",

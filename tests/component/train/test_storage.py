@@ -23,7 +23,7 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_trainer import storage
 from ciuic_trainer.data import cache
 from ciuic_trainer.data.cache import CacheFullError, CorruptShardError, RemoteShard, ShardCache
-from ciuic_trainer.data.dataset import DTYPE, FORMAT, Manifest, Shard, Split
+from ciuic_trainer.data.dataset import DTYPE, FORMAT, Manifest, Split, TokenShard
 from ciuic_trainer.data.sources import RemoteFiles
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import ObjectRange, RemoteFolder
@@ -36,7 +36,7 @@ from tools.processes.waiting import until
 SIZE_BYTES = 64 * 1024
 CONTENTS = [bytes([number]) * SIZE_BYTES for number in range(6)]
 SHARDS = tuple(
-    Shard(file=str(number), split=Split.TRAIN, tokens=SIZE_BYTES // 4, crc32=zlib.crc32(content))
+    TokenShard(file=str(number), split=Split.TRAIN, tokens=SIZE_BYTES // 4, crc32=zlib.crc32(content))
     for number, content in enumerate(CONTENTS)
 )
 MANIFEST = Manifest(format=FORMAT, dtype=DTYPE, vocabulary_size=9, end_token=0, tokenizer_crc32=0, shards=SHARDS)

@@ -73,7 +73,7 @@ class SampleCluster(Cluster):
             status = {"state": "Running", "reason": "Training", "attempt": 1, "progress": {"step": 3000}}
             status |= {"nextIncarnation": 3}
             self._add_job(f"sweep-{rate}", 1, status, custom_script=True, rate=rate)
-            self._add_record(f"sweep-{rate}", r.Part.HISTORY, _build_sweep(self.now - 3000, float(rate)))
+            self._add_record(f"sweep-{rate}", r.RecordKind.HISTORY, _build_sweep(self.now - 3000, float(rate)))
 
     def add_store(self, store: Store) -> None:
         """Make `store` the default of the namespace, with the archives of two deleted jobs and of one that exists."""
@@ -145,7 +145,7 @@ class SampleCluster(Cluster):
             "status": {"stateSince": stamp(self.now - 600), "image": IMAGE, **status},
         }
 
-    def _add_record(self, name: str, part: r.Part, content: msgspec.Struct) -> None:
+    def _add_record(self, name: str, part: r.RecordKind, content: msgspec.Struct) -> None:
         path = f"{JOBS}/namespaces/research/{r.RECORD_PLURAL}/{name}.{part}"
         self.objects[path] = r.build_record("research", name, name, part, content)
 
@@ -206,11 +206,11 @@ class SampleCluster(Cluster):
             "preflight": _build_preflight(),
         }
         self._add_job(name, 128, status)
-        self._add_record(name, r.Part.HISTORY, _build_history(start, end, step, failure_times))
-        self._add_record(name, r.Part.RANKS, _build_ranks(name, self.now, step, stalled))
+        self._add_record(name, r.RecordKind.HISTORY, _build_history(start, end, step, failure_times))
+        self._add_record(name, r.RecordKind.RANKS, _build_ranks(name, self.now, step, stalled))
         if not stalled:
             incident = r.Incident(3, failure_times[-1], failures[-1], True, _build_evidence())
-            self._add_record(name, r.Part.FAILURES, r.Failures((incident,)))
+            self._add_record(name, r.RecordKind.FAILURES, r.Failures((incident,)))
 
     def _add_small_jobs(self) -> None:
         unschedulable = "0/140 nodes are available: 128 Insufficient nvidia.com/gpu, 12 node(s) had untolerated taint."
@@ -219,7 +219,7 @@ class SampleCluster(Cluster):
         complete = {"state": "Complete", "reason": "Completed", "attempt": 1, "progress": {"step": 300}, **times}
         self._add_job("reward-model", 1, complete, custom_script=True)
         samples = (r.Sample(self.now - 3900 + 11 * step, step=step, steps_per_second=0.09) for step in range(1, 301))
-        self._add_record("reward-model", r.Part.HISTORY, r.History(tuple(samples)))
+        self._add_record("reward-model", r.RecordKind.HISTORY, r.History(tuple(samples)))
         message = f"KeyError: '{MARKUP}'. Rank 3 exited with code 1."
         failure: Json = {
             "attempt": 3,
@@ -243,10 +243,10 @@ class SampleCluster(Cluster):
         lines = ("Traceback (most recent call last):", '  File "sft.py", line 40, in collate', f"KeyError: '{MARKUP}'")
         evidence = r.Evidence(False, 1, (r.StackGroup((3,), "S", (MARKUP,)),), output=(r.RankLines(3, lines),))
         incident = r.Incident(3, self.now - 600, failure, True, evidence)
-        self._add_record("sft-chat", r.Part.FAILURES, r.Failures((incident,)))
+        self._add_record("sft-chat", r.RecordKind.FAILURES, r.Failures((incident,)))
         rows = [r.RankRow(rank, "step", 41, exit_code=1 if rank == 3 else None) for rank in range(16)]
         pods = tuple(r.PodRow(slot, f"sft-chat-{slot}", "gpu-131", 0, tuple(rows[8 * slot :][:8])) for slot in (0, 1))
-        self._add_record("sft-chat", r.Part.RANKS, r.RankTable(self.now - 600, 3, pods))
+        self._add_record("sft-chat", r.RecordKind.RANKS, r.RankTable(self.now - 600, 3, pods))
 
 
 def attach_store(cluster: SampleCluster, directory: Path, monkeypatch: pytest.MonkeyPatch) -> list[RunLocation]:

@@ -18,7 +18,7 @@ from ciuic_store.backends.transfers import MemoryReader, RangeReader
 from ciuic_store.chunks import ChunkWriter
 from ciuic_store.locations import Download, Fetcher
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.parts import Role
+from ciuic_store.parts import FileRole
 from ciuic_store.repository import CheckpointRepository
 from tests.support.checkpoint_files import read_tree
 from tests.support.processes.runs import apply_retention
@@ -56,7 +56,7 @@ class Run:
         self.writer = ChunkWriter(self.repository)
         self.fetcher = Fetcher(*open_stored(self.repository, FIRST, lambda: True))
 
-    def commit(self, step: int = 10, role: Role = Role.SAVE) -> None:
+    def commit(self, step: int = 10, role: FileRole = FileRole.SAVE) -> None:
         part = describe_part(self.root, CheckpointId(step, 1))
         part = replace(part, files={name: replace(entry, role=role) for name, entry in part.files.items()})
         upload_part(self.repository, view_part(part), self.writer)
@@ -125,7 +125,7 @@ def test_only_the_last_chunk_of_a_log_is_uploaded_again(run: Run) -> None:
     for step, size_bytes in ((10, 2 * BLOCK_BYTES + 1), (20, 1)):
         with (run.root / "log").open("ab") as file:
             file.write(os.urandom(size_bytes))
-        run.commit(step, Role.LOG)
+        run.commit(step, FileRole.LOG)
     assert run.store.transfers == 3 + 1 and read_stored_files(run.base / "run", "20.a1") == read_tree(run.root)
 
 

@@ -25,7 +25,7 @@ from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.local_files import write_files
 from ciuic_store.locations import Fetcher, list_saved_files
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import FileEntry, FileVersion, LocalPart, Role, read_version
+from ciuic_store.parts import FileEntry, FileRole, FileVersion, LocalPart, read_version
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import ExportError
 from tests.support.builders import agent_config
@@ -58,7 +58,9 @@ def commit(
     write_file(base / "volume/content", "planted")
     content = read_version(base / "volume/content")
     assert content is not None
-    entries = {name: FileEntry(FileVersion(0, 0, link) if link else content, Role.SAVE) for name, link in files.items()}
+    entries = {
+        name: FileEntry(FileVersion(0, 0, link) if link else content, FileRole.SAVE) for name, link in files.items()
+    }
     part = describe_part(root, CHECKPOINT, files=entries, **fields)
     if key is not None:
         part = PathSigner(key).sign_part(part, [root])

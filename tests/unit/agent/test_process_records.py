@@ -15,7 +15,7 @@ from ciuic.hook.adapters.remote_files import WHOLE_FILE
 from ciuic.ipc import exits, processes
 from ciuic.ipc.checkpoint_directory import Observations, Save, Scope, TrainingStage
 from ciuic.ipc.files import write_json
-from ciuic.ipc.processes import Evidence, ForkPoint, ProcessRecord, Program, Request, Role, Worker
+from ciuic.ipc.processes import Evidence, ForkPoint, ProcessRecord, ProcessRole, Program, Request, Worker
 from ciuic.ipc.save_requests import Answer, AutomaticSave, SaverState
 from ciuic.protocol.records import Finding
 from ciuic_agent.ranks.hidden_failures import ProgramExits
@@ -26,7 +26,7 @@ from tools.processes.waiting import GUARD_SECONDS
 UNUSED_PID = 2**30
 RECORD = ProcessRecord(
     pid=UNUSED_PID,
-    program=Program(Role.WORKER, started_at=1.0),
+    program=Program(ProcessRole.WORKER, started_at=1.0),
     worker=Worker(Evidence.TRAINING, local_rank=1, registered_at=2.0),
     fork_point=ForkPoint(7, arguments=("train.py",)),
     checkpoints=Observations(
@@ -115,7 +115,7 @@ def test_records_of_ended_processes_are_deleted_unless_they_matter(tmp_path: Pat
             tmp_path, ProcessRecord(UNUSED_PID + number, worker=Worker(Evidence.STARTED, registered_at=number))
         )
     write_record(tmp_path, ProcessRecord(UNUSED_PID, checkpoints=RECORD.checkpoints))
-    processes.publish(tmp_path, program=Program(Role.PROGRAM))
+    processes.publish(tmp_path, program=Program(ProcessRole.PROGRAM))
     program_exits = ProgramExits(tmp_path, 1)
     assert [len(program_exits.poll(0.0, ())) for _ in range(2)] == [10, 0]
     assert processes.list_pids(tmp_path) == [os.getpid(), UNUSED_PID, UNUSED_PID + 9]

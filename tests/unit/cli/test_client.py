@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.records import RECORD_PLURAL, History, Part, Sample, build_record
+from ciuic_api.records import RECORD_PLURAL, History, RecordKind, Sample, build_record
 from deepseekjob import ApiUnreachableError, Client, ClientError, JobFailedError, Task, WaitTimeoutError
 from deepseekjob.cluster.kube import Cluster
 from tests.unit.cli.fake_api import JOBS, TINY, FakeApi, responses, run
@@ -97,7 +97,7 @@ def test_metrics_are_the_samples_of_the_record(monkeypatch: pytest.MonkeyPatch) 
     job = connect(monkeypatch, api).get_job("tiny")
     assert job.metrics() == []
     metadata = api.responses[f"GET {TINY}"][1]["metadata"]
-    record = build_record("x", "tiny", metadata["uid"], Part.HISTORY, History(samples=samples))
+    record = build_record("x", "tiny", metadata["uid"], RecordKind.HISTORY, History(samples=samples))
     api.responses[f"GET {JOBS}/namespaces/{metadata['namespace']}/{RECORD_PLURAL}/tiny.history"] = (200, record)
     assert job.metrics() == list(samples)
 

@@ -12,7 +12,7 @@ import typer.main
 import yaml
 from typer.testing import CliRunner
 
-from ciuic_api.records import RECORD_PLURAL, Part, PodRow, RankRow, RankTable, build_record
+from ciuic_api.records import RECORD_PLURAL, PodRow, RankRow, RankTable, RecordKind, build_record
 from ciuic_api.wire.messages import GpuUsage, Throttle
 from ciuic_cli.__main__ import app
 from ciuic_cli.completion import complete
@@ -39,7 +39,7 @@ def api() -> FakeApi:
         PodRow(1, "tiny-1-1", "gpu-02", 1, (RankRow(1, "data", 39, 75, 0.5, None, hot),)),
         PodRow(2, "tiny-2-2"),
     )
-    record = build_record("x", "tiny", job["metadata"]["uid"], Part.RANKS, RankTable(time.time(), 1, pods))
+    record = build_record("x", "tiny", job["metadata"]["uid"], RecordKind.RANKS, RankTable(time.time(), 1, pods))
     answers[f"GET {JOBS}/namespaces/x/{RECORD_PLURAL}/tiny.ranks"] = (200, record)
     answers["GET /api/v1/nodes"] = (200, {"items": [{"metadata": {"name": "gpu-01"}, "status": {}}]})
     answers[f"GET {JOBS}/deepseekjobs"] = (200, {"items": [job]})

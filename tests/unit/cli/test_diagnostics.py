@@ -186,7 +186,7 @@ def record_evidence(api: FakeApi) -> str:
     metadata, failure = job["metadata"], job["status"]["failureHistory"][-1]
     evidence = records.Evidence(False, 1, output=(records.RankLines(1, ("Traceback", "ValueError: bad")),))
     failures = records.Failures((Incident(3, 0.0, failure, True, evidence),))
-    record = records.build_record(metadata["namespace"], "tiny", metadata["uid"], records.Part.FAILURES, failures)
+    record = records.build_record(metadata["namespace"], "tiny", metadata["uid"], records.RecordKind.FAILURES, failures)
     request = f"GET {JOBS}/namespaces/{metadata['namespace']}/{records.RECORD_PLURAL}/{record['metadata']['name']}"
     api.responses[request] = (200, record)
     return request

@@ -9,7 +9,7 @@ import pytest
 
 from ciuic.protocol.phases import Phase
 from ciuic_api import history, records
-from ciuic_api.records import Failures, History, Part, RankTable, Sample
+from ciuic_api.records import Failures, History, RankTable, RecordKind, Sample
 from ciuic_api.status.job import Failure, JobStatus, State
 from ciuic_api.wire.messages import Diagnostics, GpuUsage, Metrics, RankOutput, RankState, Report, Stack
 from ciuic_operator.model.world import World
@@ -64,7 +64,7 @@ class Harness(Kube):
                 self.recorder.add_metrics(b.UID, b.training_report(0, metrics=Metrics(step=step, loss=1 / step)))
                 await self.run(0.5)
 
-    def read(self, part: Part, model: type[T]) -> T:
+    def read(self, part: RecordKind, model: type[T]) -> T:
         content = records.parse_record(self.objects[f"tiny.{part}"], b.UID, model)
         assert content is not None
         return content
@@ -99,15 +99,15 @@ async def test_history_survives_lost_responses_and_an_operator_restart() -> None
     harness.restart()
     harness.observe(running(reports={0: b.exited_report(0, 0, metrics=Metrics(step=30))}), b.status(State.COMPLETE))
     await harness.run(10)
-    assert [sample.step for sample in harness.read(Part.HISTORY, History).samples] == list(range(1, 31))
+    assert [sample.step for sample in harness.read(RecordKind.HISTORY, History).samples] == list(range(1, 31))
 
 
 async def test_new_job_with_the_same_name_starts_with_an_empty_history() -> None:
     harness = Harness()
     old = History(samples=(Sample(time=1.0, step=999),))
-    harness.objects["tiny.history"] = records.build_record("team", "tiny", "old-uid", Part.HISTORY, old)
+    harness.objects["tiny.history"] = records.build_record("team", "tiny", "old-uid", RecordKind.HISTORY, old)
     await harness.train(range(1, 2))
-    assert [sample.step for sample in harness.read(Part.HISTORY, History).samples] == [1]
+    assert [sample.step for sample in harness.read(RecordKind.HISTORY, History).samples] == [1]
 
 
 @pytest.mark.parametrize("steps_per_attempt", [7, 5000])
@@ -143,7 +143,7 @@ async def test_evidence_outlives_the_pods_and_the_operator() -> None:
         harness.restart()
         harness.observe(running(status, remaining))
         await harness.run(3)
-    (incident,) = harness.read(Part.FAILURES, Failures).incidents
+    (incident,) = harness.read(RecordKind.FAILURES, Failures).incidents
     assert incident.evidence is not None
     assert [(group.ranks, group.frames) for group in incident.evidence.stacks] == [
         ((1,), ("load_batch",)),
@@ -160,9 +160,9 @@ async def test_failed_job_gets_late_output_but_not_the_stacks_of_an_earlier_stal
     await harness.run(3)
     harness.observe(running(status, reports | {1: with_diagnostics(1, "", 0)}))
     await harness.run(3)
-    evidence = harness.read(Part.FAILURES, Failures).incidents[0].evidence
+    evidence = harness.read(RecordKind.FAILURES, Failures).incidents[0].evidence
     assert evidence is not None and not evidence.stacks and [entry.rank for entry in evidence.output] == [1]
-    assert harness.read(Part.RANKS, RankTable).pods[1].ranks[0].exit_code == 3
+    assert harness.read(RecordKind.RANKS, RankTable).pods[1].ranks[0].exit_code == 3
 
 
 async def test_writes_stay_within_the_budget_and_reach_every_job() -> None:
@@ -205,6 +205,6 @@ async def test_table_of_1024_ranks_is_small() -> None:
     harness = Harness()
     harness.observe(b.world(b.job(b.status(), nodes=128, ranksPerNode=8), tuple(map(b.pod, range(128))), reports))
     await harness.run(1)
-    assert sum(len(pod.ranks) for pod in harness.read(Part.RANKS, RankTable).pods) == 1024
+    assert sum(len(pod.ranks) for pod in harness.read(RecordKind.RANKS, RankTable).pods) == 1024
     assert max(harness.written_bytes) < BYTES_PER_SECOND / 8
-    assert harness.read(Part.HISTORY, History).gpus[0].summaries["min_busy_percent"] == 90
+    assert harness.read(RecordKind.HISTORY, History).gpus[0].summaries["min_busy_percent"] == 90

@@ -19,9 +19,9 @@ from ciuic_trainer.data.dataset import (
     MANIFEST,
     TOKENIZER,
     Manifest,
-    Shard,
     Split,
     Tokens,
+    TokenShard,
     TokenSplit,
     read_batch,
     read_manifest,
@@ -88,7 +88,8 @@ def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
     """A dataset can have more shards than the open file limit."""
     tokens = np.arange(64, dtype="<u4").tobytes()
     shards = tuple(
-        Shard(file=f"{number}.bin", split=Split.TRAIN, tokens=64, crc32=zlib.crc32(tokens)) for number in range(200)
+        TokenShard(file=f"{number}.bin", split=Split.TRAIN, tokens=64, crc32=zlib.crc32(tokens))
+        for number in range(200)
     )
     for shard in shards:
         (tmp_path / shard.file).write_bytes(tokens)
@@ -136,7 +137,7 @@ class FakeRemoteFiles:
 
     def __init__(self, samples: Sequence[int]) -> None:
         shards = [
-            Shard(file=str(number), split=Split.TRAIN, tokens=count * LENGTH + 1, crc32=0)
+            TokenShard(file=str(number), split=Split.TRAIN, tokens=count * LENGTH + 1, crc32=0)
             for number, count in enumerate(samples)
         ]
         self.manifest = Manifest(
@@ -144,11 +145,11 @@ class FakeRemoteFiles:
         )
         self.expected: set[str] = set()
 
-    def tokens(self, shard: Shard) -> Tokens:
+    def tokens(self, shard: TokenShard) -> Tokens:
         assert shard.file in self.expected, "the rank would wait for a download"
         return np.full(shard.tokens, int(shard.file), np.uint32)
 
-    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[TokenShard]) -> None:
         self.expected = {shard.file for shard in shards}
 
 
@@ -175,7 +176,7 @@ def test_shard_reads_are_reported_as_the_data_phase(
     seen: list[Phase] = []
 
     class Shared(LocalFiles):
-        def tokens(self, shard: Shard) -> Tokens:
+        def tokens(self, shard: TokenShard) -> Tokens:
             seen.append(writer.current.phase)
             return super().tokens(shard)
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ciuic_trainer.data import dataset
 from ciuic_trainer.data.batch import IGNORED_LABEL
-from ciuic_trainer.data.dataset import Manifest, Shard, Split, Tokens, TokenSplit
+from ciuic_trainer.data.dataset import Manifest, Split, Tokens, TokenShard, TokenSplit
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.packing import Packer
 from ciuic_trainer.data.sampler import build_sample_order
@@ -27,7 +27,7 @@ class Records:
         tokens[np.cumsum(lengths) - lengths] |= dataset.DOCUMENT_START | dataset.NO_LOSS
         self._files = {"tokens": tokens, "index": np.array([(length, 1) for length in lengths], np.uint32).ravel()}
         shard, index = (
-            Shard(file=name, split=Split.TRAIN, tokens=len(content), crc32=0, records=len(lengths))
+            TokenShard(file=name, split=Split.TRAIN, tokens=len(content), crc32=0, records=len(lengths))
             for name, content in self._files.items()
         )
         self.manifest = Manifest(
@@ -40,10 +40,10 @@ class Records:
             record_index=index,
         )
 
-    def tokens(self, shard: Shard) -> Tokens:
+    def tokens(self, shard: TokenShard) -> Tokens:
         return self._files[shard.file]
 
-    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[TokenShard]) -> None:
         pass
 
 

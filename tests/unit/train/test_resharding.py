@@ -7,14 +7,14 @@ import pytest
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.snapshots.resharding import PARTITIONED, build_header, plan_reshard
-from ciuic_store.snapshots.shard_format import Shard, ShardHeader, ShardIdentity, parse_header, parse_shard
+from ciuic_store.snapshots.shard_format import ParsedShard, ShardHeader, ShardIdentity, parse_header, parse_shard
 from tests.support.shards import BIAS, PADDING, shard
 
 CHECKPOINT = CheckpointId(60, 1)
 SIZES = (1, 2, 3, 4, 7)
 
 
-def resharded(saved: list[bytes], rank: int, world_size: int) -> Shard:
+def resharded(saved: list[bytes], rank: int, world_size: int) -> ParsedShard:
     headers: list[ShardHeader] = [header for data in saved if (header := parse_header(memoryview(data))) is not None]
     plan = plan_reshard(headers[-1], rank, world_size)
     parts = [build_header(plan, rank, world_size, {source: headers[source] for source in plan.sources}).header]

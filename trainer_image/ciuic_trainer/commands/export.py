@@ -35,7 +35,7 @@ from ciuic_store.run_options import (
 )
 from ciuic_store.selection import ExportError, hold_checkpoint
 from ciuic_store.snapshots.resharding import BUFFER_PREFIX, iter_partitions
-from ciuic_store.snapshots.shard_format import Shard, ShardFormatError, parse_shard
+from ciuic_store.snapshots.shard_format import ParsedShard, ShardFormatError, parse_shard
 from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_source_weights
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.errors import ConfigurationError
@@ -60,7 +60,7 @@ def _explain_unusable(manifest: Manifest, error: Exception) -> ExportError:
     return ExportError(f"checkpoint {manifest.checkpoint} cannot be used: {error}; choose another with --checkpoint")
 
 
-def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Path) -> Shard:
+def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Path) -> ParsedShard:
     """Download all parameters and buffers into `file`, and map it as a shard of world size 1. Raises ExportError."""
     try:
         size_bytes, chunks = run.open_reader(manifest).read_resharded(rank=0, world_size=1, kinds=["parameters"])
@@ -73,7 +73,7 @@ def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Pat
         return parse_shard(memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)))
 
 
-def list_weights(shard: Shard, dtype: torch.dtype) -> Iterator[Weight]:
+def list_weights(shard: ParsedShard, dtype: torch.dtype) -> Iterator[Weight]:
     """Yield the parameters in `dtype` and then the buffers as stored.
 
     The shard's memory must stay valid until they are loaded.

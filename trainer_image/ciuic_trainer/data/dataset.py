@@ -49,7 +49,7 @@ class Split(enum.StrEnum):
     HELD_OUT = "held-out"
 
 
-class Shard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class TokenShard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     file: str
     split: Split
     tokens: int
@@ -71,15 +71,15 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     end_token: int
     """The ID of the token that separates documents."""
     tokenizer_crc32: int
-    shards: tuple[Shard, ...]
-    record_index: Shard | None = None
+    shards: tuple[TokenShard, ...]
+    record_index: TokenShard | None = None
     """If set, the data consists of records that must not be split. This file lists them in the order of `shards`."""
     stop_token: int | None = None
     """The ID of the token with which the chat template ends an answer."""
     highest_token: int | None = None
     """The highest token ID that occurs. Only FLAGGED_FORMAT records it."""
 
-    def all_files(self) -> tuple[Shard, ...]:
+    def all_files(self) -> tuple[TokenShard, ...]:
         if self.record_index is None:
             return self.shards
         return (*self.shards, self.record_index)
@@ -122,10 +122,10 @@ class TokenFiles(Protocol):
     name: str
     manifest: Manifest
 
-    def tokens(self, shard: Shard) -> Tokens:
+    def tokens(self, shard: TokenShard) -> Tokens:
         """Return a shard's tokens, of shape (tokens,), blocking until the shard is available."""
 
-    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[TokenShard]) -> None:
         """Announce which shards of the split are read next, in approximate order. Its other shards may be released."""
 
 
@@ -142,7 +142,7 @@ def max_sequence_length(sources: Sequence[TokenFiles], splits: Sequence[Split]) 
 
 class _IndexedShard(NamedTuple):
     files: TokenFiles
-    shard: Shard
+    shard: TokenShard
     samples: int
     records: ShardRecords | None = None
 

@@ -19,7 +19,7 @@ from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.storage import S3_SCHEME, RemoteFolder, open_remote_folder
 
 from .cache import RESERVATION_SECONDS, RemoteShard, ShardCache
-from .dataset import DTYPE, MANIFEST, Manifest, Shard, Split, TokenFiles, Tokens, parse_manifest, read_manifest
+from .dataset import DTYPE, MANIFEST, Manifest, Split, TokenFiles, Tokens, TokenShard, parse_manifest, read_manifest
 
 FIELD = "training.data.path"
 
@@ -92,7 +92,7 @@ class LocalFiles:
         for shard in self.manifest.all_files():
             _require_size(directory / shard.file, shard)
 
-    def tokens(self, shard: Shard) -> Tokens:
+    def tokens(self, shard: TokenShard) -> Tokens:
         if shard.file not in self._tokens:
             path = self._directory / shard.file
             if shard.file in self._verified:
@@ -102,7 +102,7 @@ class LocalFiles:
                 self._verified.add(shard.file)
         return self._tokens[shard.file]
 
-    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[TokenShard]) -> None:
         files = tuple(shard.file for shard in shards)
         if files != self._expected.get(split):
             self._expected[split] = files
@@ -124,7 +124,7 @@ class RemoteFiles:
         self._expectation_changed = threading.Event()
         threading.Thread(target=self._prefetch_forever, name="token prefetch", daemon=True).start()
 
-    def tokens(self, shard: Shard) -> Tokens:
+    def tokens(self, shard: TokenShard) -> Tokens:
         if shard.file not in self._tokens:
             try:
                 with self._folder.wait_for(partial(self._cache.open, self._shards[shard.file])) as file:
@@ -135,14 +135,14 @@ class RemoteFiles:
                 ) from error
         return self._tokens[shard.file]
 
-    def prefetch(self, split: Split, shards: Sequence[Shard]) -> None:
+    def prefetch(self, split: Split, shards: Sequence[TokenShard]) -> None:
         files = tuple(shard.file for shard in shards)
         if files != self._expected.get(split):
             self._expected = self._expected | {split: files}
             self._tokens = _drop_unneeded(self._tokens, self._expected)
             self._expectation_changed.set()
 
-    def _locate(self, shard: Shard) -> RemoteShard:
+    def _locate(self, shard: TokenShard) -> RemoteShard:
         key, size_bytes = self._folder.prefix + shard.file, 4 * shard.tokens
 
         def download() -> Iterator[bytes]:
@@ -168,7 +168,7 @@ def _drop_unneeded(tokens: dict[str, Tokens], expected: Mapping[Split, tuple[str
     return {file: array for file, array in tokens.items() if file in needed}
 
 
-def _require_size(path: Path, shard: Shard) -> None:
+def _require_size(path: Path, shard: TokenShard) -> None:
     try:
         size_bytes = path.stat().st_size
     except OSError as error:
@@ -182,7 +182,7 @@ def _map_shard(file: Path | BinaryIO) -> Tokens:
     return np.asarray(np.memmap(file, dtype=DTYPE, mode="r"))
 
 
-def _map_and_verify(path: Path, shard: Shard) -> Tokens:
+def _map_and_verify(path: Path, shard: TokenShard) -> Tokens:
     try:
         tokens = _map_shard(path)
     except (OSError, ValueError) as error:

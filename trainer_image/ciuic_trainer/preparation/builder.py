@@ -23,9 +23,9 @@ from ciuic_trainer.data.dataset import (
     NO_LOSS,
     TOKEN_MASK,
     Manifest,
-    Shard,
     Split,
     Tokens,
+    TokenShard,
 )
 from ciuic_trainer.data.records import RECORD_DTYPE
 from ciuic_trainer.errors import ConfigurationError
@@ -245,7 +245,7 @@ class _ShardWriter:
         self._has_records = has_records
         self._documents: list[Tokens] = []
         self._tokens = 0
-        self._shards: list[Shard] = []
+        self._shards: list[TokenShard] = []
         self.index: list[bytes] = []
         """The record index of each finished shard."""
         self.highest_token = 0
@@ -256,7 +256,7 @@ class _ShardWriter:
         if self._tokens >= self._shard_tokens:
             self._flush()
 
-    def finish(self) -> list[Shard]:
+    def finish(self) -> list[TokenShard]:
         if self._documents:
             self._flush()
         return self._shards
@@ -271,6 +271,6 @@ class _ShardWriter:
         self._shards.append(_write_shard(path, self._split, joined.tobytes(), len(entries)))
 
 
-def _write_shard(path: Path, split: Split, data: bytes, records: int = 0) -> Shard:
+def _write_shard(path: Path, split: Split, data: bytes, records: int = 0) -> TokenShard:
     path.write_bytes(data)
-    return Shard(file=path.name, split=split, tokens=len(data) // 4, crc32=zlib.crc32(data), records=records)
+    return TokenShard(file=path.name, split=split, tokens=len(data) // 4, crc32=zlib.crc32(data), records=records)

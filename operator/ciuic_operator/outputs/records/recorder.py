@@ -15,7 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from ciuic_api import history, records
-from ciuic_api.records import AttemptStart, Commit, Failures, GpuSample, History, Incident, Part, Sample
+from ciuic_api.records import AttemptStart, Commit, Failures, GpuSample, History, Incident, RecordKind, Sample
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.messages import Report
@@ -40,7 +40,7 @@ URGENT_INTERVAL_SECONDS = 1.0
 RETRY_SECONDS = 15.0
 GPU_SAMPLE_SECONDS = 10.0
 MAX_BUFFERED_SAMPLES = 72
-RECORDED_PARTS = (Part.RANKS, Part.HISTORY, Part.FAILURES)
+RECORDED_PARTS = (RecordKind.RANKS, RecordKind.HISTORY, RecordKind.FAILURES)
 IDLE_STATES = (*TERMINAL, State.SUSPENDED)
 
 T = TypeVar("T")
@@ -79,13 +79,15 @@ class _Buffer:
     is_retired: bool = False
     seen_incidents: list[tuple[Incident, int]] = field(default_factory=list)
     """The incidents in the last observed status, each with the number of pods that reported diagnostics for it."""
-    schedules: dict[Part, _Schedule] = field(default_factory=lambda: {part: _Schedule() for part in RECORDED_PARTS})
+    schedules: dict[RecordKind, _Schedule] = field(
+        default_factory=lambda: {part: _Schedule() for part in RECORDED_PARTS}
+    )
 
     @property
     def has_changes(self) -> bool:
         return any(schedule.changed for schedule in self.schedules.values())
 
-    def mark_changed(self, part: Part, urgent: bool = False) -> None:
+    def mark_changed(self, part: RecordKind, urgent: bool = False) -> None:
         schedule = self.schedules[part]
         schedule.changed, schedule.urgent = True, schedule.urgent or urgent
 
@@ -112,7 +114,7 @@ class Recorder:
         buffer.samples += samples
         if len(buffer.samples) > MAX_BUFFERED_SAMPLES:
             buffer.samples = history.downsample(buffer.samples, MAX_BUFFERED_SAMPLES)
-        buffer.mark_changed(Part.HISTORY)
+        buffer.mark_changed(RecordKind.HISTORY)
 
     def observe(self, world: World, status: JobStatus) -> None:
         """Buffer the changes of a job after a reconcile pass. `status` is the result of that pass."""
@@ -147,10 +149,10 @@ class Recorder:
         buffer.world, buffer.is_retired = retained, False
         urgent = (before.state, before.reason) != (status.state, status.reason)
         if status.attempt and (world.slot_agents or not (is_idle or world.reconnecting)):
-            buffer.mark_changed(Part.RANKS, urgent)
+            buffer.mark_changed(RecordKind.RANKS, urgent)
         self._buffer_events(buffer, world, before, status)
-        if urgent and buffer.schedules[Part.HISTORY].changed:
-            buffer.mark_changed(Part.HISTORY, urgent)
+        if urgent and buffer.schedules[RecordKind.HISTORY].changed:
+            buffer.mark_changed(RecordKind.HISTORY, urgent)
         self._buffer_incidents(buffer, world, status)
 
     def _buffer_events(self, buffer: _Buffer, world: World, before: JobStatus, status: JobStatus) -> None:
@@ -158,16 +160,16 @@ class Recorder:
         if status.ranks_started and (not before.ranks_started or before.attempt != status.attempt):
             start = AttemptStart(status.attempt, round(now, 2), status.restored.step if status.restored else None)
             buffer.attempts = [*buffer.attempts, start][-history.MAX_ATTEMPTS :]
-            buffer.mark_changed(Part.HISTORY)
+            buffer.mark_changed(RecordKind.HISTORY)
         if (committed := status.last_committed) is not None and committed != before.last_committed:
             commit = Commit(parse_time(committed.at).timestamp(), committed.attempt, committed.step)
             buffer.checkpoints = history.thin_commits([*buffer.checkpoints, commit])
-            buffer.mark_changed(Part.HISTORY)
+            buffer.mark_changed(RecordKind.HISTORY)
         if status.ranks_started and now - buffer.gpus_sampled_at >= GPU_SAMPLE_SECONDS:
             buffer.gpus_sampled_at = now
             if (sample := history.build_gpu_sample(now, status.attempt, world.reports.values())) is not None:
                 buffer.gpus = history.downsample([*buffer.gpus, sample], MAX_BUFFERED_SAMPLES)
-                buffer.mark_changed(Part.HISTORY)
+                buffer.mark_changed(RecordKind.HISTORY)
 
     def _buffer_incidents(self, buffer: _Buffer, world: World, status: JobStatus) -> None:
         seen = []
@@ -181,7 +183,7 @@ class Recorder:
                 incident = msgspec.structs.replace(incident, evidence=evidence)
             pending = incidents.extend_failures(Failures(tuple(buffer.incidents.values())), [incident])
             buffer.incidents = {each.attempt: each for each in pending.incidents}
-            buffer.mark_changed(Part.FAILURES, urgent=True)
+            buffer.mark_changed(RecordKind.FAILURES, urgent=True)
         buffer.seen_incidents = seen
 
     # ---- writing
@@ -205,13 +207,13 @@ class Recorder:
 
     async def flush(self, seconds: float) -> None:
         """Write the buffered history and failures for up to `seconds`, regardless of the budget."""
-        changed = [(buffer, part) for buffer, part in self._list_changed() if part is not Part.RANKS]
+        changed = [(buffer, part) for buffer, part in self._list_changed() if part is not RecordKind.RANKS]
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                for buffer, part in sorted(changed, key=lambda entry: entry[1] is not Part.FAILURES):
+                for buffer, part in sorted(changed, key=lambda entry: entry[1] is not RecordKind.FAILURES):
                     await self._try_write(buffer, part)
 
-    def _list_changed(self) -> list[tuple[_Buffer, Part]]:
+    def _list_changed(self) -> list[tuple[_Buffer, RecordKind]]:
         return [
             (buffer, part)
             for buffer in self._buffers.values()
@@ -219,11 +221,15 @@ class Recorder:
             if schedule.changed
         ]
 
-    async def _try_write(self, buffer: _Buffer, part: Part) -> int:
+    async def _try_write(self, buffer: _Buffer, part: RecordKind) -> int:
         """Write a record and return its size in bytes. After an error, the data stays buffered for a later attempt."""
         job, schedule, size = buffer.world.job, buffer.schedules[part], 0
         schedule.changed = schedule.urgent = False
-        write = {Part.RANKS: self._write_ranks, Part.HISTORY: self._write_history, Part.FAILURES: self._write_failures}
+        write = {
+            RecordKind.RANKS: self._write_ranks,
+            RecordKind.HISTORY: self._write_history,
+            RecordKind.FAILURES: self._write_failures,
+        }
         try:
             size = await write[part](buffer)
         except asyncio.CancelledError:
@@ -251,12 +257,12 @@ class Recorder:
         table = build_rank_table(world)
         if world.job.status.state in IDLE_STATES and not any(pod.ranks for pod in table.pods):
             return 0  # The previous table shows how the job ended.
-        return await self._apply(buffer, Part.RANKS, table)
+        return await self._apply(buffer, RecordKind.RANKS, table)
 
     async def _write_history(self, buffer: _Buffer) -> int:
-        stored = await self._read(buffer, Part.HISTORY, History) or History()
+        stored = await self._read(buffer, RecordKind.HISTORY, History) or History()
         new = History(tuple(buffer.samples), tuple(buffer.gpus), tuple(buffer.attempts), tuple(buffer.checkpoints))
-        size = await self._apply(buffer, Part.HISTORY, history.extend_history(stored, new))
+        size = await self._apply(buffer, RecordKind.HISTORY, history.extend_history(stored, new))
         # More data may have arrived during the write.
         buffer.samples = [each for each in buffer.samples if not new.samples or each.time > new.samples[-1].time]
         buffer.gpus = [each for each in buffer.gpus if not new.gpus or each.time > new.gpus[-1].time]
@@ -265,13 +271,13 @@ class Recorder:
         return size
 
     async def _write_failures(self, buffer: _Buffer) -> int:
-        stored = await self._read(buffer, Part.FAILURES, Failures) or Failures()
+        stored = await self._read(buffer, RecordKind.FAILURES, Failures) or Failures()
         new = list(buffer.incidents.values())
-        size = await self._apply(buffer, Part.FAILURES, incidents.extend_failures(stored, new))
+        size = await self._apply(buffer, RecordKind.FAILURES, incidents.extend_failures(stored, new))
         buffer.incidents = {attempt: each for attempt, each in buffer.incidents.items() if each not in new}
         return size
 
-    async def _read(self, buffer: _Buffer, part: Part, model: type[T]) -> T | None:
+    async def _read(self, buffer: _Buffer, part: RecordKind, model: type[T]) -> T | None:
         job = buffer.world.job
         try:
             body = await self._kube.get_record(job.namespace, records.record_name(job.name, part))
@@ -279,7 +285,7 @@ class Recorder:
             return None
         return records.parse_record(body, job.uid, model)
 
-    async def _apply(self, buffer: _Buffer, part: Part, content: msgspec.Struct) -> int:
+    async def _apply(self, buffer: _Buffer, part: RecordKind, content: msgspec.Struct) -> int:
         job = buffer.world.job
         body = records.build_record(job.namespace, job.name, job.uid, part, content)
         if len(body["data"]) > records.MAX_DATA_CHARACTERS:

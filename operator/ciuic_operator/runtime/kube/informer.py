@@ -1,10 +1,10 @@
 """Informers keep local caches of the cluster's pods and nodes up to date with list and watch.
 
-A Store holds the latest version of each object, from the watch or from the response to a write, so the operator always
-sees its own writes. Each Watch updates one Store, either for the whole cluster or for one namespace.
+An ObjectCache holds the latest version of each object, from the watch or from the response to a write, so the operator
+always sees its own writes. Each Watch updates one cache, either for the whole cluster or for one namespace.
 
 Tenants choose the size and the number of their objects. A list is therefore cached page by page, as compact records,
-and a Store can limit how many objects that belong to no job it keeps for each namespace.
+and a cache can limit how many objects that belong to no job it keeps for each namespace.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ R = TypeVar("R", bound=Record)
 ChangeHandler = Callable[[R | None, R | None], None]
 
 
-class Store(Generic[R]):
+class ObjectCache(Generic[R]):
     """This cache indexes objects of one kind by UID and secondary keys, and calls `on_change(before, after)` for each
     change."""
 
@@ -191,7 +191,7 @@ class Watch(Generic[R]):
     def __init__(
         self,
         name: str,
-        store: Store[R],
+        store: ObjectCache[R],
         parse: Callable[[bytes | msgspec.Raw], R],
         pages: Callable[[], AsyncIterator[Page]],
         stream: Callable[[str, float], AsyncGenerator[bytes]],

@@ -24,7 +24,7 @@ MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.001, 0.05
 MAX_REMEMBERED_KEYS = 256
 
 
-class Store(Protocol):
+class KeyValueStore(Protocol):
     """The part of `torch.distributed.Store` that meetings use."""
 
     def set(self, key: str, value: str) -> None: ...
@@ -40,7 +40,7 @@ Tally = Callable[[str], "str | None"]
 class Meetings:
     """The meetings of one training loop. Without a store, this process is the only participant."""
 
-    def __init__(self, store: Store | None, world_size: int, prefix: str) -> None:
+    def __init__(self, store: KeyValueStore | None, world_size: int, prefix: str) -> None:
         self._store = store
         self._world_size = world_size
         self._prefix = prefix
@@ -75,7 +75,7 @@ class Meetings:
         self._old_keys.extend({*keys, *(f"{name}/vote/{topic}" for topic in votes)})
         return json.loads(outcome)
 
-    def _wait(self, store: Store, number: int, timeout_seconds: float) -> str:
+    def _wait(self, store: KeyValueStore, number: int, timeout_seconds: float) -> str:
         """Wait for the outcome, unless another rank is already at a later meeting and would never come.
 
         That happens because a host runs ahead of its GPU. Without this check, two ranks could time out in turn forever.
@@ -93,6 +93,6 @@ class Meetings:
         return outcome
 
 
-def _read(store: Store, key: str) -> str:
+def _read(store: KeyValueStore, key: str) -> str:
     """Return a value without waiting for it, or an empty string. Older versions of PyTorch have no `check`."""
     return store.compare_set(key, "", "").decode()

@@ -15,7 +15,7 @@ from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.flagged_nodes import should_leave_now
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes, relax_exclusions
-from ciuic_operator.runtime.kube.informer import Store
+from ciuic_operator.runtime.kube.informer import ObjectCache
 from ciuic_operator.runtime.kube.objects import AscendRecord, NodeRecord, parse_ascend_devices, parse_node, parse_pod
 from ciuic_operator.runtime.settings import SettingsError, from_environment
 from tests.support.builders import (
@@ -58,8 +58,10 @@ class Cluster:
     def __init__(self, *flags: Flag, table: SignalTable | None = None, gpus: int = 8, cpu_nodes: int = 0) -> None:
         table = table or load_presets()
         self.flags, self.gpus = {f"node{number}": flag for number, flag in enumerate(flags)}, gpus
-        self.nodes: Store[NodeRecord] = Store({}, lambda before, after: None)
-        devices: Store[AscendRecord] = Store({"node": lambda record: record.node}, lambda before, after: None)
+        self.nodes: ObjectCache[NodeRecord] = ObjectCache({}, lambda before, after: None)
+        devices: ObjectCache[AscendRecord] = ObjectCache(
+            {"node": lambda record: record.node}, lambda before, after: None
+        )
         for name, flag in self.flags.items():
             node = flag.build_node(name)
             node["status"] |= {"capacity": {"nvidia.com/gpu": "8"}, "allocatable": {"nvidia.com/gpu": "8"}}
