@@ -11,12 +11,12 @@ from rich.live import Live
 from rich.text import Text
 
 from ciuic_api.names import ANNOTATION_OWNER
-from ciuic_api.status.job import State
+from ciuic_api.status.job import Failure, State
 from ciuic_api.stored_status import unpack_status
 from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
 from ciuic_cli.views.history import render_history
-from ciuic_cli.views.status import format_job_line, render_job, render_job_list
+from ciuic_cli.views.status import format_failure_line, format_job_line, render_job, render_job_list
 from deepseekjob import Job
 from deepseekjob.cluster.job_summary import JobSummary, get_annotations, summarize_job
 from deepseekjob.cluster.kube import Cluster
@@ -140,8 +140,17 @@ def _read_job(cluster: Cluster, name: str) -> JobSummary:
     return job
 
 
+def _list_new_failures(job: JobSummary, previous: JobSummary | None) -> list[Failure]:
+    """Return the failures since the previous poll. The state may show one so briefly that no poll sees it."""
+    known = {(failure.attempt, failure.at) for failure in previous.failure_history} if previous else set()
+    return [failure for failure in job.failure_history if (failure.attempt, failure.at) not in known]
+
+
 def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
-    """Redraw the job's status until it finishes, and return its final summary. API server outages are retried."""
+    """Redraw the job's status until it finishes, and return its final summary. API server outages are retried.
+
+    Each failure is printed above the status, where it stays.
+    """
     operator = OperatorMonitor(cluster)
 
     def render(job: JobSummary, cropped: bool) -> RenderableType:
@@ -150,16 +159,23 @@ def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
             return view
         return Group(Text(f"warning: {warning}", style="yellow"), view)
 
+    def print_failures(job: JobSummary, previous: JobSummary | None) -> None:
+        for failure in _list_new_failures(job, previous):
+            out.print(Text(format_failure_line(job, failure, datetime.now().astimezone()), "yellow"), soft_wrap=True)
+
+    print_failures(job, None)
     first = render(job, cropped=True)
     try:
         with Live(first, console=out, auto_refresh=False, vertical_overflow="crop", transient=True) as live:
             while not job.is_finished:
                 time.sleep(POLL_SECONDS)
+                previous = job
                 try:
                     job = _read_job(cluster, name)
                 except ApiUnreachableError as error:
                     live.console.print(Text(f"{error}; retrying", style="dim"), soft_wrap=True)
                     continue
+                print_failures(job, previous)
                 live.update(render(job, cropped=True), refresh=True)
     finally:  # Leave the uncropped view on the screen, even after Ctrl-C.
         out.print(render(job, cropped=False), crop=False)
@@ -167,14 +183,21 @@ def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
 
 
 def _watch_lines(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
-    """Print one line per status change until the job finishes, and return its final summary."""
-    previous, operator = "", OperatorMonitor(cluster)
+    """Print one line per status change and failure until the job finishes, and return its final summary."""
+    previous: JobSummary | None = None
+    operator = OperatorMonitor(cluster)
     while True:
         operator.report_change()
+        now = datetime.now().astimezone()
         line = format_job_line(job)
-        if line != previous:
-            print_line(f"{datetime.now():%H:%M:%S}  {line}")
-            previous = line
+        has_changed = previous is None or line != format_job_line(previous)
+        for failure in _list_new_failures(job, previous):
+            is_in_line = failure is job.last_failure and failure.reason == job.reason and failure.cause in line
+            if not (has_changed and is_in_line):
+                print_line(format_failure_line(job, failure, now))
+        if has_changed:
+            print_line(f"{now:%H:%M:%S}  {line}")
+        previous = job
         if job.is_finished:
             return job
         time.sleep(POLL_SECONDS)

@@ -15,7 +15,7 @@ from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import LABEL_WATCHDOG, slot_label
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, suggest_run_choices
-from ciuic_api.status.job import AdapterStatus, ObservedCheckpoint, State
+from ciuic_api.status.job import AdapterStatus, Failure, ObservedCheckpoint, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import RestartPreview, ResumeOutcome, ResumeStatus
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStatus
@@ -140,6 +140,17 @@ def format_job_line(job: JobSummary) -> str:
     if job.restarts.total:
         parts.append(f"restarts {job.restarts.total}")
     return "  ".join([*parts, f"({job.message})"])
+
+
+def format_failure_line(job: JobSummary, failure: Failure, now: datetime) -> str:
+    """Format a recorded failure like the status line that announced it, with its time in the time zone of `now`."""
+    at = datetime.fromisoformat(failure.at).astimezone(now.tzinfo)
+    parts = [f"{at:%H:%M:%S}" if at.date() == now.date() else f"{at:%Y-%m-%d %H:%M:%S}"]
+    state = State.RESTARTING if failure.attempt < job.attempt else job.state
+    parts += [f"{state:<10}", failure.reason]
+    if failure.step:
+        parts.append(f"step {failure.step:,}")
+    return "  ".join([*parts, f"({failure.cause})"])
 
 
 def _render_headline(job: JobSummary, now: datetime) -> Text:

@@ -1,6 +1,7 @@
 """Output and exit codes of the subcommands, tested against a fake API server."""
 
 import copy
+import re
 import threading
 from concurrent.futures import FIRST_COMPLETED, wait
 from datetime import timedelta
@@ -12,6 +13,7 @@ import urllib3
 from kubernetes import client, stream
 
 from ciuic_cli import __main__ as main
+from ciuic_cli.common.console import out
 from deepseekjob.cluster.job_summary import summarize_job
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.liveness import LEASE_PATH, OperatorMonitor
@@ -110,6 +112,35 @@ def test_watch_exits_when_the_job_finishes(
     assert result.exit_code == code
     assert polls == 3
     assert "Running" in result.stdout and state in result.stdout
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_watch_prints_each_failure_once_however_short(monkeypatch: pytest.MonkeyPatch, is_terminal: bool) -> None:
+    """The first failure precedes the watch, the next two fall between two polls, and a poll sees the fourth."""
+    failures = [
+        {"attempt": number, "reason": "RankKilled", "cause": f"Cause {number}.", "at": "2026-11-30T12:00:00Z"}
+        for number in range(1, 5)
+    ]
+    announced = {"state": "Restarting", "reason": "RankKilled", "message": "Cause 4. Restart 4 of 6."}
+    polls = [
+        responses("running", attempt=2, failureHistory=failures[:1]),
+        responses("running", attempt=4, failureHistory=failures[:3]),
+        responses("running", attempt=5, failureHistory=failures, **announced),
+        responses("running", attempt=5, failureHistory=failures, state="Complete"),
+    ]
+    api = FakeApi({})
+    original = api.call_api
+
+    def call(method: str, path: str, parts: Any, _request_timeout: Any) -> Any:
+        if path == TINY:
+            api.responses |= polls.pop(0)
+        return original(method, path, parts, _request_timeout)
+
+    api.call_api = call  # type: ignore[method-assign]
+    monkeypatch.setattr(type(out), "is_terminal", is_terminal)
+    result = run(monkeypatch, api, "status", "tiny", "--watch")
+    assert result.exit_code == 0
+    assert re.findall(r"Restarting  RankKilled .*\(Cause (\d)\.", result.stdout) == ["1", "2", "3", "4"]
 
 
 @pytest.mark.parametrize(
