@@ -210,10 +210,12 @@ def _render_metadata() -> str:
 
 
 def _walk_objects(path: str, node: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield each object in a schema with its dotted path, parents first. The pod template is documented separately."""
+    """Yield each object in a schema with its dotted path, parents first, except for the types of Kubernetes."""
     yield path, node
     for name, child in node["properties"].items():
-        if "properties" in child and name != "podTemplate":
+        if f"{path}.{name}" in ("spec.podTemplate", "spec.env", "spec.resources"):
+            continue
+        if "properties" in child:
             yield from _walk_objects(f"{path}.{name}", child)
         elif "properties" in child.get("items", {}):
             yield from _walk_objects(f"{path}.{name}[]", child["items"])

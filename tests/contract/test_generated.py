@@ -156,10 +156,11 @@ def test_off_is_spelled_disabled(fields: dict[str, Any]) -> None:
 
 
 def test_every_spec_field_has_a_description() -> None:
+    in_pod_type = re.compile(r"^spec\.(podTemplate|env\[\]|resources)\.")
     undocumented = [
         path
         for path, node in walk(SCHEMA["properties"]["spec"], "spec")
-        if "description" not in node and path != "spec" and "podTemplate" not in path and not path.endswith("[]")
+        if "description" not in node and path != "spec" and not path.endswith("[]") and not in_pod_type.search(path)
     ]
     assert undocumented == []
 

@@ -48,6 +48,8 @@ def from_schema(node: Json, definitions: Json) -> Strategy:
         return st.one_of([from_schema(option, definitions) for option in node["anyOf"]])
     if "enum" in node:
         return st.sampled_from(node["enum"])
+    if "pattern" in node and "type" not in node:
+        return _SCALARS["quantity"] | ANY_JSON  # The pattern applies only to strings.
     if "pattern" in node:
         return st.from_regex(node["pattern"], fullmatch=True)
     if INT_OR_STRING in node:
@@ -62,6 +64,8 @@ def from_schema(node: Json, definitions: Json) -> Strategy:
             return st.lists(from_schema(node["items"], definitions), min_size=node.get("minItems", 0), max_size=3)
         case "object":
             fields = {name: from_schema(child, definitions) for name, child in node.get("properties", {}).items()}
+            if "additionalProperties" in node and "properties" not in node:
+                return st.dictionaries(TEXT, from_schema(node["additionalProperties"], definitions), max_size=2)
             if node.get("x-kubernetes-preserve-unknown-fields"):
                 fields["unknown"] = ANY_JSON
             required = {name: fields.pop(name) for name in node.get("required", ())}

@@ -249,8 +249,8 @@ class JobSpec(Schema):
     env: Annotated[tuple[dict[str, Any], ...] | None, Field(json_schema_extra=ENV_SCHEMA)] = None
     """Environment variables of the training container, written as in a pod: `name`, and `value` or `valueFrom`."""
     resources: Annotated[dict[str, Any] | None, Field(json_schema_extra=RESOURCES_SCHEMA)] = None
-    """The `requests` and `limits` of each pod's training container, written as in a pod. Accelerators follow from
-    `ranksPerNode`, and the memory tier is added to the memory."""
+    """The `requests`, `limits` and `claims` of each pod's training container, written as in a pod. Accelerators follow
+    from `ranksPerNode`, and the memory tier is added to the memory."""
     launch_mode: LaunchMode = LaunchMode.AUTO
     """`PerRank` runs `command` once per rank. `PerNode` runs it once per pod, for launchers that start their own
     workers. `Ray` starts a Ray cluster in the pods and runs `command` once, as its driver. `Auto` starts a Python

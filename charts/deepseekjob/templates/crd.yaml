@@ -1607,17 +1607,89 @@ spec:
                   type: object
                   required:
                   - name
-                  x-kubernetes-preserve-unknown-fields: true
                   properties:
                     name:
                       type: string
-                      description: The name of the variable.
                       maxLength: 256
+                    value:
+                      type: string
+                    valueFrom:
+                      type: object
+                      properties:
+                        configMapKeyRef:
+                          type: object
+                          properties:
+                            key:
+                              type: string
+                            name:
+                              type: string
+                            optional:
+                              type: boolean
+                        fieldRef:
+                          type: object
+                          properties:
+                            apiVersion:
+                              type: string
+                            fieldPath:
+                              type: string
+                        fileKeyRef:
+                          type: object
+                          properties:
+                            key:
+                              type: string
+                            optional:
+                              type: boolean
+                            path:
+                              type: string
+                            volumeName:
+                              type: string
+                        resourceFieldRef:
+                          type: object
+                          properties:
+                            containerName:
+                              type: string
+                            divisor:
+                              pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                              minimum: 0
+                              x-kubernetes-preserve-unknown-fields: true
+                            resource:
+                              type: string
+                        secretKeyRef:
+                          type: object
+                          properties:
+                            key:
+                              type: string
+                            name:
+                              type: string
+                            optional:
+                              type: boolean
               resources:
                 type: object
-                description: The `requests` and `limits` of each pod's training container, written as in a pod. Accelerators
-                  follow from `ranksPerNode`, and the memory tier is added to the memory.
-                x-kubernetes-preserve-unknown-fields: true
+                description: The `requests`, `limits` and `claims` of each pod's training container, written as in a pod.
+                  Accelerators follow from `ranksPerNode`, and the memory tier is added to the memory.
+                properties:
+                  claims:
+                    type: array
+                    x-kubernetes-list-type: atomic
+                    items:
+                      type: object
+                      properties:
+                        name:
+                          type: string
+                        request:
+                          type: string
+                  limits:
+                    type: object
+                    additionalProperties:
+                      minimum: 0
+                      pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                      x-kubernetes-preserve-unknown-fields: true
+                  requests:
+                    type: object
+                    additionalProperties:
+                      minimum: 0
+                      pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                      x-kubernetes-preserve-unknown-fields: true
               launchMode:
                 type: string
                 description: '`PerRank` runs `command` once per rank. `PerNode` runs it once per pod, for launchers that start
@@ -2454,9 +2526,8 @@ spec:
                   builds. Training runs in the container `trainer`. Environment variables set here override the defaults,
                   except for reserved names. terminationGracePeriodSeconds defaults to 300 s plus 20 s per GB of a pod''s
                   checkpoint. Set it if a step takes longer than 30 s: ranks then get half of it to finish the step and save
-                  a final checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your
-                  own toleration for that taint. The memory tier is added to the memory request and limit; if you set neither,
-                  the pod requests the size of the memory tier.'
+                  a final checkpoint. The memory tier is added to the memory request and limit; if you set neither, the pod
+                  requests the size of the memory tier.'
                 x-kubernetes-validations:
                 - message: 'podTemplate.spec.hostPID must not be true: the agent must be PID 1 of its pod; remove it'
                   rule: '!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID'
@@ -2535,12 +2606,87 @@ spec:
                                 type: object
                                 required:
                                 - name
-                                x-kubernetes-preserve-unknown-fields: true
                                 properties:
                                   name:
                                     type: string
-                                    description: The name of the variable.
                                     maxLength: 256
+                                  value:
+                                    type: string
+                                  valueFrom:
+                                    type: object
+                                    properties:
+                                      configMapKeyRef:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          name:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                      fieldRef:
+                                        type: object
+                                        properties:
+                                          apiVersion:
+                                            type: string
+                                          fieldPath:
+                                            type: string
+                                      fileKeyRef:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                          path:
+                                            type: string
+                                          volumeName:
+                                            type: string
+                                      resourceFieldRef:
+                                        type: object
+                                        properties:
+                                          containerName:
+                                            type: string
+                                          divisor:
+                                            pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                                            minimum: 0
+                                            x-kubernetes-preserve-unknown-fields: true
+                                          resource:
+                                            type: string
+                                      secretKeyRef:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          name:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                            resources:
+                              type: object
+                              properties:
+                                claims:
+                                  type: array
+                                  x-kubernetes-list-type: atomic
+                                  items:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                      request:
+                                        type: string
+                                limits:
+                                  type: object
+                                  additionalProperties:
+                                    minimum: 0
+                                    pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                                    x-kubernetes-preserve-unknown-fields: true
+                                requests:
+                                  type: object
+                                  additionalProperties:
+                                    minimum: 0
+                                    pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                                    x-kubernetes-preserve-unknown-fields: true
                             command:
                               type: array
                               maxItems: 256
@@ -3698,15 +3844,87 @@ spec:
                   type: object
                   required:
                   - name
-                  x-kubernetes-preserve-unknown-fields: true
                   properties:
                     name:
                       type: string
-                      description: The name of the variable.
                       maxLength: 256
+                    value:
+                      type: string
+                    valueFrom:
+                      type: object
+                      properties:
+                        configMapKeyRef:
+                          type: object
+                          properties:
+                            key:
+                              type: string
+                            name:
+                              type: string
+                            optional:
+                              type: boolean
+                        fieldRef:
+                          type: object
+                          properties:
+                            apiVersion:
+                              type: string
+                            fieldPath:
+                              type: string
+                        fileKeyRef:
+                          type: object
+                          properties:
+                            key:
+                              type: string
+                            optional:
+                              type: boolean
+                            path:
+                              type: string
+                            volumeName:
+                              type: string
+                        resourceFieldRef:
+                          type: object
+                          properties:
+                            containerName:
+                              type: string
+                            divisor:
+                              pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                              minimum: 0
+                              x-kubernetes-preserve-unknown-fields: true
+                            resource:
+                              type: string
+                        secretKeyRef:
+                          type: object
+                          properties:
+                            key:
+                              type: string
+                            name:
+                              type: string
+                            optional:
+                              type: boolean
               resources:
                 type: object
-                x-kubernetes-preserve-unknown-fields: true
+                properties:
+                  claims:
+                    type: array
+                    x-kubernetes-list-type: atomic
+                    items:
+                      type: object
+                      properties:
+                        name:
+                          type: string
+                        request:
+                          type: string
+                  limits:
+                    type: object
+                    additionalProperties:
+                      minimum: 0
+                      pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                      x-kubernetes-preserve-unknown-fields: true
+                  requests:
+                    type: object
+                    additionalProperties:
+                      minimum: 0
+                      pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                      x-kubernetes-preserve-unknown-fields: true
               network:
                 type: object
                 description: Network settings for communication between ranks.
@@ -3875,9 +4093,8 @@ spec:
                   builds. Training runs in the container `trainer`. Environment variables set here override the defaults,
                   except for reserved names. terminationGracePeriodSeconds defaults to 300 s plus 20 s per GB of a pod''s
                   checkpoint. Set it if a step takes longer than 30 s: ranks then get half of it to finish the step and save
-                  a final checkpoint. Pods are evicted after 10 s on a not-ready or unreachable node, unless you set your
-                  own toleration for that taint. The memory tier is added to the memory request and limit; if you set neither,
-                  the pod requests the size of the memory tier.'
+                  a final checkpoint. The memory tier is added to the memory request and limit; if you set neither, the pod
+                  requests the size of the memory tier.'
                 x-kubernetes-validations:
                 - message: 'podTemplate.spec.hostPID must not be true: the agent must be PID 1 of its pod; remove it'
                   rule: '!has(self.spec) || !has(self.spec.hostPID) || !self.spec.hostPID'
@@ -3956,12 +4173,87 @@ spec:
                                 type: object
                                 required:
                                 - name
-                                x-kubernetes-preserve-unknown-fields: true
                                 properties:
                                   name:
                                     type: string
-                                    description: The name of the variable.
                                     maxLength: 256
+                                  value:
+                                    type: string
+                                  valueFrom:
+                                    type: object
+                                    properties:
+                                      configMapKeyRef:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          name:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                      fieldRef:
+                                        type: object
+                                        properties:
+                                          apiVersion:
+                                            type: string
+                                          fieldPath:
+                                            type: string
+                                      fileKeyRef:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                          path:
+                                            type: string
+                                          volumeName:
+                                            type: string
+                                      resourceFieldRef:
+                                        type: object
+                                        properties:
+                                          containerName:
+                                            type: string
+                                          divisor:
+                                            pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                                            minimum: 0
+                                            x-kubernetes-preserve-unknown-fields: true
+                                          resource:
+                                            type: string
+                                      secretKeyRef:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          name:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                            resources:
+                              type: object
+                              properties:
+                                claims:
+                                  type: array
+                                  x-kubernetes-list-type: atomic
+                                  items:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                      request:
+                                        type: string
+                                limits:
+                                  type: object
+                                  additionalProperties:
+                                    minimum: 0
+                                    pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                                    x-kubernetes-preserve-unknown-fields: true
+                                requests:
+                                  type: object
+                                  additionalProperties:
+                                    minimum: 0
+                                    pattern: ^(a quantity such as 2, 500m, 64G or 64Gi){0}[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?$
+                                    x-kubernetes-preserve-unknown-fields: true
                             command:
                               type: array
                               maxItems: 256

@@ -10,7 +10,7 @@ import re
 import subprocess
 import sys
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -287,6 +287,61 @@ def test_invalid_job_is_rejected(server: ApiServer, case: str) -> None:
 def test_valid_job_is_accepted(server: ApiServer, case: str) -> None:
     response = server.dry_run_job(ACCEPTED[case])
     assert (response.error, response.warning) == ("", "")
+
+
+def job_class(**spec: Any) -> Json:
+    return job() | {"kind": "DeepSeekJobClass", "spec": spec}
+
+
+def trainer(**container: Any) -> Json:
+    return job(podTemplate={"spec": {"containers": [{"name": "trainer", **container}]}})
+
+
+@pytest.mark.parametrize("build", [job, job_class, trainer])
+def test_mistakes_in_env_and_resources_are_rejected(kubectl: Command, build: Callable[..., Json]) -> None:
+    def apply(**fields: Any) -> str:
+        return kubectl("apply", "--dry-run=server", "-f", "-", stdin=build(**fields), check=False).stderr
+
+    error = apply(env=[{"name": "A", "value": 3}], resources={"limits": {"memory": "64GB"}, "requests": {"cpu": -1}})
+    assert "env[0].value in body must be of type string" in error
+    assert re.search(r'limits.memory: Invalid value: "64GB".*a quantity such as .* 64Gi', error)
+    assert "requests.cpu in body should be greater than or equal to 0" in error
+
+    error = apply(env=[{"name": "A", "valeu": "3", "valueFrom": {"secretRef": {}}}], resources={"limit": {}})
+    unknown = re.findall(r'unknown field "\S*\.(\w+)"', error)
+    assert sorted(unknown) == ["limit", "secretRef", "valeu"]
+
+
+@pytest.mark.parametrize("build", [job, job_class, trainer])
+@pytest.mark.parametrize("side", ["--server-side=false", "--server-side=true"])
+def test_env_and_resources_accept_what_a_pod_does(kubectl: Command, build: Callable[..., Json], side: str) -> None:
+    sources = {
+        "secretKeyRef": {"name": "hub", "key": "token", "optional": True},
+        "configMapKeyRef": {"name": "settings", "key": "level"},
+        "fieldRef": {"apiVersion": "v1", "fieldPath": "spec.nodeName"},
+        "resourceFieldRef": {"containerName": "trainer", "resource": "limits.memory", "divisor": "1Mi"},
+        "fileKeyRef": {"volumeName": "settings", "path": "env", "key": "A"},
+    }
+    variables: list[Json] = [{"name": kind, "valueFrom": {kind: source}} for kind, source in sources.items()]
+    variables += [{"name": "NUMBER", "value": "3"}, {"name": "EMPTY"}]
+    resources = {
+        "requests": {"cpu": 0.5, "memory": 1024, "ephemeral-storage": "1e9", "hugepages-2Mi": "1.5Gi"},
+        "limits": {"cpu": "1500m", "memory": "64G", "rdma/ib": 1, "example.com/npu": "2"},
+        "claims": [{"name": "gpus", "request": "large"}],
+    }
+    body = build(env=variables, resources=resources)
+    spec = json.loads(kubectl("apply", side, "--dry-run=server", "-o", "json", "-f", "-", stdin=body).stdout)["spec"]
+    stored = spec["podTemplate"]["spec"]["containers"][0] if build is trainer else spec
+    assert stored["env"] == variables and stored["resources"] == resources
+
+
+def test_resources_cannot_change_after_completion(server: ApiServer, namespace: str) -> None:
+    """The CEL rule compares quantities, although they have no type."""
+    stored = server.write("POST", get_jobs_path(namespace), job(resources={"limits": {"cpu": 0.5, "memory": "1Gi"}}))
+    _set_status(server, stored, state="Complete")
+    assert not server.send("PATCH", _get_path(stored), {"spec": {"runPolicy": {"suspend": False}}}).error
+    error = server.send("PATCH", _get_path(stored), {"spec": {"resources": {"limits": {"cpu": 1}}}}).error
+    assert "resources cannot be changed" in error
 
 
 def _set(spec: Json, dotted: str, value: Any) -> None:

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.validation import find_missing_store_error, find_pod_errors
 from ciuic_api.wire import agent_config
 from ciuic_operator.model.revision import compute_revision, list_changed_fields
@@ -44,6 +45,12 @@ def test_env_and_resources_build_the_same_pod_as_the_template(monkeypatch: pytes
     rest = template(env=ENV[:1], resources={"limits": {"memory": "4Gi"}})
     resources = {"requests": {"cpu": 2}, "limits": {"nvidia.com/mig-3g.40gb": 1}}
     assert build_pod(env=ENV[1:], resources=resources, podTemplate=rest) == expected
+
+
+def test_claims_are_added_to_those_of_the_template() -> None:
+    spec = parse(resources={"claims": [{"name": "a"}]}, podTemplate=template(resources={"claims": [{"name": "b"}]}))
+    assert not list(find_pod_errors(spec))
+    assert build_effective_template(spec.to_json()) == template(resources={"claims": [{"name": "b"}, {"name": "a"}]})
 
 
 @pytest.mark.parametrize(

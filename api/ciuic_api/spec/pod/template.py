@@ -6,6 +6,16 @@ from typing import Any
 from ciuic_api.names import CONTAINER, RESERVED_ENV
 from ciuic_api.schema import cel, keyed_by, without_nulls
 
+from .fields import POD_TYPES
+
+QUANTITY_PATTERN = r"[+]?([0-9]{1,20}([.][0-9]{0,20})?|[.][0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?"
+_QUANTITY: dict[str, Any] = {
+    # A pod accepts `cpu: 0.5`, but x-kubernetes-int-or-string does not, so the value has no type. That rules out a CEL
+    # rule with a message. The API server shows only the pattern, so it begins with a hint that matches nothing.
+    "x-kubernetes-preserve-unknown-fields": True,
+    "pattern": f"^(a quantity such as 2, 500m, 64G or 64Gi){{0}}{QUANTITY_PATTERN}$",
+    "minimum": 0,
+}
 _MAP: dict[str, Any] = {
     "type": "object",
     "maxProperties": 64,
@@ -24,12 +34,23 @@ def _build_keyed_list(key: str) -> dict[str, Any]:
     return {"type": "array", "maxItems": 256, "items": item, **keyed_by(key)}
 
 
-_ENV_ITEM: dict[str, Any] = {
-    "type": "object",
-    "properties": {"name": {"type": "string", "maxLength": 256, "description": "The name of the variable."}},
-    "required": ["name"],
-    "x-kubernetes-preserve-unknown-fields": True,
-}
+def _build_schema(type_name: str) -> dict[str, Any]:
+    """Return the schema of a type as `POD_TYPES` names it."""
+    if type_name == "quantity":
+        return _QUANTITY
+    if type_name.startswith("[]"):
+        return {"type": "array", "items": _build_schema(type_name.removeprefix("[]"))}
+    if type_name.startswith("{}"):
+        return {"type": "object", "additionalProperties": _build_schema(type_name.removeprefix("{}"))}
+    if type_name not in POD_TYPES:
+        return {"type": type_name}
+    properties = {name: _build_schema(child) for name, child in POD_TYPES[type_name].items()}
+    return {"type": "object", "properties": properties}
+
+
+RESOURCES_SCHEMA = _build_schema("ResourceRequirements")
+_ENV_ITEM = _build_schema("EnvVar") | {"required": ["name"]}
+_ENV_ITEM["properties"]["name"]["maxLength"] = 256  # The API server needs it to estimate the cost of the CEL rules.
 _ARGUMENTS: dict[str, Any] = {"type": "array", "maxItems": 256, "items": {"type": "string", "maxLength": 65536}}
 _CONTAINER: dict[str, Any] = {
     "type": "object",
@@ -37,6 +58,7 @@ _CONTAINER: dict[str, Any] = {
         "name": {"type": "string", "maxLength": 63},
         "image": {"type": "string", "maxLength": 1024},
         "env": {"type": "array", "maxItems": 128, "items": _ENV_ITEM, **keyed_by("name")},
+        "resources": RESOURCES_SCHEMA,
         "command": _ARGUMENTS,
         "args": _ARGUMENTS,
         "volumeMounts": _build_keyed_list("mountPath"),
@@ -63,8 +85,7 @@ POD_TEMPLATE_SCHEMA: dict[str, Any] = {
     " that the operator builds."
     " Training runs in the container `trainer`. Environment variables set here override the defaults, except for"
     " reserved names. terminationGracePeriodSeconds defaults to 300 s plus 20 s per GB of a pod's checkpoint. Set it if"
-    " a step takes longer than 30 s: ranks then get half of it to finish the step and save a final checkpoint. Pods are"
-    " evicted after 10 s on a not-ready or unreachable node, unless you set your own toleration for that taint. The"
+    " a step takes longer than 30 s: ranks then get half of it to finish the step and save a final checkpoint. The"
     " memory tier is added to the memory request and limit;"
     " if you set neither, the pod requests the size of the memory tier.",
     "properties": {
@@ -117,7 +138,6 @@ ENV_SCHEMA: dict[str, Any] = {
         )
     ],
 }
-RESOURCES_SCHEMA: dict[str, Any] = {"x-kubernetes-preserve-unknown-fields": True}
 
 
 def build_effective_template(spec: Mapping[str, Any]) -> dict[str, Any]:
@@ -136,6 +156,8 @@ def build_effective_template(spec: Mapping[str, Any]) -> dict[str, Any]:
         containers.insert(0, trainer)
     if env:
         trainer["env"] = [*trainer.get("env", ()), *env]
+    if claims := resources.pop("claims", None):
+        trainer.setdefault("resources", {}).setdefault("claims", []).extend(claims)
     for kind, amounts in resources.items():
         trainer.setdefault("resources", {}).setdefault(kind, {}).update(amounts)
     return template

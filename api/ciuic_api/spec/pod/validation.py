@@ -12,6 +12,7 @@ from ciuic_api import names
 from ciuic_api.schema import without_nulls
 
 from .fields import KUBERNETES_VERSION, POD_TYPES
+from .template import QUANTITY_PATTERN
 
 MAX_NODE_SELECTOR_TERMS = 32
 """The operator repeats every excluded node in every term, so the number of terms multiplies the size of a pod."""
@@ -20,14 +21,12 @@ _ROOT = "spec.podTemplate"
 _TYPES = POD_TYPES | {
     "Template": {"metadata": "TemplateMetadata", "spec": "PodSpec"},
     "TemplateMetadata": {"labels": "{}string", "annotations": "{}string"},
-    "Resources": {"requests": "{}quantity", "limits": "{}quantity"},
 }
 _SCALARS = {
     "string": (str, "a string in quotes"),
     "integer": (int, "an integer"),
     "boolean": (bool, "true or false"),
 }
-_QUANTITY = re.compile(r"\+?([0-9]{1,20}(\.[0-9]{0,20})?|\.[0-9]{1,20})([KMGTPE]i|[mkMGTPE]|[eE][-+]?[0-9]{1,2})?")
 _MERGE_KEYS = {"Container": "name", "EnvVar": "name", "Volume": "name", "VolumeMount": "mountPath"}
 _RESERVED_METADATA = {
     "labels": (names.LABEL_JOB, names.LABEL_JOB_UID, names.LABEL_SLOT, names.LABEL_INCARNATION),
@@ -61,13 +60,13 @@ def find_shorthand_errors(env: list[Any], resources: dict[str, Any], template: d
     repeats."""
     env, resources = without_nulls(env), without_nulls(resources)
     errors = list(_check_value(env, "[]EnvVar", "spec.env"))
-    if misplaced := [f"{key!s:.80}" for key in resources if key not in _TYPES["Resources"]]:
+    if misplaced := [f"{key!s:.80}" for key in resources if key not in _TYPES["ResourceRequirements"]]:
         errors.append(
             f"spec.resources.{misplaced[0]} is an unknown field; write amounts below requests or limits, as in"
             " resources: {limits: {memory: 64Gi}}"
         )
     else:
-        errors += _check_value(resources, "Resources", "spec.resources")
+        errors += _check_value(resources, "ResourceRequirements", "spec.resources")
     yield from errors
     if errors:
         return
@@ -76,8 +75,8 @@ def find_shorthand_errors(env: list[Any], resources: dict[str, Any], template: d
     for entry in env:
         if entry["name"] in template_names:
             yield f"spec.env and {_ROOT} both set the variable {entry['name']:.80}; remove one of them"
-    for kind, amounts in resources.items():
-        for name in amounts:
+    for kind in ("requests", "limits"):
+        for name in resources.get(kind, ()):
             if name in trainer.get("resources", {}).get(kind, ()):
                 yield f"spec.resources and {_ROOT} both set {kind}.{name:.80} of the trainer; remove one of them"
 
@@ -106,7 +105,7 @@ def _check_value(value: Any, type_name: str, path: str) -> Iterator[str]:
         if type(value) is not python_type:
             yield _describe_mismatch(path, value, expected)
     elif type_name == "quantity":
-        if not _QUANTITY.fullmatch(str(value)):
+        if not re.fullmatch(QUANTITY_PATTERN, str(value)):
             yield _describe_mismatch(path, value, "a quantity such as 2, 500m or 4Gi")
     elif type_name.startswith("[]"):
         yield from _check_list(value, type_name.removeprefix("[]"), path)
