@@ -2843,15 +2843,6 @@ spec:
               attempt:
                 type: integer
                 description: The number of the current attempt. It increases each time the ranks are restarted or resumed.
-              launchMode:
-                type: string
-                description: Whether the custom command runs once per rank (PerRank) or once per pod (PerNode). Absent until
-                  it first starts.
-                enum:
-                - Auto
-                - PerRank
-                - PerNode
-                - Ray
               transport:
                 type: string
                 description: How collectives move data between pods. It is Socket if any pod uses TCP, and absent if unknown
@@ -2893,6 +2884,51 @@ spec:
                     type: integer
                     description: Restarts for a suspected hang in which the ranks completed another step before they were
                       killed.
+              excludedNodes:
+                type: array
+                description: Nodes that the operator has excluded for this job, in addition to those in the annotation ciuic.io/avoid-nodes.
+                maxItems: 32
+                x-kubernetes-list-type: atomic
+                items:
+                  type: object
+                  description: A node that is excluded from scheduling for this job because of failures, a health signal or
+                    its termination.
+                  required:
+                  - node
+                  - reason
+                  - message
+                  - until
+                  properties:
+                    node:
+                      type: string
+                      description: The name of the excluded node.
+                    reason:
+                      type: string
+                      description: Why the node is excluded. A Terminating or Flagged node stays excluded for as long as it
+                        has the signal or cordon.
+                      enum:
+                      - RepeatedFailures
+                      - GpuFault
+                      - NetworkPartition
+                      - PreflightFailed
+                      - PodNotStarted
+                      - PodLost
+                      - Straggler
+                      - Terminating
+                      - Flagged
+                      - UnhealthyDevice
+                    message:
+                      type: string
+                      description: A human-readable explanation of the node exclusion.
+                      maxLength: 128
+                    until:
+                      type: string
+                      description: When the node exclusion expires, in RFC 3339 format.
+                      format: date-time
+                    required:
+                      type: boolean
+                      description: Whether the exclusion is a hard scheduling requirement. It becomes a preference if no other
+                        node can run the pod.
               className:
                 type: string
                 description: The DeepSeekJobClass from which the job has its settings. Absent if it has none.
@@ -3003,31 +3039,36 @@ spec:
                       description: The generation of the job that the condition describes.
                 x-kubernetes-list-map-keys:
                 - type
-              lastFailure:
-                type: object
-                description: The newest problem that ended an attempt. `kubectl deepseek status --history` shows more.
-                properties:
-                  reason:
-                    type: string
-                    description: The machine-readable name of the problem. See docs/reference/reasons.md.
-                  cause:
-                    type: string
-                    description: The cause of the problem. It begins with the most specific information, such as the exception.
-                    maxLength: 2048
-                  at:
-                    type: string
-                    description: When the operator detected the failure, in RFC 3339 format.
-                    format: date-time
-                  rank:
-                    type: integer
-                    description: The global rank that has the problem, if known.
-                  node:
-                    type: string
-                    description: The node that has the problem, if known.
-                  recoveredSeconds:
-                    type: integer
-                    description: Time from the failure to the next completed step. Absent if another failure or a suspension
-                      came first.
+              recentFailures:
+                type: array
+                description: The last 3 problems that ended an attempt, oldest first. `kubectl deepseek status --history`
+                  shows more.
+                maxItems: 3
+                x-kubernetes-list-type: atomic
+                items:
+                  type: object
+                  properties:
+                    reason:
+                      type: string
+                      description: The machine-readable name of the problem. See docs/reference/reasons.md.
+                    cause:
+                      type: string
+                      description: The cause of the problem. It begins with the most specific information, such as the exception.
+                      maxLength: 2048
+                    at:
+                      type: string
+                      description: When the operator detected the failure, in RFC 3339 format.
+                      format: date-time
+                    rank:
+                      type: integer
+                      description: The global rank that has the problem, if known.
+                    node:
+                      type: string
+                      description: The node that has the problem, if known.
+                    recoveredSeconds:
+                      type: integer
+                      description: Time from the failure to the next completed step. Absent if another failure or a suspension
+                        came first.
               progress:
                 type: object
                 description: Training progress and efficiency.
@@ -3056,13 +3097,6 @@ spec:
                     type: boolean
                     description: 'If true, `step` is inferred: it is the restored checkpoint''s step plus the optimizer steps
                       counted since.'
-                  stage:
-                    type: integer
-                    description: The position of the running stage in a script that trains several times. Absent in the first
-                      stage.
-                  stageStep:
-                    type: integer
-                    description: The step within that stage, as the script's own log shows it.
                   lostSteps:
                     type: integer
                     description: Total number of completed steps that had to be repeated after restarts.

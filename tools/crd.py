@@ -15,7 +15,7 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.job_class import CLASS_KIND, CLASSES, FIELDS_WITHOUT_SERVER_DEFAULT, ClassSpec
 from ciuic_api.spec.mutability import TRANSITIONS
 from ciuic_api.status.job import STATUS_GROUPS, JobStatus, group_fields
-from ciuic_api.stored_status import LAST_FAILURE_FIELDS, split_status
+from ciuic_api.stored_status import PUBLISHED_FAILURE_FIELDS, PUBLISHED_FAILURES, split_status
 from ciuic_api.verdicts import NODE_RECORD_KIND, NODE_RECORDS, VerdictRecord
 
 INT_OR_STRING = "x-kubernetes-int-or-string"
@@ -206,10 +206,13 @@ def _build_status_schema() -> dict[str, Any]:
     schema = model_schema(JobStatus)
     fields, details = split_status(group_fields(schema["properties"]))
     failure = details["failureHistory"]["items"]["properties"]
-    fields["lastFailure"] = {
-        "type": "object",
-        "description": "The newest problem that ended an attempt. `kubectl deepseek status --history` shows more.",
-        "properties": {name: failure[name] for name in LAST_FAILURE_FIELDS},
+    fields["recentFailures"] = {
+        "type": "array",
+        "description": f"The last {PUBLISHED_FAILURES} problems that ended an attempt, oldest first."
+        " `kubectl deepseek status --history` shows more.",
+        "maxItems": PUBLISHED_FAILURES,
+        LIST_TYPE: "atomic",
+        "items": {"type": "object", "properties": {name: failure[name] for name in PUBLISHED_FAILURE_FIELDS}},
     }
     fields["internal"]["data"] = {"type": "string", "description": "The rest of the state, in a private format."}
     for group, model in STATUS_GROUPS.items():

@@ -187,7 +187,7 @@ def print_result(status: dict[str, Any]) -> None:
     """Print how the job ended. Raise Failure if it did not complete."""
     if status.get("state") != "Complete":
         raise Failure(f"The job ended in state {status.get('state')}: {status.get('message')}")
-    failure = status.get("lastFailure", {})
+    failure = status.get("recentFailures", [{}])[-1]
     print_heading("Summary")
     print(f"  The job trained to step {status['progress']['step']} of {status['progress']['totalSteps']}.")
     print(f"  Training loss: {status['progress']['loss']}. Evaluation loss: {status['progress']['evalLoss']}.")

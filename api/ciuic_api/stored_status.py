@@ -14,13 +14,24 @@ MAX_DECODED_BYTES = 1536 * 1024
 """etcd has this limit for an object, so compression does not allow a larger status."""
 RULE_FIELDS = ("ranksStarted", "hasEarlyEdit", "classError")
 """The CRD's transition rules read these fields of `internal`, so they are not packed."""
-PACKED_FIELDS = ("failureHistory", "resume", "adapters", "excludedNodes")
+PACKED_FIELDS = ("failureHistory", "resume", "adapters", "launchMode")
 PACKED_GROUP_FIELDS = {
-    "progress": ("metrics", "recordsPerEpoch", "stepsPerEpoch", "skippedSteps", "rollbacks", "ettrLastHour"),
+    "progress": (
+        "metrics",
+        "recordsPerEpoch",
+        "stepsPerEpoch",
+        "stage",
+        "stageStep",
+        "skippedSteps",
+        "rollbacks",
+        "ettrLastHour",
+    ),
     "checkpoints": ("runStart", "stored", "restored", "saves", "onRestart", "storeLimitation"),
 }
 """Add new details to `InternalState` instead. After a rollback, an operator would not pack other unknown fields."""
-LAST_FAILURE_FIELDS = ("reason", "cause", "at", "rank", "node", "recoveredSeconds")
+PUBLISHED_FAILURES = 3
+PUBLISHED_FAILURE_FIELDS = ("reason", "cause", "at", "rank", "node", "recoveredSeconds")
+"""These fields of the newest failures are moved from the packed history to `recentFailures`."""
 
 
 def split_status(status: Json) -> tuple[Json, Json]:
@@ -41,9 +52,14 @@ def _split_fields(fields: Json, names: tuple[str, ...]) -> tuple[Json, Json]:
 def pack_status(status: Json) -> Json:
     """Return a status as it is stored. Details that are unreadable are kept as they are."""
     stored, details = split_status(unpack_status(status))
-    stored["internal"]["data"] = details["internal"].get("data") or encode_data(details)
     if history := details.get("failureHistory"):
-        _, stored["lastFailure"] = _split_fields(history[-1], LAST_FAILURE_FIELDS)
+        details["failureHistory"] = history[:-PUBLISHED_FAILURES]
+        stored["recentFailures"] = []
+        for failure in history[-PUBLISHED_FAILURES:]:
+            packed, published = _split_fields(failure, PUBLISHED_FAILURE_FIELDS)
+            details["failureHistory"].append(packed)
+            stored["recentFailures"].append(published)
+    stored["internal"]["data"] = details["internal"].get("data") or encode_data(details)
     return stored
 
 
@@ -59,5 +75,7 @@ def unpack_status(stored: Json) -> Json:
             return stored
         status[group] = details[group] | stored.get(group, {})
     del status["internal"]["data"]
-    status.pop("lastFailure", None)
+    recent = status.pop("recentFailures", ())
+    for packed, published in zip(reversed(details.get("failureHistory", ())), reversed(recent), strict=False):
+        packed.update(published)
     return status

@@ -607,7 +607,9 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """The newest failures and older ones that still count toward a limit, oldest first. The causes of all but the
     last are shortened."""
     resume: ResumeStatus | None = None
-    excluded_nodes: Annotated[tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_SIGNALED_NODES)] = ()
+    excluded_nodes: Annotated[
+        tuple[ExcludedNode, ...], Truncated(MAX_EXCLUDED_NODES + MAX_SIGNALED_NODES), OMIT_IF_EMPTY
+    ] = ()
     """Nodes that the operator has excluded for this job, in addition to those in the annotation
     ciuic.io/avoid-nodes."""
     class_name: Annotated[str | None, Truncated(253)] = None

@@ -12,7 +12,7 @@ from tools.processes.waiting import eventually
 SCREEN_ROWS, SCREEN_COLUMNS = 60, 200
 
 
-@pytest.mark.parametrize(("nodes", "failures"), [(2, 1), pytest.param(128, 2, marks=pytest.mark.suite("components"))])
+@pytest.mark.parametrize(("nodes", "failures"), [(2, 1), pytest.param(128, 3, marks=pytest.mark.suite("components"))])
 async def test_description_of_a_minimal_spec_fits_on_two_screens(
     operator: OperatorProcess, job: LiveJob, monkeypatch: pytest.MonkeyPatch, nodes: int, failures: int
 ) -> None:
@@ -32,6 +32,7 @@ async def test_description_of_a_minimal_spec_fits_on_two_screens(
     print(description)
     rows = sum(math.ceil(len(line) / SCREEN_COLUMNS) for line in description.splitlines())
     assert rows <= 2 * SCREEN_ROWS
-    assert job.body()["status"]["lastFailure"]["rank"] == len(job.status()["failureHistory"]) == failures
+    ranks = await asyncio.to_thread(job.kubectl, "get", "dsj/tiny", "-o", "jsonpath={.status.recentFailures[*].rank}")
+    assert ranks.split() == [str(rank) for rank in range(1, failures + 1)]
     for condition in ("Admitted", "CheckpointHealthy=Unknown", "ResumeVerified=Unknown"):
         await asyncio.to_thread(job.kubectl, "wait", "dsj/tiny", f"--for=condition={condition}", "--timeout=0")

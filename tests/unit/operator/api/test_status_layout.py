@@ -3,9 +3,9 @@
 import pytest
 from pydantic import ValidationError
 
-from ciuic_api.records import encode_data
-from ciuic_api.status.job import Failure, JobStatus
-from ciuic_api.stored_status import MAX_DECODED_BYTES, pack_status, unpack_status
+from ciuic_api.records import decode_data, encode_data
+from ciuic_api.status.job import ExcludedNode, ExclusionReason, Failure, JobStatus
+from ciuic_api.stored_status import MAX_DECODED_BYTES, PUBLISHED_FAILURES, pack_status, unpack_status
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.controller.stored_fields import read_status
 from tools.crd import custom_resource_definition
@@ -26,7 +26,7 @@ def test_grouped_status_matches_the_crd_and_round_trips() -> None:
 
     whole, body = body, pack_status(body)
     assert unpack_status(body) == whole and JobStatus.model_validate(body) == status
-    assert body["lastFailure"]["reason"] == "Hang" and set(body["internal"]) == {"data"}
+    assert body["recentFailures"][-1]["reason"] == "Hang" and set(body["internal"]) == {"data"}
 
     # The API server silently prunes fields that the CRD does not declare.
     declared = SCHEMA["properties"]["status"]["properties"]
@@ -34,6 +34,23 @@ def test_grouped_status_matches_the_crd_and_round_trips() -> None:
     for name, value in body.items():
         if isinstance(value, dict):
             assert value.keys() <= declared[name]["properties"].keys()
+
+
+@pytest.mark.parametrize("count", [0, 1, PUBLISHED_FAILURES, PUBLISHED_FAILURES + 2])
+def test_recent_failures_and_excluded_nodes_are_plain_fields_and_stored_once(count: int) -> None:
+    causes = [f"Cause {number}." for number in range(count)]
+    failures = [Failure(reason="Hang", cause=cause, at="", attempt=number) for number, cause in enumerate(causes)]
+    excluded = ExcludedNode(node="gpu-07", reason=ExclusionReason.GPU_FAULT, message="", until="")
+    status = JobStatus(failure_history=tuple(failures), excluded_nodes=(excluded,))
+    whole = status.to_json()
+    stored = pack_status(whole)
+    packed = str(decode_data(stored["internal"]["data"], dict, MAX_DECODED_BYTES))
+
+    assert [entry["cause"] for entry in stored.get("recentFailures", ())] == causes[-PUBLISHED_FAILURES:]
+    assert [cause for cause in causes if cause in packed] == causes[:-PUBLISHED_FAILURES]
+    assert stored["excludedNodes"] == [excluded.to_json()] and "gpu-07" not in packed
+    assert unpack_status(stored) == whole == status.to_json()
+    assert pack_status(stored) == stored
 
 
 @pytest.mark.parametrize("group", [{"unknown": 1}, "text"])
