@@ -1,5 +1,4 @@
-"""Describes each numeric reading of a GPU once, for the history, the metrics, `status --usage` and the explanation of a
-straggler.
+"""Describes each numeric reading of a GPU once, for the history, the metrics and the explanation of a straggler.
 
 Every layer between the driver and these uses passes `GpuUsage` on as a whole.
 "Add a GPU reading" in CONTRIBUTING.md lists the steps.
@@ -47,20 +46,12 @@ class Reading:
     resolution: int = 0
     """The table of ranks rounds the reading down to a multiple of this, since noise does not compress. 0 leaves it
     out."""
-    column: str = ""
-    """The heading in `status --usage`, if it shows the reading. That needs a `resolution`."""
-    template: str = ""
-    """Formats a value for that column, after it has been divided by `divisor`."""
-    divisor: int = 1
     speed_unit: str = ""
     """Follows the value in the explanation of a straggler, if the reading can explain one."""
 
     def list_values(self, gpus: Iterable[GpuUsage]) -> list[int]:
         """Return the values of the GPUs that provide this reading."""
         return [value for gpu in gpus if (value := getattr(gpu, self.field)) is not None]
-
-    def format(self, value: float | None) -> str:
-        return "" if value is None else self.template.format(value / self.divisor)
 
     def name_summary(self, statistic: Statistic) -> str:
         return f"{statistic}_{self.field}"
@@ -70,22 +61,17 @@ READINGS = (
     Reading(
         field="busy_percent",
         noun="utilization",
-        template="{:.0f}%",
         statistics=(Statistic.MEAN, Statistic.MIN),
         metric="utilization_ratio",
         resolution=1,
-        column="GPU",
         speed_unit="% utilization",
     ),
     Reading(
         field="used_bytes",
         noun="memory usage",
-        template="{:.1f} GiB",
-        divisor=2**30,
         statistics=(Statistic.TOTAL, Statistic.MAX),
         metric="memory_used_bytes",
         resolution=64 * 2**20,
-        column="MEMORY",
     ),
     Reading(
         field="total_bytes",
@@ -97,11 +83,9 @@ READINGS = (
     Reading(
         field="temperature_celsius",
         noun="temperature",
-        template="{:.0f} °C",
         statistics=(Statistic.MAX,),
         metric="temperature_celsius",
         resolution=1,
-        column="TEMP",
         speed_unit=" °C",
     ),
     Reading(

@@ -9,8 +9,7 @@ from ciuic_api.wire.messages import GpuUsage
 def test_each_reading_has_what_its_uses_need() -> None:
     for reading in READINGS:
         assert reading.field in GpuUsage.__struct_fields__
-        assert bool(reading.metric) == bool(reading.statistics) and bool(reading.template) == bool(reading.column)
-        assert reading.resolution or not reading.column
+        assert bool(reading.metric) == bool(reading.statistics)
 
 
 def test_downsampling_keeps_extremes_and_averages_the_rest() -> None:

@@ -18,15 +18,14 @@ from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_dat
 from ciuic_cli.views.history import render_history
 from ciuic_cli.views.status import format_failure_line, format_job_line, render_job, render_job_list
 from deepseekjob import Job
+from deepseekjob.cluster.idle_time import find_unusual_idle_seconds
 from deepseekjob.cluster.job_summary import JobSummary, get_annotations, summarize_job
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.liveness import OperatorMonitor, warn_unless_operator_runs
 from deepseekjob.cluster.records import read_ranks
-from deepseekjob.cluster.usage import find_unusual_idle_seconds
 from deepseekjob.errors import ApiUnreachableError, ClientError
 
 from .options import AllNamespaces, ClusterOptions, JobNames, Output, Selector, describe_scope
-from .usage import SortKey, show_usage
 
 POLL_SECONDS = 1.0
 
@@ -73,37 +72,25 @@ def show_status(
     history: Annotated[
         bool, typer.Option("--history", help="Show the failures, recovery times and lost steps.")
     ] = False,
-    usage: Annotated[
-        bool,
-        typer.Option("--usage", help="Show the activity and GPU usage of each rank, or without a name of each job."),
-    ] = False,
-    sort_by: Annotated[SortKey | None, typer.Option(help="Show the usage, with the worst rank first.")] = None,
     output: Output = OutputFormat.TABLE,
     all_namespaces: AllNamespaces = False,
     *,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Show a job's state, progress, pods, checkpoints and last failure.
-
-    In the table of --usage, IDLE is the time since a rank last made progress. COMPUTE is its time per micro-step,
-    without waiting for other ranks.
-    """
-    usage = usage or sort_by is not None
-    if history and (usage or watch or name is None):
-        raise ClientError("--history needs a job name, and cannot be combined with --usage, --sort-by or --watch")
+    """Show a job's state, progress, pods, checkpoints and last failure."""
+    if history and (watch or name is None):
+        raise ClientError("--history needs a job name, and cannot be combined with --watch")
     if name is not None and all_namespaces:
         raise ClientError("a job name cannot be combined with --all-namespaces; use -n NAMESPACE")
     if watch and output is not OutputFormat.TABLE:
         raise ClientError(f"--watch cannot be combined with -o {output}; run `kubectl get dsj --watch -o {output}`")
-    if name is None and not usage:
+    if name is None:
         if watch:
             raise ClientError("--watch needs a job name; to watch all jobs, run `kubectl get dsj --watch`")
         list_jobs(output=output, all_namespaces=all_namespaces, cluster_options=cluster_options)
         return
     cluster = cluster_options.connect()
-    if usage or name is None:
-        show_usage(cluster, name, sort_by, output, watch=watch, all_namespaces=all_namespaces)
-    elif history:
+    if history:
         _show_history(cluster, name, output)
     elif output is not OutputFormat.TABLE:
         print_data(omit_managed_fields(cluster.get_job(name)), output)

@@ -25,7 +25,7 @@ EQUIVALENTS = {
     **dict.fromkeys(("get", "ls", "ps", "queue"), "list"),
     "describe": "status NAME",
     "history": "status NAME --history",
-    "top": "status --usage",
+    "top": "dashboard",
     "ssh": "exec NAME",
 }
 """The command for each name that people know from other tools."""
@@ -78,7 +78,7 @@ EXAMPLES = {
     "convert": ("convert pytorchjob.yaml",),
     "lr": ("lr job.yaml",),
     "list": ("list", "list -A -l team=research"),
-    "status": ("status my-job", "status my-job --watch", "status my-job --history", "status my-job --sort-by gpu"),
+    "status": ("status my-job", "status my-job --watch", "status my-job --history"),
     "logs": ("logs my-job --follow", "logs my-job --rank 3"),
     "wait": ("wait my-job", "wait -l sweep=lr --timeout 3600"),
     "dashboard": ("dashboard", "dashboard my-job"),

@@ -35,7 +35,7 @@ from tests.unit.cli.recordings import load_recording
         ),
         ("status tiny -o json", (200, make_lease(SERVER_TIME, holder="")), "not running (it has shut down)"),
         ("list", (404, {}), "not running (it has never started"),
-        ("status --usage", (403, {"message": "forbidden"}), "cannot tell whether the operator is running"),
+        ("status", (403, {"message": "forbidden"}), "cannot tell whether the operator is running"),
         ("doctor", (404, {}), "not running (it has never started"),
     ],
 )

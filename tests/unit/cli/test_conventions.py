@@ -1,8 +1,6 @@
-"""Tests of the kubectl conventions: global options, output formats, `list`, `status --usage`, `version` and
-completion."""
+"""Tests of the kubectl conventions: global options, output formats, `list`, `version` and completion."""
 
 import json
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,35 +10,21 @@ import typer.main
 import yaml
 from typer.testing import CliRunner
 
-from ciuic_api.records import RECORD_PLURAL, PodRow, RankRow, RankTable, RecordKind, build_record
-from ciuic_api.wire.messages import GpuUsage, Throttle
 from ciuic_cli.__main__ import app
 from ciuic_cli.completion import complete
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.errors import ClientError
 from tests.unit.cli.fake_api import JOBS, TINY, FakeApi, responses, run
 
-GIB = 2**30
 DEPLOYMENTS = "GET /apis/apps/v1/deployments"
 
 
 @pytest.fixture
 def api() -> FakeApi:
-    """Return an API server with a running job, whose rank 1 is stalled and hot."""
+    """Return an API server with a running job."""
     answers = responses("running")
     job = answers[f"GET {TINY}"][1]
     job["metadata"] |= {"namespace": "x", "managedFields": []}
-    busy = GpuUsage(busy_percent=98, used_bytes=60 * GIB, total_bytes=80 * GIB, temperature_celsius=61)
-    hot = GpuUsage(
-        busy_percent=2, used_bytes=70 * GIB, total_bytes=80 * GIB, temperature_celsius=91, throttle=Throttle.THERMAL
-    )
-    pods = (
-        PodRow(0, "tiny-0-0", "gpu-01", 1, (RankRow(0, "step", 40, 0, 0.21, None, busy),)),
-        PodRow(1, "tiny-1-1", "gpu-02", 1, (RankRow(1, "data", 39, 75, 0.5, None, hot),)),
-        PodRow(2, "tiny-2-2"),
-    )
-    record = build_record("x", "tiny", job["metadata"]["uid"], RecordKind.RANKS, RankTable(time.time(), 1, pods))
-    answers[f"GET {JOBS}/namespaces/x/{RECORD_PLURAL}/tiny.ranks"] = (200, record)
     answers["GET /api/v1/nodes"] = (200, {"items": [{"metadata": {"name": "gpu-01"}, "status": {}}]})
     answers[f"GET {JOBS}/deepseekjobs"] = (200, {"items": [job]})
     return FakeApi(answers)
@@ -76,12 +60,6 @@ def test_global_options_work_before_the_subcommand(
         ("list -A", lambda data: data["items"][0]["metadata"]["name"] == "tiny"),
         ("status tiny", lambda data: data["status"]["state"] == "Running" and "managedFields" not in data["metadata"]),
         ("status tiny --history", lambda data: set(data) == {"restarts", "failureHistory"}),
-        (
-            "status --usage",
-            lambda data: (data["jobs"][0]["gpu"]["meanBusyPercent"], data["jobs"][0]["maxStalledSeconds"]) == (50, 75),
-        ),
-        ("status tiny --sort-by gpu", lambda data: [rank["node"] for rank in data["ranks"]] == ["gpu-02", "gpu-01"]),
-        ("status tiny --sort-by temp", lambda data: data["ranks"][0]["gpu"]["temperatureCelsius"] == 91),
         ("doctor tiny", lambda data: data["installation"][0]["result"] == "OK"),
         ("version --client", lambda data: data["client"]["version"][0].isdigit()),
     ],
@@ -101,27 +79,11 @@ def test_list_shows_namespaces_and_passes_the_selector(monkeypatch: pytest.Monke
     assert api.requests[0][2]["query_params"] == [("labelSelector", "team=a")]
 
 
-def test_usage_summarizes_the_gpus_of_each_job(monkeypatch: pytest.MonkeyPatch, api: FakeApi) -> None:
-    heading, row = (" ".join(line.split()) for line in run(monkeypatch, api, "status", "--usage").stdout.splitlines())
-    assert heading.endswith("GPU MIN GPU MAX MEMORY MAX TEMP") and row.endswith("50% 2% 70.0 GiB 91 °C")
-
-
-def test_usage_shows_the_worst_rank_first(monkeypatch: pytest.MonkeyPatch, api: FakeApi) -> None:
-    output = run(monkeypatch, api, "status", "tiny", "--sort-by", "idle").stdout
-    _, note, _, worst, _ = (" ".join(line.split()) for line in output.splitlines())
-    assert note == "No ranks are reported by: tiny-2-2"
-    assert worst == "1 gpu-02 data 39 1 min 15 s 0.500s 2% 70.0/80 GiB 91 °C throttled: thermal"
-    assert (
-        "has no running ranks" in run(monkeypatch, FakeApi(responses("complete")), "status", "tiny", "--usage").stdout
-    )
-
-
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         ("status tiny -A", "use -n NAMESPACE"),
         ("status tiny -w -o json", "--watch cannot be combined"),
-        ("status --sort-by gpu", "add the job's name"),
         ("logs tiny --json", "add JsonStdout to spec.training.trackers"),
     ],
 )

@@ -8,8 +8,8 @@ from ciuic.protocol.units import format_duration
 from ciuic_api.records import PodRow, RankRow, RankTable
 from ciuic_cli.common.console import create_console
 from ciuic_cli.views.status import MAX_PODS, format_job_line, render_job, render_job_list
+from deepseekjob.cluster.idle_time import find_unusual_idle_seconds
 from deepseekjob.cluster.job_summary import summarize_job
-from deepseekjob.cluster.usage import find_unusual_idle_seconds
 from tests.unit.cli.recordings import NAMES, NOW, load_recording, load_summary
 from tests.unit.cli.rendering import render
 
