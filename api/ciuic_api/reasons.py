@@ -742,11 +742,11 @@ class Reason(enum.StrEnum):
         Text("A straggler rank is slowing down training.", "检测到慢节点（straggler）。"),
         effect=Text("Training continues at the speed of the slowest rank.", "任务以最慢 rank 的速度继续训练。"),
         remedy=Text(
-            "See where the rank spends its time."
+            "Compare the rank's GPU with the others."
             " If its node is slow, exclude the node or set watchdog.replaceStragglers.",
-            "请查看该 rank 的时间花在何处。如果是节点慢，请排除该节点或设置 watchdog.replaceStragglers。",
+            "请将该 rank 的 GPU 与其他 GPU 比较。如果是节点慢，请排除该节点或设置 watchdog.replaceStragglers。",
         ),
-        command="kubectl deepseek profile {job} {n}",
+        command="kubectl deepseek dashboard {job} {n}",
         alert=Alerting.PER_ATTEMPT,
     )
     AGENT_UNREACHABLE = Entry(

@@ -21,7 +21,6 @@ from .commands import (
     logs,
     lr,
     nodes,
-    profile,
     run,
     selftest,
     shell,
@@ -47,7 +46,6 @@ app.command("status")(status.show_status)
 app.command("dashboard")(dashboard.serve_dashboard)
 app.command("logs")(logs.show_logs)
 app.command("diagnostics")(diagnostics.show_diagnostics)
-app.command("profile")(profile.profile_job)
 app.command("exec")(shell.execute_command)
 app.command("doctor")(doctor.run_doctor)
 app.command("convert")(convert.convert_file)

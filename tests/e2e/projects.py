@@ -18,7 +18,7 @@ TRAIN = """
 import json, os, sys, time
 import localdep
 from ciuic import progress
-from lab import data, settings
+from lab import settings
 
 rank, rate, is_endless = int(os.environ["RANK"]), float(sys.argv[1]), "--endless" in sys.argv
 files = sorted(set(os.listdir()) & {".env", "lab"})
@@ -26,10 +26,7 @@ print(f"{settings.VERSION} code, rate {rate}, localdep {localdep.VERSION}, files
 step = 0
 while step < 3 or is_endless:
     step += 1
-    if rank == 1:
-        data.load_slowly()
-    else:
-        time.sleep(0.2)
+    time.sleep(0.2)
     progress.step(step, loss=rate / step)
 if rank == 0:
     with open("result.json", "w") as file:
@@ -51,7 +48,6 @@ PROJECT = {
     "learn.py": LEARN,
     "train.py": TRAIN,
     "lab/__init__.py": "",
-    "lab/data.py": "import time\ndef load_slowly():\n    time.sleep(0.2)\n",
     "lab/settings.py": "VERSION = 'first'",
     "requirements.txt": "localdep\n",
     ".env": "TOKEN=private",

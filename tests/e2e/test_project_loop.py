@@ -1,4 +1,4 @@
-"""Test a researcher's loop with real pods and no YAML: run, edit, run variants, stop, shell, profile and download."""
+"""Test a researcher's loop with real pods and no YAML: run, edit, run variants, stop, shell and download."""
 
 import json
 from dataclasses import replace
@@ -48,8 +48,6 @@ def test_each_step_of_the_loop_takes_one_command(
         "1 /workspace",
         "1.2",
     ]
-    findings = json.loads(call("profile", "medium", "--seconds", "3", "-o", "json"))["findings"]
-    assert any(finding.startswith("Rank 1 ") and "load_slowly" in finding for finding in findings), findings
     assert medium.status()["attempt"] == 1
     call("delete", "medium")
 

@@ -20,7 +20,7 @@ from ciuic.ipc import flight_recorder, fork_points
 from ciuic.system import cgroup_memory, procfs
 from ciuic.system.procfs import list_descendants
 from ciuic_agent.ranks.reporting import RankInfo
-from ciuic_api import frames as shown_frames
+from ciuic_api.frames import is_wrapper
 from ciuic_api.signatures import SIGNATURES, Scope
 from ciuic_api.wire.messages import (
     MAX_OUTPUT_LINE_CHARACTERS,
@@ -238,12 +238,6 @@ class ThreadStack(msgspec.Struct, frozen=True):
 
 def read_stacks(pid: int) -> tuple[tuple[ThreadStack, ...], str]:
     """Return the stacks of a process, main thread first, and an error message if they could not be read."""
-    threads, error = read_threads(pid)
-    return tuple(_convert_thread(thread) for thread in threads), error
-
-
-def read_threads(pid: int) -> tuple[Sequence[Thread], str]:
-    """Like `read_stacks`, but return the frames with their complete paths."""
     program = str(Path(sys.executable).with_name("py-spy"))
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
     try:
@@ -257,16 +251,12 @@ def read_threads(pid: int) -> tuple[Sequence[Thread], str]:
     if not threads:
         return (), result.stderr.decode(errors="replace").strip()
     threads.sort(key=lambda thread: (thread.os_thread_id != pid, thread.thread_name != "MainThread"))
-    return threads, ""
+    return tuple(_convert_thread(thread) for thread in threads), ""
 
 
 def _convert_thread(thread: Thread) -> ThreadStack:
-    frames = tuple(format_frame(frame) for frame in thread.frames if not is_wrapper(frame))
+    frames = tuple(frame for frame in map(format_frame, thread.frames) if not is_wrapper(frame))
     return ThreadStack(thread.thread_name or "", thread.owns_gil, frames)
-
-
-def is_wrapper(frame: Frame) -> bool:
-    return shown_frames.is_wrapper(format_frame(frame))
 
 
 def format_frame(frame: Frame) -> str:

@@ -86,9 +86,7 @@ def _find_diagnostics(cluster: Cluster, job: Json) -> Diagnostics:
     name = job["metadata"]["name"]
     incidents, records_error = read_incidents(cluster, job)
     if not incidents:
-        raise ClientError(
-            f"no failure has been recorded for {name}; `kubectl deepseek profile {name}` samples its running ranks"
-        )
+        raise ClientError(f"no failure has been recorded for {name}; `kubectl deepseek status {name}` shows its state")
     newest, *older = reversed(incidents)
     if diagnostics := read_diagnostics(cluster, job, newest):
         return diagnostics

@@ -12,7 +12,7 @@ from typer.models import CommandInfo
 PROGRAM = "kubectl deepseek"
 EVERYDAY_COMMANDS = ("run", "list", "status", "logs", "wait", "stop", "resume", "delete", "download", "dashboard")
 OTHER_COMMANDS = {
-    "Find a problem": ("diagnostics", "profile", "exec", "doctor"),
+    "Find a problem": ("diagnostics", "exec", "doctor"),
     "Intervene in a job": ("restart", "checkpoints", "avoid-node", "chaos"),
     "Write a job file": ("convert", "lr"),
     "Check the cluster": ("selftest", "nodes", "version"),
@@ -82,7 +82,6 @@ EXAMPLES = {
     "logs": ("logs my-job --follow", "logs my-job --rank 3"),
     "wait": ("wait my-job", "wait -l sweep=lr --timeout 3600"),
     "dashboard": ("dashboard", "dashboard my-job"),
-    "profile": ("profile my-job", "profile my-job --seconds 30 --flame-graph slow.html"),
     "exec": ("exec my-job", "exec my-job --rank 8 -- nvidia-smi"),
     "diagnostics": ("diagnostics my-job",),
     "doctor": ("doctor", "doctor my-job"),

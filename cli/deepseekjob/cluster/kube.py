@@ -2,14 +2,12 @@
 
 import base64
 import json
-import math
 import os
 import re
 import ssl
 import urllib.parse
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -45,7 +43,6 @@ from .job_summary import get_annotations
 Json = dict[str, Any]
 FIELD_MANAGER = "kubectl-deepseek"
 CALL_SECONDS = 10.0
-MAX_CONCURRENCY = 32
 EXEC_TIMEOUT_SECONDS = 60.0
 """The overall timeout for running a command in the pods of a job."""
 JOBS = f"/apis/{GROUP}/{VERSION}"
@@ -326,24 +323,6 @@ class Cluster:
         if channel.returncode is None:
             raise ApiUnreachableError(f"pod {pod} did not respond within {seconds:.0f} s")
         return channel.returncode, channel.read_all().strip()
-
-    def execute_in_pods(
-        self, pods: Sequence[str], command: Sequence[str], extra_seconds: float = 0
-    ) -> dict[str, tuple[int, str]]:
-        """Run a command in several pods concurrently and return the exit code and output by pod name.
-
-        `extra_seconds` is the time that the command is expected to take.
-        Pods that fail or time out are omitted. If no pod returns a result, a ClientError from one of them is raised.
-        """
-        threads = ThreadPoolExecutor(MAX_CONCURRENCY)
-        futures = {threads.submit(self.execute, pod, command, CALL_SECONDS + 2 * extra_seconds): pod for pod in pods}
-        done, _ = wait(futures, EXEC_TIMEOUT_SECONDS + 2 * extra_seconds * math.ceil(len(pods) / MAX_CONCURRENCY))
-        threads.shutdown(wait=False, cancel_futures=True)
-        results = {futures[future]: future.result() for future in done if future.exception() is None}
-        errors = [error for future in done if isinstance(error := future.exception(), ClientError)]
-        if errors and not results:
-            raise errors[0]
-        return results
 
     def open_stream(
         self, pod: str, command: Sequence[str], timeout_seconds: float, create_error: Callable[[str], Exception]

@@ -47,7 +47,6 @@ MODIFICATION_TIME = 946_684_800
 GENERATED_PATTERNS = (
     *(".git", ".hg/", ".svn/", "__pycache__/", "*.pyc", ".DS_Store"),
     *(".ipynb_checkpoints/", ".mypy_cache/", ".pytest_cache/", ".ruff_cache/"),
-    "*-profile-????????-??????.html",  # `kubectl deepseek profile` writes these.
 )
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 GIT_TIMEOUT_SECONDS = 60

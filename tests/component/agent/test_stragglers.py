@@ -1,27 +1,20 @@
 """Tests that slow and stopped ranks of unmodified scripts are named, with a real agent and Gloo, and healthy ones are
 not."""
 
-import asyncio
 import os
 import signal
-import subprocess
 import sys
-from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
-from ciuic_agent.diagnostics import sampling
+from ciuic.ipc.processes import read_workers
 from ciuic_api.status.job import SlowRank
 from ciuic_api.wire.messages import Report
-from ciuic_api.wire.stack_samples import Activity, RankSamples
-from ciuic_cli.commands.profile import collect_samples, list_findings
 from ciuic_operator.diagnosis.hang_attribution import Suspect, find_suspect
 from ciuic_operator.diagnosis.stragglers import SUSTAINED_SECONDS, detect_straggler
-from deepseekjob.cluster.kube import Cluster
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import quiesce, request_diagnostics
 from tests.support import WORKLOADS
@@ -68,18 +61,6 @@ class Script:
         assert slow is not None
         return slow
 
-    def sample_stacks(self) -> list[RankSamples]:
-        """Run the CLI's collection, with a local process in place of the pod's container."""
-
-        def execute(_pod: str, command: Sequence[str], _seconds: float) -> tuple[int, str]:
-            environment = os.environ | {"CIUIC_SCRATCH_PATH": str(self.agent.scratch)}
-            return 0, subprocess.check_output([sys.executable, *command[1:]], env=environment, text=True).strip()
-
-        cluster = Cluster(None, "default")
-        pods = [{"metadata": {"name": "tiny-0-0"}, "status": {"phase": "Running"}}]
-        with mock.patch.multiple(cluster, get_job=mock.DEFAULT, list_pods=lambda _job: pods, execute=execute):
-            return collect_samples(cluster, "tiny", 8)
-
     async def diagnose_hang(self, number: int) -> Suspect:
         report = await self.server.wait_for_report(
             0, "all ranks stall", lambda report: all(rank.stalled_seconds > 5 for rank in report.ranks)
@@ -93,9 +74,7 @@ class Script:
         self.fault_file.write_text(f"hang {rank}")
         suspect = await self.diagnose_hang(1)
         assert suspect.rank == rank and "Block.forward" in suspect.explanation
-        pid = sampling.find_rank_pids(self.agent.scratch / "attempt-1")[0]
-        assert pid is not None
-        os.kill(pid, signal.SIGSTOP)
+        os.kill(read_workers(self.agent.scratch / "attempt-1")[0].pid, signal.SIGSTOP)
         suspect = await self.diagnose_hang(2)
         assert suspect.rank == 0 and "stopped" in suspect.explanation
         assert "the startup hook ignored" not in self.agent.log
@@ -118,9 +97,6 @@ async def test_data_parallel_script(agent_server: FakeAgentServer, new_agent: Ne
     assert find_straggler(uneven) is None, uneven.ranks
 
     assert not (await script.wait_for_straggler("data", 1, waits_for_data=True)).self_compared
-    samples = await asyncio.to_thread(script.sample_stacks)
-    finding = list_findings(samples)[0]
-    assert finding.startswith("Rank 1 spends") and " in load_batch " in finding, samples
 
     await script.wait_for_straggler("compute", 2, waits_for_data=False)
     await script.check_stopped_ranks(2)
@@ -177,38 +153,3 @@ def test_sampling_changes_neither_results_nor_compiled_code(tmp_path: Path) -> N
         assert len(graphs) == 2 and len(workloads) == 2, (graphs, workloads)
     """
     assert "the startup hook" not in HookedAttempt(tmp_path).run(code, LOCAL_RANK="0", RANK="0", WORLD_SIZE="1")
-
-
-SLOW_LOADER = """
-import time, torch, torch.distributed as dist
-dist.init_process_group("gloo")
-rank = dist.get_rank()
-def decode_image():
-    time.sleep(1.0 if rank == 1 else 0)
-    return torch.randn(8)
-class Images(torch.utils.data.IterableDataset):
-    def __iter__(self):
-        while True:
-            yield decode_image()
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-for step, batch in enumerate(torch.utils.data.DataLoader(Images(), num_workers=2)):
-    model(batch).square().mean().backward()
-    optimizer.step()
-    print(f"step {step} done")
-"""
-
-
-async def test_profile_looks_into_loader_workers(
-    agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
-) -> None:
-    (tmp_path / "train.py").write_text(SLOW_LOADER)
-    agent = new_agent(command=(sys.executable, str(tmp_path / "train.py")), ranks_per_node=2)
-    ready = await quiesce(agent_server, agent, 1)
-    await agent_server.send_directive(0, start_directive(1, ready.rendezvous))
-    await agent.wait_for_log("step 2 done")
-    samples = await asyncio.to_thread(Script(agent_server, agent, tmp_path).sample_stacks)
-    outlier, loader = list_findings(samples)
-    assert outlier.startswith("Rank 1 spends") and "data loader" in outlier
-    assert "of rank 1. Its workers" in loader and " in decode_image " in loader
-    assert samples[0].loader_places[0].activity is Activity.IDLE

@@ -1,4 +1,4 @@
-"""Tests for running a command in many pods concurrently, against a fake API server."""
+"""Tests for running a command in a pod, against a fake API server."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 from kubernetes import client
 
-from deepseekjob.cluster.kube import MAX_CONCURRENCY, Cluster
+from deepseekjob.cluster.kube import Cluster
 from tests.support.kube_objects import job_body
 from tools.processes.api_server import free_ports
 from tools.processes.waiting import GUARD_SECONDS
@@ -26,9 +26,8 @@ async def list_pods(_: web.Request) -> web.Response:
     return web.json_response({"items": []})
 
 
-async def test_concurrent_exec_returns_the_output_of_each_pod(monkeypatch: pytest.MonkeyPatch) -> None:
-    for limit in ("CALL_SECONDS", "EXEC_TIMEOUT_SECONDS"):
-        monkeypatch.setattr(f"deepseekjob.cluster.kube.{limit}", GUARD_SECONDS)
+async def test_exec_returns_the_output_of_the_pod(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("deepseekjob.cluster.kube.CALL_SECONDS", GUARD_SECONDS)
     app, port = web.Application(), free_ports(1)[0]
     app.router.add_get("/api/v1/namespaces/x/pods/{pod}/exec", run_in_pod)
     app.router.add_get("/api/v1/namespaces/x/pods", list_pods)
@@ -37,9 +36,8 @@ async def test_concurrent_exec_returns_the_output_of_each_pod(monkeypatch: pytes
     try:
         await web.TCPSite(runner, "127.0.0.1", port).start()
         cluster = Cluster(client.ApiClient(client.Configuration(host=f"http://127.0.0.1:{port}")), "x")
-        pods = [f"tiny-{slot}-0" for slot in range(4 * MAX_CONCURRENCY)]
-        answers = await asyncio.to_thread(cluster.execute_in_pods, pods, ("true",))
+        answer = await asyncio.to_thread(cluster.execute, "tiny-0-0", ("true",), GUARD_SECONDS)
         assert await asyncio.to_thread(cluster.list_pods, job_body()) == [], "other API calls still work"
     finally:
         await runner.cleanup()
-    assert answers == {pod: (0, pod) for pod in pods}
+    assert answer == (0, "tiny-0-0")

@@ -43,7 +43,6 @@ TRAINING_LIBRARIES = {
 LINUX_PATHS = (
     "tests/contract/test_examples.py",
     "tests/unit/agent/",
-    "tests/unit/cli/test_profile.py",
     "tests/unit/localcluster/",
     "tests/unit/operator/api/test_accelerators.py",
     "tests/unit/operator/test_hang_attribution_gpu.py",

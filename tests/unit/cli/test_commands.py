@@ -2,8 +2,6 @@
 
 import copy
 import re
-import threading
-from concurrent.futures import FIRST_COMPLETED, wait
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -359,25 +357,6 @@ def test_chaos_rejects_invalid_targets(monkeypatch: pytest.MonkeyPatch, chaos_ap
     assert error(FakeApi(responses("complete"))) == "tiny has finished (Complete); cannot inject a fault"
     chaos_api.responses[f"GET {PODS}"][1]["items"].clear()
     assert error(chaos_api).startswith("rank 0 of tiny has no active pod (Running: ")
-
-
-def test_unresponsive_pod_does_not_block_a_command_in_other_pods(monkeypatch: pytest.MonkeyPatch) -> None:
-    both, end = threading.Barrier(2), threading.Event()
-
-    def execute(_: Cluster, pod: str, command: tuple[str, ...], seconds: float) -> tuple[int, str]:
-        both.wait(10.0)
-        if pod == "stuck":
-            end.wait(60.0)
-        return 0, "output"
-
-    monkeypatch.setattr(Cluster, "execute", execute)
-    monkeypatch.setattr(
-        "deepseekjob.cluster.kube.wait", lambda requests, _: wait(requests, return_when=FIRST_COMPLETED)
-    )
-    try:
-        assert Cluster(FakeApi({}), "x").execute_in_pods(["stuck", "healthy"], ["true"]) == {"healthy": (0, "output")}
-    finally:
-        end.set()
 
 
 def test_list_says_that_a_namespace_does_not_exist(monkeypatch: pytest.MonkeyPatch) -> None:

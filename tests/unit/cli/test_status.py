@@ -177,7 +177,7 @@ def test_warnings_are_shown() -> None:
 @pytest.mark.parametrize(
     ("kind", "location", "command"),
     [
-        ("SlowRank", {"slot": 1, "rank": 3, "node": "node8"}, "kubectl deepseek profile tiny -n cli-rec"),
+        ("SlowRank", {"slot": 1, "rank": 3, "node": "node8"}, "kubectl deepseek dashboard tiny -n cli-rec"),
         ("GpuFault", {"slot": 1, "node": "node8"}, "kubectl describe node node8"),
         (
             "LogRuleTriggered",

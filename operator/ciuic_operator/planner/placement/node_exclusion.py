@@ -236,10 +236,7 @@ def describe_replacement(world: World, straggler: SlowRank) -> str:
     policy = world.job.watchdog_config.replace_stragglers
     if not _may_be_slow_node(straggler):
         subject = "data loading" if straggler.waits_for_data else "work"
-        return (
-            f"Check this rank's {subject} with `kubectl deepseek profile`."
-            " Its pod is not replaced, because the node may not be the cause."
-        )
+        return f"Check this rank's {subject}. Its pod is not replaced, because the node may not be the cause."
     if policy is None:
         return (
             "Stragglers are not replaced automatically unless watchdog.replaceStragglers is set."
