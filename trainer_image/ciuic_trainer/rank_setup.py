@@ -6,7 +6,6 @@ A vendor's PyTorch plugin is imported only when the job uses that vendor.
 import importlib
 import os
 import random
-import sys
 from datetime import timedelta
 from typing import Any
 
@@ -17,7 +16,7 @@ import torch.distributed
 import torch.utils.deterministic
 
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.system import cgroup_memory, numa
+from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.training.memory_estimate import MemoryBudget, estimate_file_bytes
 from ciuic_api.training.snapshot_layout import SnapshotSpace
@@ -85,9 +84,6 @@ def open_device(env: RankEnv, *, deterministic: bool) -> Device:
         os.environ.setdefault("LOCAL_SIZE", str(env.local_world_size))  # DeepSpeed would start numactl every step
         return Device(torch.device("cpu"), module, vendor.backend)
     module.set_device(env.local_rank)
-    binding = numa.Binding.from_environ(os.environ)
-    if binding is not None and (outcome := binding.follow_gpu(env.local_rank)):
-        print(f"DeepSeekJob: {outcome}", file=sys.stderr, flush=True)
     return Device(torch.device(vendor.device, env.local_rank), module, vendor.backend)
 
 

@@ -24,7 +24,7 @@ from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
-from ciuic.system import cgroup_memory, numa
+from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.interpreter import activate_packages, build_python_path, find_trainer_python
 from ciuic_agent.ranks import shell
@@ -364,8 +364,6 @@ class Launcher:
         if self._uses_startup_hook:
             environ[ATTEMPT_DIR] = str(directory)
             environ[rank_env.DISABLED_ADAPTERS] = " ".join(config.disabled_adapters)
-        if config.numa_binding:
-            environ[numa.ENV] = str(config.ranks_per_node)
         if self.command:
             address, _, port = directive.rendezvous.rpartition(":")
             topology = Topology(config.nodes, config.ranks_per_node, directive.slot, address, int(port))

@@ -152,8 +152,6 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the cache volume is a host directory or an ephemeral claim, which the kubelet's limits do not cover."""
     interface: str | None = None
     disable_transparent_huge_pages: bool = False
-    numa_binding: bool = False
-    """Whether each rank may bind itself to the CPUs of its GPU's NUMA node."""
     rdma: bool = False
     """Whether the job has requested RDMA devices."""
     require_rdma: bool = False

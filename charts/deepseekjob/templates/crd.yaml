@@ -2302,13 +2302,6 @@ spec:
                     enum:
                     - Inherit
                     - Disabled
-                  numaBinding:
-                    type: string
-                    description: '`Auto` runs each rank on the CPUs of its NVIDIA GPU''s NUMA node, if the pod has enough
-                      CPUs there. `Disabled` leaves the ranks on all of the pod''s CPUs.'
-                    enum:
-                    - Auto
-                    - Disabled
               cache:
                 type: object
                 description: A local disk cache, mounted at /cache and exported as CIUIC_CACHE_DIR. Token shards from S3 are
@@ -4057,13 +4050,6 @@ spec:
                       node''s setting.'
                     enum:
                     - Inherit
-                    - Disabled
-                  numaBinding:
-                    type: string
-                    description: '`Auto` runs each rank on the CPUs of its NVIDIA GPU''s NUMA node, if the pod has enough
-                      CPUs there. `Disabled` leaves the ranks on all of the pod''s CPUs.'
-                    enum:
-                    - Auto
                     - Disabled
               scheduling:
                 type: object

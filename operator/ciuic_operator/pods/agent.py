@@ -21,7 +21,7 @@ from ciuic_api.spec.job import HookMode, JobSpec, Prefork
 from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
-from ciuic_api.spec.pod.settings import HugePages, NumaBinding, RdmaMode
+from ciuic_api.spec.pod.settings import HugePages, RdmaMode
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.training.compatibility import build_compatibility_key
@@ -131,7 +131,6 @@ def build_agent_config(
         startup_hook=spec.hook.mode is HookMode.ENABLED,
         disabled_adapters=spec.hook.disabled_adapters or (),
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.DISABLED,
-        numa_binding=spec.memory.numa_binding is NumaBinding.AUTO and spec.vendor.device == "cuda",
         rdma=spec.network.rdma.mode is not RdmaMode.DISABLED,
         require_rdma=spec.network.rdma.require,
         grace_seconds=sizing.grace_seconds(job),

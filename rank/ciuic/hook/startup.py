@@ -32,7 +32,7 @@ from ciuic import progress
 from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir
 
-from . import activity, adapters, exits, launcher_support, numa_binding, ray_support, registration, trackers
+from . import activity, adapters, exits, launcher_support, ray_support, registration, trackers
 from .divergence import divergence
 from .forks import fork_point
 from .group_timeouts import TimeoutObserver
@@ -172,7 +172,6 @@ def _install(directory: Path) -> None:
     _register_command_line(process)
     launcher_support.install(directory)
     _watch_libraries(is_in_ray=False)
-    numa_binding.install()
     if not mpi_variables:
         previous = earlier_workers.get(process.local_rank or 0)
         is_first_stage = previous is None or previous.worker.evidence is processes.Evidence.STARTED

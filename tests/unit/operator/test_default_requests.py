@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire import agent_config
 from ciuic_operator.model.world import Job
 from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
@@ -97,16 +96,6 @@ def test_only_the_estimates_can_be_removed() -> None:
 )
 def test_the_size_is_read_only_from_a_clear_model_id(pretrained: str, expected: float | None) -> None:
     assert estimate_parameters(pretrained) == expected
-
-
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [({}, True), ({"memory": {"numaBinding": "Disabled"}}, False), ({"accelerator": "cpu"}, False)],
-)
-def test_numa_binding_is_for_nvidia_gpus_and_can_be_turned_off(changes: dict[str, Any], expected: bool) -> None:
-    (trainer,) = build_rank_pod(make_job(**changes), 0, 0, PLATFORM)["spec"]["containers"]
-    (text,) = [entry["value"] for entry in trainer["env"] if entry["name"] == agent_config.ENV]
-    assert agent_config.decode(text).numa_binding is expected
 
 
 @pytest.mark.parametrize(("stated", "expected_gib"), [(None, 384), ("64Gi", 384), ("450Gi", 450)])

@@ -95,11 +95,6 @@ class HugePages(enum.StrEnum):
     DISABLED = "Disabled"
 
 
-class NumaBinding(enum.StrEnum):
-    AUTO = "Auto"
-    DISABLED = "Disabled"
-
-
 class Memory(Schema):
     """Memory settings of the rank pods."""
 
@@ -107,9 +102,6 @@ class Memory(Schema):
     """The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit."""
     transparent_huge_pages: HugePages = HugePages.INHERIT
     """`Disabled` turns off transparent huge pages for the training processes. `Inherit` uses the node's setting."""
-    numa_binding: NumaBinding = NumaBinding.AUTO
-    """`Auto` runs each rank on the CPUs of its NVIDIA GPU's NUMA node, if the pod has enough CPUs there. `Disabled`
-    leaves the ranks on all of the pod's CPUs."""
 
 
 class CacheMedium(enum.StrEnum):
