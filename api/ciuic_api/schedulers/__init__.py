@@ -21,12 +21,11 @@ import json
 from collections.abc import Iterator
 
 from .adapter import AnyScheduler, Request, Topology
-from .kai import KAI
 from .kueue import KUEUE
 from .native import NATIVE
 from .volcano import VOLCANO
 
-SCHEDULERS: dict[str, AnyScheduler] = {scheduler.name: scheduler for scheduler in (KUEUE, VOLCANO, KAI, NATIVE)}
+SCHEDULERS: dict[str, AnyScheduler] = {scheduler.name: scheduler for scheduler in (KUEUE, VOLCANO, NATIVE)}
 GANG_SCHEDULER_NAMES = tuple(name for name, scheduler in SCHEDULERS.items() if scheduler.places_pods)
 GANG_SCHEDULERS_BY_POD_NAME = {item.scheduler_name: name for name, item in SCHEDULERS.items() if item.scheduler_name}
 """Maps a pod's `schedulerName` to the value of `gangScheduler`."""

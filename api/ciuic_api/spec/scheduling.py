@@ -23,10 +23,10 @@ class Scheduling(Schema):
     """Controls how the job's pods get their nodes. To use Kueue, set the label kueue.x-k8s.io/queue-name on the job."""
 
     gang_scheduler: GangSchedulerName | None = None
-    """Schedules all pods or none with a PodGroup. `Volcano` and `KAI` use these schedulers. `Kubernetes` uses the
+    """Schedules all pods or none with a PodGroup. `Volcano` uses that scheduler. `Kubernetes` uses the
     native PodGroup API of Kubernetes 1.37 or later."""
     queue: Annotated[str | None, Field(min_length=1, max_length=253)] = None
-    """The job's queue in Volcano or KAI. Defaults to `default` in Volcano, and to `default-queue` in KAI."""
+    """The job's queue in Volcano. Defaults to `default`."""
     topology: Topology | None = None
     release_after_seconds: Annotated[int, bounded(0, 10**7)] = DEFAULT_RELEASE_AFTER_SECONDS
     """Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for this long deletes them

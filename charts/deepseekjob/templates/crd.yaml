@@ -2349,16 +2349,14 @@ spec:
                 properties:
                   gangScheduler:
                     type: string
-                    description: Schedules all pods or none with a PodGroup. `Volcano` and `KAI` use these schedulers. `Kubernetes`
-                      uses the native PodGroup API of Kubernetes 1.37 or later.
+                    description: Schedules all pods or none with a PodGroup. `Volcano` uses that scheduler. `Kubernetes` uses
+                      the native PodGroup API of Kubernetes 1.37 or later.
                     enum:
                     - Volcano
-                    - KAI
                     - Kubernetes
                   queue:
                     type: string
-                    description: The job's queue in Volcano or KAI. Defaults to `default` in Volcano, and to `default-queue`
-                      in KAI.
+                    description: The job's queue in Volcano. Defaults to `default`.
                     minLength: 1
                     maxLength: 253
                   topology:
@@ -4058,16 +4056,14 @@ spec:
                 properties:
                   gangScheduler:
                     type: string
-                    description: Schedules all pods or none with a PodGroup. `Volcano` and `KAI` use these schedulers. `Kubernetes`
-                      uses the native PodGroup API of Kubernetes 1.37 or later.
+                    description: Schedules all pods or none with a PodGroup. `Volcano` uses that scheduler. `Kubernetes` uses
+                      the native PodGroup API of Kubernetes 1.37 or later.
                     enum:
                     - Volcano
-                    - KAI
                     - Kubernetes
                   queue:
                     type: string
-                    description: The job's queue in Volcano or KAI. Defaults to `default` in Volcano, and to `default-queue`
-                      in KAI.
+                    description: The job's queue in Volcano. Defaults to `default`.
                     minLength: 1
                     maxLength: 253
                   topology:

@@ -26,7 +26,7 @@ rules:
   - apiGroups: [kueue.x-k8s.io]
     resources: [workloads/status]
     verbs: [patch]
-  - apiGroups: [scheduling.volcano.sh, scheduling.run.ai, scheduling.k8s.io]
+  - apiGroups: [scheduling.volcano.sh, scheduling.k8s.io]
     resources: [podgroups]
     verbs: [list, watch, create, patch, delete]
   # The claims in a job's pod template and their device classes show whether its GPUs come from DRA.
@@ -106,9 +106,6 @@ rules:
     verbs: [list]
   - apiGroups: [topology.volcano.sh]
     resources: [hypernodes]
-    verbs: [list]
-  - apiGroups: [kai.scheduler]
-    resources: [topologies]
     verbs: [list]
   - apiGroups: [resource.k8s.io]
     resources: [deviceclasses]

@@ -121,7 +121,7 @@ def run_project(
         str | None, typer.Option(help="Arguments to append after a restore, such as '--load $(CIUIC_RESUME_FROM)'.")
     ] = None,
     queue: Annotated[
-        str | None, typer.Option(help="Kueue queue, or the queue in Volcano or KAI if the job file selects one.")
+        str | None, typer.Option(help="Kueue queue, or the queue in Volcano if the job file selects it.")
     ] = None,
     store: StorePath = None,
     store_secret: StoreSecret = None,

@@ -7,7 +7,6 @@ from contextlib import suppress
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_OWNER, CONTAINER, LABEL_WATCHDOG, MAX_JOB_NAME
-from ciuic_api.schedulers.kai import KAI
 from ciuic_api.schedulers.kueue import LABEL_QUEUE
 from ciuic_api.schedulers.volcano import VOLCANO
 from ciuic_api.schema import without_nulls
@@ -156,11 +155,11 @@ def _set_recovery(spec: Json, task: Task) -> None:
 
 
 def _set_queue(job: Json, task: Task, job_class: JobClass) -> None:
-    """Name the queue in the spec for Volcano and KAI, and otherwise in Kueue's label."""
+    """Name the queue in the spec for Volcano, and otherwise in Kueue's label."""
     if not task.queue:
         return
     scheduling = job_class.settings.get("scheduling", {}) | job["spec"].get("scheduling", {})
-    if scheduling.get("gangScheduler") in (VOLCANO.name, KAI.name):
+    if scheduling.get("gangScheduler") == VOLCANO.name:
         job["spec"].setdefault("scheduling", {})["queue"] = task.queue
     else:
         job["metadata"].setdefault("labels", {})[LABEL_QUEUE] = task.queue

@@ -87,7 +87,7 @@ class Task:
     """Arguments that are appended to the command when a checkpoint was restored, such as
     `--resume $(CIUIC_RESUME_FROM)`."""
     queue: str | None = None
-    """The name of the queue in Kueue, Volcano or KAI in which the job waits for its resources."""
+    """The name of the queue in Kueue or Volcano in which the job waits for its resources."""
     store: str | None = None
     """The store for code, checkpoints and results: `s3://BUCKET/PREFIX` or `pvc://CLAIM/PREFIX`."""
     store_secret: str | None = None

@@ -6,7 +6,6 @@ from typing import Any
 from ciuic_api.names import Resource
 from ciuic_api.schedulers import find_topology
 from ciuic_api.schedulers.adapter import AnyScheduler, Context, Json
-from ciuic_api.schedulers.kai import TOPOLOGIES
 from ciuic_api.schedulers.kueue import (
     KUEUE,
     LABEL_QUEUE,
@@ -28,7 +27,6 @@ CLUSTER_OBJECTS: dict[Resource, list[Json]] = {
         {"metadata": {"name": "spot"}, "spec": {"nodeLabels": {"pool": "spot"}, "tolerations": [TOLERATION]}}
     ],
     HYPER_NODES: [{"spec": {"tierName": "spine"}}],
-    TOPOLOGIES: [{"metadata": {"name": "hall"}, "spec": {"levels": [{"nodeLabel": "example.com/rack"}]}}],
 }
 
 

@@ -9,7 +9,6 @@ import pytest
 from ciuic_api.names import SPARE
 from ciuic_api.schedulers import SCHEDULERS, find_scheduling_errors
 from ciuic_api.schedulers.adapter import AnyScheduler, GroupOperation, SchedulerError
-from ciuic_api.schedulers.kai import KAI
 from ciuic_api.schedulers.kueue import (
     KUEUE,
     LABEL_MAX_SECONDS,
@@ -86,30 +85,6 @@ async def test_volcano_pod_group() -> None:
     assert spec["networkTopology"] == {"mode": "soft", "highestTierName": "spine"}
     with pytest.raises(SchedulerError, match="use one of spine"):
         await VOLCANO.build_group(make_context(make_job(scheduling=scheduling | {"topology": RACK}), VOLCANO))
-
-
-async def test_kai_pod_group() -> None:
-    labels = {"kai.scheduler/queue": "gpu", "kai.scheduler/preemptibility": "non-preemptible"}
-    job = replace(make_job(scheduling={"gangScheduler": "KAI", "topology": RACK}), labels=labels)
-    body = await KAI.build_group(context := make_context(job, KAI))
-    assert body["spec"] == {
-        "minMember": 2,
-        "queue": "gpu",
-        "preemptibility": "non-preemptible",
-        "stalenessGracePeriod": "-1s",
-        "topologyConstraint": {"topology": "hall", "requiredTopologyLevel": "example.com/rack"},
-    }
-    condition = {"type": "UnschedulableOnNodePool", "status": "True", "reasons": [{"message": "Over the limit."}]}
-    group = KAI.read_group(body | {"status": {"schedulingConditions": [condition]}}, name="g", settings="")
-    assert group.message == "Over the limit."
-    pod = merge_template(context.pod, await KAI.build_membership(context, group, None))
-    assert pod["spec"]["schedulerName"] == "kai-scheduler"
-    annotations = {"pod-group-name": "tiny-1", "kai.scheduler/skip-podgrouper": "true"}
-    assert pod["metadata"]["annotations"].items() >= annotations.items()
-    with pytest.raises(SchedulerError, match=r"use one of example\.com/rack"):
-        await KAI.build_group(
-            make_context(make_job(scheduling={"gangScheduler": "KAI", "topology": {"key": "x"}}), KAI)
-        )
 
 
 async def test_each_slice_of_a_workload_has_its_share_of_the_spares() -> None:
@@ -190,8 +165,10 @@ def test_assigned_nodes_are_decoded() -> None:
         (make_job("a", podTemplate=make_slices("1"), watchdog={"spares": 1}), "a multiple of 2"),
         (make_job("a", podTemplate=make_slices("1"), elastic={"minNodes": 1}), "remove spec.elastic"),
         (
-            make_job(scheduling={"gangScheduler": "KAI"}, podTemplate={"spec": {"schedulerName": "default-scheduler"}}),
-            "ignores KAI's PodGroups",
+            make_job(
+                scheduling={"gangScheduler": "Volcano"}, podTemplate={"spec": {"schedulerName": "default-scheduler"}}
+            ),
+            "ignores Volcano's PodGroups",
         ),
     ],
 )
