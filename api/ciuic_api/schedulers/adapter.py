@@ -61,7 +61,6 @@ class Request:
     """The current number of rank pods, which is below `max_nodes` while an elastic job is shrunk."""
     max_nodes: int
     spares: int
-    is_elastic: bool
     avoid_nodes: tuple[str, ...] = ()
 
     @property
@@ -195,13 +194,6 @@ class Scheduler(ABC, Generic[GroupType]):
     def read_topology(self, request: Request) -> Topology | None:
         """Return a topology that the job requests in the scheduler's own notation."""
         return None
-
-    def count_slices(self, request: Request) -> int:
-        """Return into how many equal slices a scheduler with a quota divides the job, each in one topology domain.
-
-        A slice has consecutive slots and consecutive quota indexes, and its own share of the spares.
-        """
-        return 1
 
     def find_errors(self, request: Request, topology: Topology | None) -> Iterator[str]:
         """Yield an error for each setting that would have no effect.

@@ -40,10 +40,6 @@ PROVISIONING_PREFIX = f"provreq.{PREFIX}"
 """Job annotations with this prefix are the parameters of Kueue's ProvisioningRequests."""
 TOPOLOGY_ANNOTATIONS = {mode: f"{PREFIX}podset-{mode.lower()}-topology" for mode in TopologyMode}
 """These pod template annotations are Kueue's own way to write `spec.scheduling.topology`."""
-ANNOTATION_SLICE_TOPOLOGY = f"{PREFIX}podset-slice-required-topology"
-ANNOTATION_SLICE_SIZE = f"{PREFIX}podset-slice-size"
-SLICE_ANNOTATIONS = (ANNOTATION_SLICE_TOPOLOGY, ANNOTATION_SLICE_SIZE)
-"""These pod template annotations keep each run of that many rank pods in one domain, such as a rack."""
 TOPOLOGY_GATE = f"{PREFIX}topology"
 POD_ADMISSION_GATE = f"{PREFIX}admission"
 
@@ -121,10 +117,6 @@ class Kueue(Scheduler[Workload]):
                 return Topology.model_construct(key=annotations[name], mode=mode)
         return None
 
-    def count_slices(self, request: Request) -> int:
-        size = _read_slice_size(request)
-        return max(1, request.max_nodes // size) if size else 1
-
     def find_errors(self, request: Request, topology: Topology | None) -> Iterator[str]:
         max_seconds = str(request.labels.get(LABEL_MAX_SECONDS, ""))
         if self.is_requested(request) and max_seconds and not (max_seconds.isdecimal() and int(max_seconds)):
@@ -135,43 +127,16 @@ class Kueue(Scheduler[Workload]):
                     f"spec.podTemplate has the label {key}, but Kueue admits the job as a whole;"
                     " move it to the job's labels"
                 )
-        annotations = [key for key in _get_pod_annotations(request) if key not in SLICE_ANNOTATIONS]
+        annotations = _get_pod_annotations(request)
         for key in annotations:
             if key not in TOPOLOGY_ANNOTATIONS.values():
                 yield f"spec.podTemplate has the annotation {key}, which is not supported; remove it"
             elif request.topology is not None or len(annotations) > 1:
                 yield f"spec.podTemplate has the annotation {key}, but the job has another topology; keep only one"
-        if error := self._find_slice_error(request):
-            yield error
-
-    def _find_slice_error(self, request: Request) -> str | None:
-        annotations, size, slices = _get_pod_annotations(request), _read_slice_size(request), self.count_slices(request)
-        present = [key for key in SLICE_ANNOTATIONS if key in annotations]
-        if not present:
-            return None
-        subject = f"spec.podTemplate has the annotation {present[0]}"
-        if missing := [key for key in SLICE_ANNOTATIONS if not annotations.get(key)]:
-            return f"{subject}, but {missing[0]} has no value; set both"
-        if not self.is_requested(request):
-            return f"{subject}, which only Kueue applies; set {self.setting}"
-        if request.is_elastic:
-            return f"{subject}, but an elastic job would split its slices when it shrinks; remove spec.elastic"
-        if not size or request.max_nodes % size:
-            return (
-                f'annotation {ANNOTATION_SLICE_SIZE} in spec.podTemplate is "{annotations[ANNOTATION_SLICE_SIZE]:.20}";'
-                f" use a number of pods that divides spec.nodes, which is {request.max_nodes}"
-            )
-        if request.spares % slices:
-            return (
-                f"watchdog.spares is {request.spares}, but the job has {slices} slices and a spare can replace only a"
-                f" pod of its own slice; use 0 or a multiple of {slices}"
-            )
-        return None
 
     def get_fixed_settings(self, request: Request) -> Json:
         labels = {name: request.labels.get(name) for name in (LABEL_QUEUE, LABEL_MAX_SECONDS)}
-        key = _get_slice_topology(request)
-        return labels | _get_provisioning_parameters(request) | {"slices": key and [key, self.count_slices(request)]}
+        return labels | _get_provisioning_parameters(request)
 
     def describe_demand(self, pod_spec: Json, size: int) -> Json:
         return describe_placement(pod_spec)
@@ -247,9 +212,6 @@ class Kueue(Scheduler[Workload]):
         topology_request: Json = {"podIndexLabel": names.LABEL_QUOTA_INDEX}
         if context.topology is not None:
             topology_request[context.topology.mode.lower()] = context.topology.key
-        if key := _get_slice_topology(request):
-            topology_request["podSetSliceRequiredTopology"] = key
-            topology_request["podSetSliceSize"] = count_pods(request) // self.count_slices(request)
         # Environment variables are left out, because more people can read Workloads than pods.
         template = select_placement_fields(context.pod["spec"], ("name", "image", "resources", "restartPolicy"))
         pod_set = {
@@ -308,16 +270,6 @@ def count_pods(request: Request) -> int:
 def _get_pod_annotations(request: Request) -> dict[str, str]:
     annotations = request.pod_metadata.get("annotations") or {}
     return {key: str(value) for key, value in annotations.items() if key.startswith(PREFIX)}
-
-
-def _get_slice_topology(request: Request) -> str | None:
-    return _get_pod_annotations(request).get(ANNOTATION_SLICE_TOPOLOGY) or None
-
-
-def _read_slice_size(request: Request) -> int:
-    """Return the number of rank pods in a slice, or 0 if the job names no valid number."""
-    text = _get_pod_annotations(request).get(ANNOTATION_SLICE_SIZE, "")
-    return int(text) if text.isdecimal() and len(text) < 10 else 0
 
 
 def _get_priority_class(request: Request) -> str | None:

@@ -344,7 +344,6 @@ class JobSpec(Schema):
             nodes=self.nodes,
             max_nodes=self.nodes,
             spares=self.watchdog.spares if self.watchdog is not None else 0,
-            is_elastic=self.elastic is not None,
         )
 
 

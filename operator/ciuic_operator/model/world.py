@@ -175,12 +175,6 @@ class Job:
         return None
 
     @cached_property
-    def slice_count(self) -> int:
-        """Return the number of slices, each of which must stay in one topology domain. Most jobs are one slice."""
-        scheduler = self.quota_scheduler
-        return 1 if scheduler is None else scheduler.count_slices(self.scheduler_request)
-
-    @cached_property
     def capabilities(self) -> Capabilities:
         return self.spec.capabilities
 
@@ -517,9 +511,7 @@ class World:
         spares = {}
         for pod in self.reachable_spares:
             slot = self.agents[pod.uid].report.handoff_slot
-            if slot is None or slot not in range(self.job.nodes) or slot in self.current_pods:
-                continue
-            if self.is_in_slice(pod.quota_index, slot):
+            if slot is not None and slot in range(self.job.nodes) and slot not in self.current_pods:
                 spares[slot] = pod
         return spares
 
@@ -734,30 +726,6 @@ class World:
             return 0
         group = self.get_group(scheduler)
         return group.size if group is not None else 0
-
-    def get_own_index(self, slot: int) -> int:
-        """Return the quota index that puts a slot in topology order. In each slice, the indexes of spares come last."""
-        slices = self.job.slice_count
-        number, position = divmod(slot, max(1, self.job.spec.nodes // slices))
-        return number * (self.quota_size // slices) + position
-
-    def is_in_slice(self, quota_index: int, slot: int) -> bool:
-        """Return whether a pod with this quota index is in the topology domain that a slot must stay in."""
-        if self.job.slice_count == 1:
-            return True
-        slice_size = self.quota_size // self.job.slice_count
-        return slice_size > 0 and quota_index // slice_size == self.get_own_index(slot) // slice_size
-
-    def match_spares(self, slots: Iterable[int], spares: Iterable[Pod]) -> dict[int, Pod]:
-        """Give each slot the first remaining spare of its slice, if there is one."""
-        remaining, matches = list(spares), {}
-        for slot in slots:
-            for spare in remaining:
-                if self.is_in_slice(spare.quota_index, slot):
-                    remaining.remove(spare)
-                    matches[slot] = spare
-                    break
-        return matches
 
     def phase_timeout_seconds(self, phase: Phase) -> float:
         """Return how many seconds a rank may spend in the given phase without making progress."""

@@ -10,7 +10,6 @@ from ciuic_api.schedulers.kueue import (
     KUEUE,
     LABEL_QUEUE,
     RESOURCE_FLAVORS,
-    SLICE_ANNOTATIONS,
     Workload,
 )
 from ciuic_api.schedulers.volcano import HYPER_NODES
@@ -28,10 +27,6 @@ CLUSTER_OBJECTS: dict[Resource, list[Json]] = {
     ],
     HYPER_NODES: [{"spec": {"tierName": "spine"}}],
 }
-
-
-def make_slices(size: str) -> dict[str, Any]:
-    return {"metadata": {"annotations": dict(zip(SLICE_ANNOTATIONS, (RACK["key"], size), strict=True))}}
 
 
 def make_job(queue: str = "", **spec: Any) -> Job:

@@ -20,7 +20,7 @@ from ciuic_api.spec.pod.merge import merge_template
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.placement.quota import covers_new_pods
 from ciuic_operator.pods.builder import build_rank_pod
-from tests.unit.operator.scheduled_jobs import PLATFORM, RACK, TOLERATION, admit, make_context, make_job, make_slices
+from tests.unit.operator.scheduled_jobs import PLATFORM, RACK, TOLERATION, admit, make_context, make_job
 
 ANNOTATED = {"metadata": {"annotations": {"kueue.x-k8s.io/podset-preferred-topology": "example.com/rack"}}}
 
@@ -87,14 +87,6 @@ async def test_volcano_pod_group() -> None:
         await VOLCANO.build_group(make_context(make_job(scheduling=scheduling | {"topology": RACK}), VOLCANO))
 
 
-async def test_each_slice_of_a_workload_has_its_share_of_the_spares() -> None:
-    job = make_job("team", nodes=32, podTemplate=merge_template(ANNOTATED, make_slices("16")), watchdog={"spares": 4})
-    assert not [*find_scheduling_errors(job.scheduler_request)]
-    (pod_set,) = (await KUEUE.build_group(make_context(job, KUEUE)))["spec"]["podSets"]
-    expected = {"podSetSliceRequiredTopology": RACK["key"], "podSetSliceSize": 18, "preferred": RACK["key"]}
-    assert pod_set["count"] == 36 and pod_set["topologyRequest"].items() >= expected.items()
-
-
 @pytest.mark.parametrize(
     "container",
     [
@@ -159,11 +151,7 @@ def test_assigned_nodes_are_decoded() -> None:
         (make_job("a", scheduling={"topology": RACK}, podTemplate=ANNOTATED), "keep only one"),
         (make_job("a", podTemplate={"spec": {"nodeName": "n"}}), "use nodeSelector"),
         (replace(make_job(), labels={LABEL_QUEUE: "a", LABEL_MAX_SECONDS: "1h"}), "use a number of seconds"),
-        (make_job(podTemplate=make_slices("1")), "which only Kueue applies"),
-        (make_job("a", podTemplate=make_slices("")), "set both"),
-        *((make_job("a", podTemplate=make_slices(size)), "divides spec.nodes") for size in ("0", "3", "two")),
-        (make_job("a", podTemplate=make_slices("1"), watchdog={"spares": 1}), "a multiple of 2"),
-        (make_job("a", podTemplate=make_slices("1"), elastic={"minNodes": 1}), "remove spec.elastic"),
+        (make_job("a", podTemplate={"metadata": {"annotations": {"kueue.x-k8s.io/other": "1"}}}), "not supported"),
         (
             make_job(
                 scheduling={"gangScheduler": "Volcano"}, podTemplate={"spec": {"schedulerName": "default-scheduler"}}

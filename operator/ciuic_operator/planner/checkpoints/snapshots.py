@@ -259,7 +259,7 @@ def assign_handoffs(world: World) -> Mapping[str, Handoff]:
         if final is None or report.listener is None:
             continue
         unassigned = (pod for pod in idle if pod.uid not in handoffs)
-        spare = world.handoff_spares.get(slot) or world.match_spares([slot], unassigned).get(slot)
+        spare = world.handoff_spares.get(slot) or next(unassigned, None)
         if spare is not None:
             handoffs[spare.uid] = Handoff(slot=slot, checkpoint=final, source=report.listener)
     return handoffs

@@ -149,10 +149,7 @@ def _list_placed_spares(world: World) -> list[Pod]:
 
 def _count_destinations(world: World, pods: Sequence[Pod]) -> int:
     """Estimate how many of these pods could run elsewhere. A node that seems free may be filled by other workloads."""
-    count = 0
-    for spare in _list_placed_spares(world):
-        if any(world.is_in_slice(spare.quota_index, pod.slot) for pod in pods):
-            count += 1
+    count = len(_list_placed_spares(world))
     is_pinned = any(state.group is not None and state.group.assigned_nodes for state in world.schedulers.values())
     is_cluster_full = any(pod.unschedulable for pod in world.active_pods if pod.node is None)
     if is_pinned or is_cluster_full:

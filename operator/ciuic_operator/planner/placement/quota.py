@@ -1,8 +1,8 @@
 """Keeps a job's pods within the quota that a scheduler has admitted, and makes room for them in a ResourceQuota.
 
 A group for N pods has the quota indexes 0 to N-1. Each pod holds one until it has stopped, and no pod is created
-without one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot, and never
-takes one of another slice. See docs/design/placement.md.
+without one. Pods are placed in topology order by this index, so a rank pod prefers the index of its slot.
+See docs/design/placement.md.
 
 A pod is also created only if its requests and placement are those in the group's spec. They can differ after an edit,
 or after an operator upgrade that builds pods differently. The latter stops no job: it is admitted again only when it
@@ -14,7 +14,6 @@ of use.
 
 from dataclasses import replace
 
-from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.schedulers import SCHEDULERS, encode_fixed_settings
 from ciuic_api.schedulers.adapter import AnyScheduler, Group, Json
@@ -133,17 +132,10 @@ def wait_for_quota(world: World) -> Plan | None:
         return make_blocked_plan(
             world, Reason.SCHEDULER_UNAVAILABLE, join_sentences(f"Cannot create pods: {api_error}")
         )
-    vacant = [slot for slot in range(job.nodes) if slot not in world.current_pods]
-
-    def is_needed(quota_index: int) -> bool:
-        return any(world.is_in_slice(quota_index, slot) for slot in vacant)
-
-    is_admission_used = job.quota_scheduler is not None and not any(map(is_needed, _list_free_indexes(world)))
+    is_admission_used = job.quota_scheduler is not None and not _list_free_indexes(world)
     if not is_admission_used and not world.exceeds_quota:
         return None
     holders = list_quota_holders(world)
-    if is_admission_used:  # A pod of another slice would not make room.
-        holders = [pod for pod in holders if is_needed(pod.quota_index)] or holders
     stopping = [pod for pod in holders if not pod.active]
     # Ranks come before spares, and a sidecar can keep a pod running after its agent has exited.
     victims = [pod for pod in stopping if not pod.deleting]
@@ -209,18 +201,14 @@ def _list_free_indexes(world: World) -> list[int]:
 
 
 def _assign_indexes(world: World, creations: list[CreatePod]) -> list[CreatePod]:
-    """Give rank pods their own indexes, then other ones in their slices. Spares get what is left."""
+    """Give rank pods their own indexes, then other ones. Spares get what is left."""
     free, assigned, others = _list_free_indexes(world), [], []
     for action in creations:
-        if action.slot != SPARE and (own := world.get_own_index(action.slot)) in free:
-            free.remove(own)
-            assigned.append(replace(action, quota_index=own))
+        if action.slot in free:
+            free.remove(action.slot)
+            assigned.append(replace(action, quota_index=action.slot))
         else:
             others.append(action)
-    for action in others:
-        for index in free:
-            if action.slot == SPARE or world.is_in_slice(index, action.slot):
-                free.remove(index)
-                assigned.append(replace(action, quota_index=index))
-                break
+    for action, index in zip(others, free, strict=False):
+        assigned.append(replace(action, quota_index=index))
     return assigned

@@ -7,7 +7,6 @@ A move is requested by excluding the pod's node, and has no other state. It rais
 drained once they are ready. See docs/design/recovery.md.
 """
 
-from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from ciuic_api.names import SPARE
@@ -60,7 +59,7 @@ def promote_spares(world: World) -> Plan | None:
     reserved = {slot: pod for slot, pod in world.handoff_spares.items() if pod in candidates}
     other_slots = [slot for slot in (*missing, *unscheduled) if slot not in reserved]
     other_spares = [pod for pod in candidates if pod not in reserved.values()]
-    pairs = (*reserved.items(), *world.match_spares(other_slots, other_spares).items())
+    pairs = (*reserved.items(), *zip(other_slots, other_spares, strict=False))
     promotions = [(slot, pod) for slot, pod in pairs if slot in missing or pod.node is not None]
     if not promotions:
         return None
@@ -115,11 +114,6 @@ def list_warm_spares(world: World) -> list[Pod]:
     """List the spares that could start ranks without any delay."""
     ready = (pod for pod in _list_promotable(world) if _is_ready(world, pod))
     return [pod for pod in ready if not world.agents[pod.uid].report.importing]
-
-
-def can_replace_all(world: World, pods: Sequence[Pod], spares: Iterable[Pod]) -> bool:
-    """Return whether each of these rank pods has its own spare in its slice."""
-    return len(world.match_spares((pod.slot for pod in pods), spares)) == len(pods)
 
 
 def count_expected_spares(world: World) -> int:
@@ -247,7 +241,7 @@ def list_planned_moves(world: World) -> list[Pod]:
 def must_leave_first(world: World, pods: list[Pod]) -> bool:
     """Return whether a user has requested a move for which a quota allows no replacements in advance."""
     is_requested = any(pod.node in world.job.avoid_nodes for pod in pods)
-    return is_requested and world.is_quota_bound and not can_replace_all(world, pods, world.spares)
+    return is_requested and world.is_quota_bound and len(world.spares) < len(pods)
 
 
 def has_time_to_prepare(world: World, pod: Pod) -> bool:

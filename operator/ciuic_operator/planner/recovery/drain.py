@@ -24,7 +24,6 @@ from ciuic_operator.planner.checkpoints.snapshots import (
 from ciuic_operator.planner.placement.flagged_nodes import should_leave_now
 from ciuic_operator.planner.placement.pods import name_pods
 from ciuic_operator.planner.placement.spares import (
-    can_replace_all,
     count_expected_spares,
     get_termination,
     has_time_to_prepare,
@@ -136,7 +135,7 @@ def move_pods(world: World) -> Plan | None:
         return None
     if find_unsaved_snapshot(world) is not None and _is_starting(world):
         return None  # The ranks must restore the snapshot before they can write a final checkpoint.
-    has_spares = can_replace_all(world, pods, list_warm_spares(world))
+    has_spares = len(list_warm_spares(world)) >= len(pods)
     may_leave = has_spares or must_leave_first(world, pods) or should_leave_now(world, pods)
     if not may_leave or not can_save_checkpoint(world):
         pods = [pod for pod in pods if get_termination(world, pod)]
