@@ -62,7 +62,7 @@ FRAMEWORKS = (
     ),
     Framework(
         name="verl",
-        title="[verl](../guides/ray.md#verl-and-openrlhf), `RayPPOTrainer`",
+        title="[verl](../guides/ray.md#verl), `RayPPOTrainer`",
         packages=("verl", "ray"),
         imitated="The workers and the inference servers. The GRPO loop, data loader, saves and loads are real.",
         prepare=partial(prepare_verl, ("trainer.use_v1=false",)),
@@ -70,7 +70,7 @@ FRAMEWORKS = (
     ),
     Framework(
         name="verl-v1",
-        title="[verl](../guides/ray.md#verl-and-openrlhf), the default `PPOTrainerSync`",
+        title="[verl](../guides/ray.md#verl), the default `PPOTrainerSync`",
         packages=("verl", "transferqueue", "ray"),
         imitated=(
             "The workers, their setup and the inference servers."

@@ -32,7 +32,7 @@ def prepare(directory: Path) -> Program:
 FRAMEWORKS = (
     Framework(
         name="verl-sft",
-        title="[verl](../guides/ray.md#verl-and-openrlhf), `SFTTrainer` with FSDP",
+        title="[verl](../guides/ray.md#verl), `SFTTrainer` with FSDP",
         packages=("verl", "transformers", "torch"),
         imitated=f"The GPUs and NCCL are simulated. {inputs.DESCRIPTION}",
         prepare=prepare,

@@ -96,8 +96,6 @@ them."""
 @pytest.mark.suite("frameworks")
 @pytest.mark.parametrize("name", [adapter.name for adapter in ADAPTERS])
 def test_built_in_adapter_conforms(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if name == "openrlhf":
-        pytest.skip("OpenRLHF cannot be installed without CUDA")
     python = sys.executable
     if name in ENVIRONMENTS:
         version = sys.executable if name in ("torchtitan", "swift.megatron", "megatron.bridge") else "3.11"

@@ -87,7 +87,7 @@ value = repr(getenv(b"SETTING"))
     ),
     "site-packages/finder.py": "import pathlib\nvalue = sorted(path.name for path in pathlib.Path('saved').glob('*'))",
     "site-packages/opened.py": "file = open('lines.txt', 'rb', 0)\nfile.read(6)",
-    "site-packages/openrlhf/trainer/ppo_trainer.py": "",
+    "site-packages/verl/trainer/ppo/ray_trainer.py": "",
     "site-packages/host.py": "import clock",
     "site-packages/project.py": "import time\nstarted = time.time()",
     "site-packages/project-1.dist-info/direct_url.json": '{"dir_info": {}}',
@@ -119,7 +119,7 @@ pathlib.Path("saved", str(value + 1)).mkdir(parents=True)
 SCRIPTS = {
     "settings and variables": "import settings\nfrom reader import value",
     "inert module, busy import": "import model, busy\nvalue, late = [busy.variables, model.Options().double], busy.pid",
-    "package with an adapter": "import openrlhf.trainer.ppo_trainer, busy\nvalue, late = 0, busy.pid",
+    "package with an adapter": "import verl.trainer.ppo.ray_trainer, busy\nvalue, late = 0, busy.pid",
     "late import": "import time\ndraws = [time.time()]\nimport busy\nvalue, late = 0, busy.pid",
     "variable before a late import": "os.environ['SETTING'] = os.getenv('CIUIC_ATTEMPT')\nfrom native import value",
     "patch before a late import": "setattr(os, 'getenv', str)\nfrom reader import value",

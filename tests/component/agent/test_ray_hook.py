@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from ciuic.ipc import checkpoint_directory as records
-from ciuic.ipc import ray_cluster, save_requests
+from ciuic.ipc import ray_cluster
 from ciuic.ipc.attempt_directory import write_instruction
-from tests.component.agent.programs import IMITATED_OPENRLHF
+from tests.component.agent.programs import IMITATED_VERL
 from tests.support import WORKLOADS, environments
 from tests.support.processes.hooked import HookedAttempt
 
@@ -58,52 +58,36 @@ def test_actor_reports_neither_stages_nor_real_steps_nor_whole_checkpoints(tmp_p
     assert (seen["save"]["scope"], seen["save"]["step"]) == ("files", None)
 
 
-def test_openrlhf_trainer_speaks_for_its_actors(tmp_path: Path) -> None:
+def test_trainer_speaks_for_its_actors(tmp_path: Path) -> None:
     attempt = HookedAttempt(tmp_path)
-    attempt.add_module("openrlhf/trainer/ppo_trainer.py", IMITATED_OPENRLHF)
+    for name, code in IMITATED_VERL.items():
+        attempt.add_module(name, code)
     trainer = """
-        from openrlhf.trainer.ppo_trainer import BasePPOTrainer
-        trainer = BasePPOTrainer(
-            Namespace(ckpt=Namespace(path="out", save_steps=2, load_enable=False), logging_steps=1)
-        )
-        for step in range(10, 13):
-            status, step = trainer.train_step([], step)
-            trainer.save_logs_and_checkpoints(step, status)
+        from verl.trainer.ppo.ray_trainer import RayPPOTrainer
+        from verl.utils.tracking import Tracking
+        trainer = RayPPOTrainer()
+        trainer.config = Namespace(trainer=Namespace(default_local_dir="out", save_freq=2, resume_mode="disable"))
+        trainer.global_steps = 10
+        trainer._load_checkpoint()
+        for trainer.global_steps in range(11, 14):
+            if trainer.global_steps == 12:
+                trainer._save_checkpoint()
+            Tracking().log({"actor/pg_loss": 0.5}, trainer.global_steps)
         observe()
     """
     (seen,) = run(attempt, trainer)
     assert (seen["step"], seen["source"], seen["loss"]) == (13, "FRAMEWORK", 0.5)
     assert list(seen["first_steps"].values()) == [10]
     expected = {
-        "path": f"{tmp_path}/out/_actor/global_step12",
+        "path": f"{tmp_path}/out/global_step_12",
         "scope": "job",
         "step": 12,
         "companions": [],
         "observed_step": 12,
     }
     assert seen["save"].items() >= expected.items()
-    assert ["--ckpt.load_enable" in finding["cause"] for finding in seen["findings"]] == [True]
+    assert ["trainer.resume_mode" in finding["cause"] for finding in seen["findings"]] == [True]
     assert [(seen["open_saves"], seen["save"]) for seen in run(attempt, ACTOR)] == [([], None)] * 2
-
-
-def test_openrlhf_saves_on_request_without_logging_again(tmp_path: Path) -> None:
-    attempt = HookedAttempt(tmp_path)
-    attempt.add_module("openrlhf/trainer/ppo_trainer.py", IMITATED_OPENRLHF)
-    write_instruction(tmp_path, save_requests.Orders(request_id="first"))
-    trainer = """
-        import contextlib, io
-        from openrlhf.trainer.ppo_trainer import BasePPOTrainer
-        trainer = BasePPOTrainer(Namespace(ckpt=Namespace(path="out", save_steps=5, load_enable=True), logging_steps=1))
-        with contextlib.redirect_stdout(io.StringIO()) as output:
-            for step in range(2):
-                status, step = trainer.train_step([], step)
-                trainer.save_logs_and_checkpoints(step, status, {"data_loader_state_dict": {}})
-        calls = output.getvalue().splitlines()
-        assert calls == ["logs: True, saves: False", "logs: False, saves: True", "logs: True, saves: False"], calls
-        observe()
-    """
-    (seen,) = run(attempt, trainer)
-    assert seen["save"]["path"] == f"{tmp_path}/out/_actor/global_step1"
 
 
 VERL = """

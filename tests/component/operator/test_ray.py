@@ -13,7 +13,7 @@ import pytest
 
 from ciuic.ipc.processes import read_records
 from ciuic.system import procfs
-from tests.component.agent.programs import IMITATED_OPENRLHF
+from tests.component.agent.programs import IMITATED_VERL
 from tests.support import WORKLOADS, environments
 from tests.support.checkpoint_files import write_file
 from tests.support.processes.live_job import LiveJob
@@ -168,35 +168,38 @@ async def test_image_without_ray_gets_a_clear_error(ray: RayJob) -> None:
 
 TRAINER_IN_SECOND_POD = """
 import os, pathlib, time, types, ray
-from openrlhf.trainer.ppo_trainer import BasePPOTrainer
 
-class Trainer(BasePPOTrainer):
+class Runner:
     def __init__(self, directory):
-        super().__init__(
-            types.SimpleNamespace(ckpt=types.SimpleNamespace(path=directory, save_steps=2, load_enable=True))
-        )
-
-    def save_logs_and_checkpoints(self, step, status):
-        if step == 2:
-            path = pathlib.Path(self.args.ckpt.path, "_actor/global_step2")
-            path.mkdir(parents=True)
-            (path / "state.bin").write_text("weights")
+        self.directory = directory
 
     def fit(self):
-        for step in range(3):
-            status, step = self.train_step([], step)
-            self.save_logs_and_checkpoints(step, status)
+        from verl.trainer.ppo.ray_trainer import RayPPOTrainer
+        from verl.utils.tracking import Tracking
+
+        trainer = RayPPOTrainer()
+        settings = types.SimpleNamespace(default_local_dir=self.directory, save_freq=2, resume_mode="auto")
+        trainer.config = types.SimpleNamespace(trainer=settings)
+        trainer._load_checkpoint()
+        for trainer.global_steps in range(1, 4):
+            if trainer.global_steps == 2:
+                path = pathlib.Path(self.directory, "global_step_2")
+                path.mkdir(parents=True)
+                (path / "state.bin").write_text("weights")
+                trainer._save_checkpoint()
+            Tracking().log({"actor/pg_loss": 0.5}, trainer.global_steps)
         time.sleep(3600)
 
 ray.init()
 (other,) = {node["NodeManagerAddress"] for node in ray.nodes()} - {os.environ["MASTER_ADDR"]}
-trainer = ray.remote(resources={f"node:{other}": 0.01})(Trainer).remote(os.environ["OUTPUT"])
+trainer = ray.remote(resources={f"node:{other}": 0.01})(Runner).remote(os.environ["OUTPUT"])
 ray.get(trainer.fit.remote())
 """
 
 
 async def test_trainer_in_the_second_pod_reports_its_steps_and_saves_in_all_pods(ray: RayJob) -> None:
-    write_file(ray.directory / "lib/openrlhf/trainer/ppo_trainer.py", IMITATED_OPENRLHF)
+    for name, code in IMITATED_VERL.items():
+        write_file(ray.directory / "lib" / name, code)
     write_file(ray.directory / "driver.py", TRAINER_IN_SECOND_POD)
     ray.environment |= {"PYTHONPATH": str(ray.directory / "lib"), "OUTPUT": str(ray.directory / "output")}
     ray.start(

@@ -32,7 +32,6 @@ ADAPTERS: tuple[BuiltInAdapter, ...] = (
     distributed_checkpoint.ADAPTER,
     distributed_checkpoint.TORCHTITAN_ADAPTER,
     reinforcement_learning.VERL_ADAPTER,
-    reinforcement_learning.OPENRLHF_ADAPTER,
     megatron.ADAPTER,
     megatron.BRIDGE_ADAPTER,
     megatron.SWIFT_ADAPTER,

@@ -1,4 +1,4 @@
-"""The adapter for verl and OpenRLHF, whose trainer is one Ray actor that directs the actors of several roles.
+"""The adapter for verl, whose trainer is one Ray actor that directs the actors of several roles.
 
 The trainer is not a rank, and Ray may place it in any pod. It alone knows the job's step and when all roles have saved,
 but the files are in every pod. So each event of its loop is reported in all pods, with `ray_support.run_in_all_pods`.
@@ -8,8 +8,7 @@ The SFT trainer of verl runs in every rank, without Ray. The same events then co
 Files
 -----
 verl writes `global_step_<n>/<role>/` and `global_step_<n>/data.pt`, and then the tracker file that names the step.
-OpenRLHF writes DeepSpeed checkpoints to `_actor/global_step<n>/` and `_critic/global_step<n>/`. No file is private to a
-pod, because an actor may be in another pod after a restart.
+No file is private to a pod, because an actor may be in another pod after a restart.
 
 Saves on request
 ----------------
@@ -23,7 +22,7 @@ from __future__ import annotations
 import re
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,33 +32,28 @@ from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import after_call, before_call, get_argument, guarded, wrap
+from ..patching import after_call, before_call, guarded, wrap
 from ..ray_support import run_in_all_pods
 from ..saves.save_requests import Saver, save_requests
-from . import saving
 from .adapter import BuiltInAdapter
 
-VERL, OPENRLHF = "verl", "OpenRLHF"
+VERL = "verl"
 TRACKER_FILE = "latest_checkpointed_iteration.txt"
-_SHARED_FILES = (TRACKER_FILE, "_actor", "_critic")
-"""The paths in a checkpoint directory that the workers write besides the reported save."""
 METRIC_NAMES = {
-    "loss": ("actor/pg_loss", "actor/loss", "policy_loss", "critic/vf_loss", "critic_loss", "train/loss"),
+    "loss": ("actor/pg_loss", "actor/loss", "critic/vf_loss", "train/loss"),
     "eval_loss": ("val/loss",),
-    "learning_rate": ("actor/lr", "actor_lr", "train/lr"),
-    "grad_norm": ("actor/grad_norm", "actor_grad_norm", "train/grad_norm"),
+    "learning_rate": ("actor/lr", "train/lr"),
+    "grad_norm": ("actor/grad_norm", "train/grad_norm"),
 }
-"""The names under which the frameworks log each metric. The critic's loss is used while only the critic trains."""
+"""The names under which verl logs each metric. The critic's loss is used while only the critic trains."""
 
 
 # --- The events, which run in every pod ---
 
 
-def _begin_stage(framework: str, directory: str, reports_saves: bool, is_whole: bool) -> str | None:
-    restored = checkpoints.begin_stage(
-        framework, directory, reports_saves=reports_saves, has_whole_state=lambda _: is_whole
-    )
-    checkpoints.report_written(*(f"{directory}/{name}" for name in _SHARED_FILES))
+def _begin_stage(directory: str, reports_saves: bool, is_whole: bool) -> str | None:
+    restored = checkpoints.begin_stage(VERL, directory, reports_saves=reports_saves, has_whole_state=lambda _: is_whole)
+    checkpoints.report_written(f"{directory}/{TRACKER_FILE}")
     if not reports_saves:  # The framework resumes from whatever is in the directory, so no other run can share it.
         checkpoints.report_written(directory)
     return restored
@@ -115,20 +109,20 @@ class Loop:
         self._save: Callable[[], object] | None = None
         """Saves the step whose boundary is being reported."""
 
-    def offer(self, framework: str, obstacle: tuple[str, str] | None) -> None:
+    def offer(self, obstacle: tuple[str, str] | None) -> None:
         self.is_offered = obstacle is None
         if obstacle is None:
-            save_requests.offer(Saver(framework, self._save_on_request, is_alone=not self.is_rank))
+            save_requests.offer(Saver(VERL, self._save_on_request, is_alone=not self.is_rank))
         else:
             save_requests.decline(*obstacle)
 
-    def reach_boundary(self, step: int, save: Callable[[], object], *, is_resumable: bool = True) -> None:
+    def reach_boundary(self, step: int, save: Callable[[], object]) -> None:
         if not self.is_offered or self._save is not None or step == self.total_steps:
             return
         guarded(self.complete_step)(step, {})
         self._save = save
         try:
-            save_requests.reach_boundary(step, is_resumable=is_resumable)
+            save_requests.reach_boundary(step)
         finally:
             self._save = None
 
@@ -136,20 +130,18 @@ class Loop:
         if self._save is not None:
             self._save()
 
-    def begin_stage(
-        self, framework: str, directory: str, setting: str, reports_saves: bool, *, is_whole: bool = True
-    ) -> str | None:
-        """Begin a stage in all pods, and return the restored checkpoint. `setting` is the option for the directory."""
+    def begin_stage(self, directory: str, reports_saves: bool, *, is_whole: bool) -> str | None:
+        """Begin a stage in all pods, and return the restored checkpoint."""
         self.end()
         self.directory, self.reports_saves = str(Path(directory).resolve()), reports_saves
         if "runtime_resources" in Path(self.directory).parts:
             checkpoints.warn(
-                f"{setting} is {directory}, which is inside Ray's copy of the working directory. That copy has another"
-                f" path after each restart, so {framework} does not find its checkpoints.",
-                f"Set {setting} to an absolute path.",
+                f"trainer.default_local_dir is {directory}, which is inside Ray's copy of the working directory. That"
+                " copy has another path after each restart, so verl does not find its checkpoints.",
+                "Set trainer.default_local_dir to an absolute path.",
                 affects_resume=True,
             )
-        restored: str | None = run_in_all_pods(_begin_stage, framework, self.directory, reports_saves, is_whole)[0]
+        restored: str | None = run_in_all_pods(_begin_stage, self.directory, reports_saves, is_whole)[0]
         return restored
 
     def begin_training(self, step: int, total_steps: int) -> None:
@@ -244,9 +236,7 @@ def _begin_verl_stage(trainer: Any) -> None:
     is_ambiguous = _saves_asynchronously(trainer) and (_loop.is_rank or trainer.use_critic)
     reports_saves = hasattr(trainer, "_save_checkpoint") and not is_ambiguous
     is_whole = not any(_list_missing_contents(trainer))
-    restored = _loop.begin_stage(
-        VERL, config.default_local_dir, "trainer.default_local_dir", reports_saves, is_whole=is_whole
-    )
+    restored = _loop.begin_stage(config.default_local_dir, reports_saves, is_whole=is_whole)
     _check_verl_settings(trainer)
     is_step_directory = re.fullmatch(r"global_step_\d+", Path(restored or "").name)
     if is_step_directory and config.resume_mode != "disable":
@@ -261,7 +251,7 @@ def _begin_verl_training(trainer: Any, owner: Any, update: str) -> None:
     if trainer.global_steps and config.resume_mode == "resume_path":
         checkpoints.report_load(config.resume_from_path)
     _loop.begin_training(trainer.global_steps, getattr(trainer, "total_training_steps", 0))
-    _loop.offer(VERL, _find_verl_obstacle(trainer, hasattr(owner, update)))
+    _loop.offer(_find_verl_obstacle(trainer, hasattr(owner, update)))
     # A recipe may override the method, so the object is wrapped and not the class. A PPO trainer may load several
     # times.
     if owner is not trainer or update not in vars(owner):
@@ -426,82 +416,6 @@ def _load_verl_sft(original: Callable[..., Any], handler: Any, /, *args: Any, **
     return step
 
 
-# --- OpenRLHF ---
-
-
-def _attach_openrlhf(module: Any) -> None:
-    def attach_class(trainer: Any, *_args: Any, **_kwargs: Any) -> None:
-        # Ray sends an actor's class by value, with its own copies of the inherited methods.
-        owner = type(trainer)
-        if all(checkpoints.require(OPENRLHF, owner, name) for name in ("train_step", "save_logs_and_checkpoints")):
-            before_call(owner, "train_step", _begin_openrlhf_training)
-            wrap(owner, "save_logs_and_checkpoints", _save_openrlhf)
-
-    before_call(module.BasePPOTrainer, "__init__", attach_class)
-
-
-def _begin_openrlhf_training(trainer: Any, _samples: object, global_step: int) -> None:
-    """Begin the stage at the first step. The actors have loaded their checkpoints by themselves."""
-    if _loop.directory is not None:
-        return
-    args = trainer.args
-    if hasattr(args, "ckpt"):
-        path_option, steps_option, load_option = "--ckpt.path", "--ckpt.save_steps", "--ckpt.load_enable"
-    else:
-        path_option, steps_option, load_option = "--ckpt_path", "--save_steps", "--load_checkpoint"
-    directory = _read_setting(args, "ckpt.path", "ckpt_path")
-    saves_state = not _read_setting(args, "ckpt.disable_ds", "disable_ds_ckpt")
-    restored = _loop.begin_stage(OPENRLHF, directory, path_option, reports_saves=True)
-    _loop.reports_saves = saves_state
-    if restored is not None and global_step:
-        checkpoints.report_load(restored)
-    _loop.begin_training(global_step, 0)
-    obstacle = None
-    if not saves_state or not 0 < _read_setting(args, "ckpt.save_steps", "save_steps") < float("inf"):
-        obstacle = (
-            "OpenRLHF saves no DeepSpeed checkpoints, so a restart loses all steps.",
-            f"Set {steps_option} to the number of steps between checkpoints, and do not disable them.",
-        )
-        checkpoints.warn(*obstacle)
-    if not _read_setting(args, "ckpt.load_enable", "load_checkpoint"):
-        obstacle = (
-            f"OpenRLHF does not load its checkpoint after a restart, because {load_option} is missing.",
-            f"Add {load_option}. It has no effect while there is no checkpoint.",
-        )
-        checkpoints.warn(*obstacle, affects_resume=True)
-    _loop.offer(OPENRLHF, obstacle)
-
-
-def _save_openrlhf(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    step = get_argument(args, kwargs, 0, "global_step")
-    if _loop.directory is None or not isinstance(step, int):
-        return original(trainer, *args, **kwargs)
-    guarded(_loop.complete_step)(step, get_argument(args, kwargs, 1, "logs_dict") or {})
-    call = partial(original, trainer, *args, **kwargs)
-    interval = _read_setting(trainer.args, "ckpt.save_steps", "save_steps")
-    is_due = _loop.reports_saves and interval and step % interval == 0
-    result = _report_openrlhf_save(call, step) if is_due else call()
-
-    def save() -> None:
-        """Repeat the call with intervals at which it saves this step and logs nothing."""
-        with ExitStack() as stack:
-            for holder in (trainer.args, getattr(trainer.args, "ckpt", None), getattr(trainer.args, "logger", None)):
-                stack.enter_context(saving.replacing(holder, save_steps=1, logging_steps=float("inf")))
-            _report_openrlhf_save(call, step)
-
-    # The client state has the position in the data.
-    _loop.reach_boundary(step, save, is_resumable=bool(get_argument(args, kwargs, 2, "client_states")))
-    return result
-
-
-def _report_openrlhf_save(save: Callable[[], Any], step: int) -> Any:
-    path = f"{_loop.directory}/_actor/global_step{step}"
-    guarded(run_in_all_pods)(_begin_save, path)
-    result = save()
-    guarded(run_in_all_pods)(_finish_save, path, step)
-    return result
-
-
 VERL_ADAPTER = BuiltInAdapter(
     "verl",
     {
@@ -515,7 +429,4 @@ VERL_ADAPTER = BuiltInAdapter(
     {"verl": "0.2"},
     on_demand_files=r"(^|/)(model|optim|extra_state)_world_size_\d+_rank_\d+\.pt$",
     pointer_files=rf"(^|/){re.escape(TRACKER_FILE)}$",
-)
-OPENRLHF_ADAPTER = BuiltInAdapter(
-    "openrlhf", {"openrlhf.trainer.ppo_trainer": _attach_openrlhf}, {"openrlhf": "0.8"}, framework=OPENRLHF
 )
