@@ -31,7 +31,7 @@ Measured once with `make bench NAME=interfaces` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
 The load average was {os.getloadavg()[0]:.0f}.
 
-Two agents run the [preflight benchmark](../cluster/network.md#find-slow-nodes) with Gloo: the fastest of 8 \
+Two agents run the [preflight benchmark](../cluster/network.md#measure-the-bandwidth) with Gloo: the fastest of 8 \
 all-reduces of 2 MiB.
 They share two virtual links. `tc` limits the pod network eth0 to {SLOW_MEGABITS:,} Mbit/s, and only the CPU limits \
 net1.

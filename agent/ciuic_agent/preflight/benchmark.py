@@ -1,4 +1,4 @@
-"""Runs the node benchmark in the image's Python, with one process per device."""
+"""Runs the all-reduce benchmark in the image's Python, with one process per device."""
 
 import asyncio
 import subprocess
@@ -19,11 +19,12 @@ POLL_SECONDS = 0.1
 async def run_benchmark(
     request: BenchmarkRequest, config: AgentConfig, environ: Mapping[str, str], directory: Path
 ) -> BenchmarkResult:
-    """Return the speed of this pod's slowest device, or why it is unknown. Cancellation kills the processes."""
+    """Return the lowest bandwidth of this pod's devices, or why it is unknown. Cancellation kills the processes."""
     host, _, port = request.rendezvous.rpartition(":")
     count = config.ranks_per_node
     shared = {**environ, "MASTER_ADDR": host, "MASTER_PORT": port, "WORLD_SIZE": str(request.nodes * count)}
-    command = [find_rank_python(config, environ) or "python3", "-m", "ciuic.probes.node_benchmark", config.accelerator]
+    python = find_rank_python(config, environ) or "python3"
+    command = [python, "-m", "ciuic.probes.all_reduce_probe", config.accelerator]
     processes = {}
     try:
         with ExitStack() as cleanup:
@@ -60,6 +61,5 @@ def _poll_result(key: str, processes: Mapping[Path, subprocess.Popen[bytes]]) ->
             return BenchmarkResult(key=key, error=last_line or "a process exited without a result")
     if len(exited) < len(processes):
         return None
-    speeds = [msgspec.json.decode(file.read_bytes(), type=tuple[Rate, Rate]) for file in exited]
-    gigaflops, bandwidths = zip(*speeds, strict=True)
-    return BenchmarkResult(key=key, gigaflops=min(gigaflops), megabits_per_second=min(bandwidths))
+    bandwidths = [msgspec.json.decode(file.read_bytes(), type=Rate) for file in exited]
+    return BenchmarkResult(key=key, megabits_per_second=min(bandwidths))

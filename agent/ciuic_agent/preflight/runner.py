@@ -103,7 +103,6 @@ def run_checks(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
 
 RETRY_SECONDS = 10.0
 """Failed checks and probes are repeated at this interval."""
-MAX_BENCHMARK_RESULTS = 16
 
 
 class PreflightRunner:
@@ -132,7 +131,7 @@ class PreflightRunner:
         self._is_gpu_probe_due = config.accelerator == "nvidia"
         self._gpu_task: asyncio.Task[None] | None = None
         self._probes: dict[ProbeTarget, Probe] = {}
-        self._benchmarks: tuple[BenchmarkResult, ...] = ()
+        self._benchmark_result: BenchmarkResult | None = None
         self._check_task: asyncio.Task[None] | None = None
         self._measurement_task: asyncio.Task[None] | None = None
         self._request: object = None
@@ -165,14 +164,15 @@ class PreflightRunner:
             findings=findings,
             facts={**self._checked.facts, **self._gpus.facts},
             probes=tuple(self._probes.values()),
-            benchmarks=self._benchmarks,
+            benchmark=self._benchmark_result,
         )
 
     def begin_attempt(self, mode: PreflightMode, is_waiting: Callable[[], bool], *, after_device_error: bool) -> None:
         """Start the checks that are due. Failed checks are repeated while `is_waiting` is true."""
         self._mode = mode
         self._cancel_measurement()
-        self._benchmarks = tuple(result for result in self._benchmarks if not result.error)
+        if self._benchmark_result is not None and self._benchmark_result.error:
+            self._benchmark_result = None
         self._probes = {target: probe for target, probe in self._probes.items() if probe.megabits_per_second}
         if self._checked is not None and has_lost_link(self._checked.interfaces):
             self._checked = None
@@ -279,8 +279,8 @@ class PreflightRunner:
         if result.error:
             logger.warning("the preflight benchmark failed: %s", result.error)
         else:
-            logger.info("preflight benchmark: %.0f GFLOPS, %.0f Mbit/s", result.gigaflops, result.megabits_per_second)
-        self._benchmarks = (*self._benchmarks, result)[-MAX_BENCHMARK_RESULTS:]
+            logger.info("preflight benchmark: %.0f Mbit/s", result.megabits_per_second)
+        self._benchmark_result = result
         self._on_change()
 
 

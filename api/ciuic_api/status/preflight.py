@@ -62,30 +62,13 @@ class RankVariable(Schema):
     """Why the variable has this value."""
 
 
-class NodeSpeed(Schema):
-    """The benchmark results of one pod."""
-
-    slot: int
-    """The index of the pod."""
-    node: str | None = None
-    """The node of the pod."""
-    all_reduce_megabits_per_second: int | None = None
-    """The bus bandwidth with the better of the pod's two partners."""
-    gigaflops: int
-    """The matrix multiplication speed of the pod's slowest device."""
-
-
 class BenchmarkSummary(Schema):
     """The results of `preflight.benchmark`."""
 
     all_reduce_megabits_per_second: int | None = None
-    """The median bus bandwidth of the pairs of pods. Absent if the job has one pod."""
+    """The bus bandwidth of all-reduce between all ranks. Absent if the job has one rank."""
     port_megabits_per_second: int | None = None
     """The total rate of a typical pod's RDMA ports, counting at most one for each rank. Absent without RDMA."""
-    gigaflops: int
-    """The median matrix multiplication speed of the pods."""
-    nodes: Annotated[tuple[NodeSpeed, ...], Truncated(MAX_ENTRIES)] = ()
-    """The slowest pods."""
 
 
 class PreflightStatus(Schema):
@@ -107,4 +90,4 @@ class PreflightStatus(Schema):
     """The tuning variables that the agent sets for the ranks."""
     benchmark: BenchmarkSummary | None = None
     replacements: int = 0
-    """The number of slow nodes that have been replaced."""
+    """The number of nodes that have been replaced because of their RDMA ports."""

@@ -101,10 +101,10 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BenchmarkRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """Asks an agent to run the compute and all-reduce benchmark together with one other pod, or alone."""
+    """Asks an agent to run the all-reduce benchmark together with all other pods."""
 
     key: str
-    """Identifies the round and the agents that take part. An agent runs each request once."""
+    """Identifies the interface and the agents that take part. An agent runs each request once."""
     rendezvous: str
     node_rank: int
     nodes: int
@@ -112,8 +112,6 @@ class BenchmarkRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 class BenchmarkResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     key: Name
-    gigaflops: Rate = 0.0
-    """The matrix multiplication speed of the pod's slowest device."""
     megabits_per_second: Rate = 0.0
     """The bus bandwidth of all-reduce, as defined by nccl-tests."""
     error: Sentence = ""
@@ -136,7 +134,7 @@ class Preflight(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     probe_port: Int64 = 0
     probes: Annotated[tuple[Probe, ...], limit(4 * MAX_INTERFACES, keeps_end=True)] = ()
     benchmark_port: Int64 = 0
-    benchmarks: Annotated[tuple[BenchmarkResult, ...], limit(16, keeps_end=True)] = ()
+    benchmark: BenchmarkResult | None = None
 
     @property
     def errors(self) -> list[PreflightProblem]:

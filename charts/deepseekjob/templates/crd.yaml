@@ -2271,14 +2271,13 @@ spec:
                     - Disabled
                   benchmark:
                     type: boolean
-                    description: Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce
-                      between pairs of pods. The image must include PyTorch.
+                    description: Whether to measure the bandwidth of all-reduce between all ranks. `kubectl deepseek doctor`
+                      shows the result. The image must include PyTorch.
                     default: false
                   maxReplacements:
                     type: integer
-                    description: How many slow nodes may be replaced during the job's lifetime, in mode Require. A node is
-                      slow if the benchmark says so, or if it has fewer or slower RDMA ports than the others. With 0, slow
-                      nodes are only reported.
+                    description: How many nodes with fewer or slower RDMA ports than the others may be replaced during the
+                      job's lifetime, in mode Require. With 0, such nodes are only reported.
                     default: 2
                     minimum: 0
                     maximum: 8

@@ -102,7 +102,7 @@ class SelfTest:
         megabits = preflight.get("benchmark", {}).get("allReduceMegabitsPerSecond")
         if not megabits:
             return Result(CheckResult.FAIL, "The all-reduce benchmark has no result. See the preflight findings.")
-        detail = f"All-reduce between two pods reaches {megabits / 1000:.2f} Gbit/s."
+        detail = f"All-reduce between {job.nodes} pods reaches {megabits / 1000:.2f} Gbit/s."
         if interface := preflight.get("interface"):
             detail += f" The interface is {interface}."
         if len({pod.node for pod in _list_pods(job)}) < job.nodes:

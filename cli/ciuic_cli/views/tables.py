@@ -27,7 +27,6 @@ def render_section(title: str, headers: Iterable[str], rows: Iterable[Sequence[o
 
 def render_preflight(preflight: Json) -> Iterator[Group | Text]:
     """Yield a table for each part of `status.internal.preflight` that has entries."""
-    entries = preflight | preflight.get("benchmark", {})
     sections = (
         (
             "Interfaces",
@@ -39,17 +38,14 @@ def render_preflight(preflight: Json) -> Iterator[Group | Text]:
             "facts",
             {"NAME": "name", "VALUE": "value", "PODS": "pods", "DIFFERS IN": "outliers"},
         ),
-        (
-            "Benchmark (slowest pods first)",
-            "nodes",
-            {"POD": "slot", "NODE": "node", "GFLOPS": "gigaflops", "ALL-REDUCE MBIT/S": "allReduceMegabitsPerSecond"},
-        ),
         ("Variables in pod 0", "variables", {"NAME": "name", "VALUE": "value", "REASON": "reason"}),
         ("Findings", "findings", {"SEVERITY": "severity", "CODE": "code", "PROBLEM": "message", "REMEDY": "remedy"}),
     )
     for title, key, columns in sections:
-        if rows := [[entry.get(field, "") for field in columns.values()] for entry in entries.get(key, ())]:
+        if rows := [[entry.get(field, "") for field in columns.values()] for entry in preflight.get(key, ())]:
             yield render_section(title, columns, rows)
+    if megabits := preflight.get("benchmark", {}).get("allReduceMegabitsPerSecond"):
+        yield Text(f"All-reduce between all ranks reaches {megabits / 1000:.2f} Gbit/s.")
     if preflight.get("findings"):
         return
     if preflight.get("passedPodsHash"):

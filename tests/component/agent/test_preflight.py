@@ -1,4 +1,4 @@
-"""Tests of interface selection and the node benchmark on throttled links.
+"""Tests of interface selection and the all-reduce benchmark on throttled links.
 
 They compare measured bandwidths, so they run in `make test SUITE=host` instead of next to the other suites.
 """
@@ -37,18 +37,10 @@ async def test_auto_selects_the_fast_link_and_measures_again_only_after_losing_i
         await job.reconcile_until("the ranks use the other link", lambda _: "uses =eth0" in agent.log)
 
 
-async def test_different_package_and_throttled_pod_are_named(tmp_path: Path) -> None:
+async def test_different_package_is_named(tmp_path: Path) -> None:
     package = tmp_path / "1/deepspeed-0.1.0.dist-info"
     package.mkdir(parents=True)
     (package / "METADATA").write_text("Name: deepspeed\nVersion: 0.1.0\n")
-    # All links are throttled, so that the load of the host cannot make a healthy pair look slow.
-    megabits = {0: 60, 1: 60, 2: 12, 3: 60}
-    async with start_networked_job(tmp_path, 4, "eth", megabits) as job:
+    async with start_networked_job(tmp_path, 3, "eth", {}) as job:
         status = await job.reconcile_until("preflight fails", lambda status: status.reason == Reason.PREFLIGHT_FAILED)
         assert "DeepSpeed is 0.1.0 in tiny-1-1 (node node1), but" in status.message
-
-        job.spec["preflight"]["mode"] = "Warn"
-        status = await job.reconcile_until("the ranks start", lambda status: status.ranks_started)
-        assert status.preflight is not None
-        slow = [finding.message.split()[1] for finding in status.preflight.findings if finding.code == "SlowNetwork"]
-        assert slow == ["tiny-2-2"], status.preflight

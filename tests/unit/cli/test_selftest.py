@@ -55,7 +55,7 @@ class FakeCluster:
             "state": self.state,
             "attempt": self.attempt,
             "ranksStarted": True,
-            "preflight": {"benchmark": {"gigaflops": 1, "allReduceMegabitsPerSecond": 900}},
+            "preflight": {"benchmark": {"allReduceMegabitsPerSecond": 900}},
             "transport": "RDMA",
             "progress": {"step": 20, "loss": "5.0"},
             "checkpoints": {"lastCheckpoint": checkpoint, "restored": checkpoint},
@@ -120,7 +120,7 @@ def test_report_names_failed_checks_and_job_is_deleted(
 def test_slow_network_and_missing_gpu_direct_are_warnings(
     monkeypatch: pytest.MonkeyPatch, megabits: int, is_direct: bool | None, warned: list[str], expected: str
 ) -> None:
-    benchmark = {"gigaflops": 1, "allReduceMegabitsPerSecond": megabits, "portMegabitsPerSecond": 400_000}
+    benchmark = {"allReduceMegabitsPerSecond": megabits, "portMegabitsPerSecond": 400_000}
     cluster = FakeCluster({"preflight": {"benchmark": benchmark}, "gpuDirectRdma": is_direct})
     monkeypatch.setattr(kube, "connect", lambda *_: cluster)
     result = CliRunner().invoke(app, ["selftest", "--timeout", "1", "--checkpoint-path", "s3://bucket"])

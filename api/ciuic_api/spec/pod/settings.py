@@ -159,8 +159,8 @@ class PreflightPolicy(Schema):
     """With `Require`, ranks do not start while a check reports an error. `Warn` only reports findings, and `Disabled`
     ignores them."""
     benchmark: bool = False
-    """Whether to find slow nodes by measuring matrix multiplication in each pod and all-reduce between pairs of pods.
+    """Whether to measure the bandwidth of all-reduce between all ranks. `kubectl deepseek doctor` shows the result.
     The image must include PyTorch."""
     max_replacements: Annotated[int, bounded(0, 8)] = 2
-    """How many slow nodes may be replaced during the job's lifetime, in mode Require. A node is slow if the benchmark
-    says so, or if it has fewer or slower RDMA ports than the others. With 0, slow nodes are only reported."""
+    """How many nodes with fewer or slower RDMA ports than the others may be replaced during the job's lifetime, in
+    mode Require. With 0, such nodes are only reported."""

@@ -96,7 +96,6 @@ function renderPreflight({ preflight }) {
   const passed = Boolean(preflight.passedPodsHash);
   return [
     findings.length ? findings : h(`div.banner.${passed ? "good" : "info"}`, h("strong", t(passed ? "preflight.passed" : "preflight.pending"))),
-    section("benchmark", preflight.benchmark?.nodes, { slot: "slot", node: "node", gigaflops: "gigaflops", allReduce: "allReduceMegabitsPerSecond" }),
     section("interfaces", preflight.interfaces, { name: "name", address: "address", speed: "megabitsPerSecond", reason: "reason" }),
     section("facts", preflight.facts, { name: "name", value: "value", pods: "pods", outliers: "outliers" }),
     section("variables", preflight.variables, { name: "name", value: "value", reason: "reason" }),

@@ -74,7 +74,7 @@ class Assessment:
     errors: Sequence[PreflightProblem]
     node_errors: Mapping[int, PreflightProblem]
     slow: Mapping[int, PreflightProblem]
-    """The pods that work, but would slow down the others, by slot."""
+    """The pods that work, but whose RDMA ports would slow down the others, by slot."""
 
 
 def run_preflight(world: World) -> Plan | World:
@@ -153,7 +153,7 @@ def _decide(world: World, assessment: Assessment) -> Plan | None:
     if assessment.selection.pending:
         message = "Measuring the network interfaces of the pods."
     elif assessment.benchmark.requests:
-        message = "Running the compute and all-reduce benchmark."
+        message = "Running the all-reduce benchmark."
     else:
         return _replace_slow_node(world, assessment)
     is_new = world.job.status.reason != Reason.RUNNING_PREFLIGHT
@@ -168,7 +168,7 @@ def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
     policy, replacements = world.job.spec.preflight, assessment.status.replacements + 1
     if policy.mode is not PreflightMode.REQUIRE or replacements > policy.max_replacements:
         return None
-    knows_free_nodes = policy.benchmark or world.free_nodes or needs_free_nodes(world)
+    knows_free_nodes = world.free_nodes or needs_free_nodes(world)
     if assessment.slow and not knows_free_nodes:  # They are looked up while a job waits with this reason.
         message = "Looking for a free node to replace a slow one."
         return make_wait_plan(
@@ -297,7 +297,7 @@ def assess_pods(world: World) -> Assessment:
     benchmark = BenchmarkProgress()
     if spec.preflight.benchmark and not errors and not selection.pending:
         benchmark = evaluate_benchmark(world, results, interface or "")
-    findings = [*benchmark.slow.values(), *benchmark.failures, *findings]
+    findings = [*benchmark.failures, *findings]
     findings.sort(key=lambda finding: finding.severity is not Severity.ERROR)
 
     peak_speed = previous.peak_megabits_per_second
@@ -321,7 +321,7 @@ def assess_pods(world: World) -> Assessment:
         benchmark=benchmark,
         errors=errors,
         node_errors={**comparison.node_errors, **rdma_errors},
-        slow={**ports.slow, **benchmark.slow},
+        slow=ports.slow,
     )
 
 

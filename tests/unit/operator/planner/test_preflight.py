@@ -1,6 +1,5 @@
-"""Tests of the comparison of pods, the interface selection and the replacement of slow nodes."""
+"""Tests of the comparison of pods, the interface selection and the all-reduce benchmark."""
 
-from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
@@ -14,7 +13,6 @@ from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.wire.messages import GpuFault
 from ciuic_api.wire.preflight import BenchmarkResult, Interface, Preflight, PreflightProblem, Probe
 from ciuic_operator.diagnosis.faults import find_gpu_faults
-from ciuic_operator.model.plan import DeletePod
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner import plan
@@ -155,45 +153,27 @@ def test_interface_selection(second: dict[str, Any], megabits: int, selected: st
     assert (selection.members[1].name, selection.candidates[1].reason) == (selected, rejection)
 
 
-def finish_benchmark(
-    count: int, slow: Collection[int] = (), weak: int = -1, error: str = "", replacements: int = 0, **policy: Any
-) -> World:
-    """Answer all benchmark requests. The `slow` slots have a slow link, and the `weak` slot computes slowly."""
+def finish_benchmark(count: int, error: str = "") -> World:
+    """Answer the benchmark requests in turn. Slot n measures 100 + n Mbit/s, and the last slot reports `error`."""
     results = [Preflight(port_megabits_per_second=(400_000,) * 8)] * count
-    for _ in range(4):
-        current = build_world(
-            results, PreflightStatus(replacements=replacements), preflight={"benchmark": True, **policy}
-        )
-        decision = plan(current)
+    for slot in reversed(range(count)):
+        decision = plan(build_world(results, preflight={"benchmark": True}))
         requests = {entry.slot: entry.benchmark for entry in decision.directives.values() if entry.benchmark}
-        if not requests:
-            return current
-        assert needs_free_nodes(current.with_status(decision.status))
-        slow_keys = {request.key for slot, request in requests.items() if slot in slow}
-        for slot, request in requests.items():
-            megabits, gigaflops = 10 if request.key in slow_keys else 100, 10 if slot == weak else 100
-            result = BenchmarkResult(key=request.key, gigaflops=gigaflops, megabits_per_second=megabits, error=error)
-            results[slot] = change(results[slot], benchmarks=(*results[slot].benchmarks, result))
-    raise AssertionError("the benchmark needs more than three rounds")
+        assert not decision.status.ranks_started
+        assert [(request.node_rank, request.nodes) for request in requests.values()] == [
+            (n, count) for n in range(count)
+        ]
+        result = BenchmarkResult(key=requests[slot].key, megabits_per_second=100 + slot, error=error)
+        results[slot] = change(results[slot], benchmark=result)
+        if error:
+            break
+    return build_world(results, preflight={"benchmark": True})
 
 
-@pytest.mark.parametrize(
-    ("count", "slow", "named"),
-    [(1, [0], []), (2, [0], []), (3, [0], [0]), (4, [3], [3]), (5, [], []), (9, [2, 4], [2, 4])],
-)
-def test_only_pods_that_are_slow_with_two_partners_are_named(count: int, slow: list[int], named: list[int]) -> None:
-    result = plan(finish_benchmark(count, slow)).status.preflight
-    assert result is not None
-    assert [finding.message.split()[1] for finding in result.findings] == [pod(slot).name for slot in named]
-
-
-@pytest.mark.parametrize("fault", [{"slow": [2]}, {"weak": 2}])
-def test_slow_node_is_replaced(fault: dict[str, Any]) -> None:
-    current = finish_benchmark(4, **fault)
-    result = plan(current).status
-    assert not result.ranks_started and result.preflight is not None and result.preflight.replacements == 1
-    actions = plan(current.with_status(result)).actions
-    assert [action.name for action in actions if isinstance(action, DeletePod)] == ["tiny-2-2"]
+def test_benchmark_waits_for_all_pods_and_reports_the_lowest_bandwidth() -> None:
+    result = plan(finish_benchmark(3)).status
+    assert result.ranks_started and result.preflight is not None and result.preflight.benchmark is not None
+    assert result.preflight.benchmark.all_reduce_megabits_per_second == 100
 
 
 def test_benchmark_counts_one_port_for_each_rank() -> None:
@@ -203,14 +183,11 @@ def test_benchmark_counts_one_port_for_each_rank() -> None:
     assert result.benchmark.port_megabits_per_second == 400_000 * current.job.spec.ranks_per_node
 
 
-def test_slow_node_stays_at_the_limit_in_warn_mode_and_without_a_free_node() -> None:
-    for current in (
-        finish_benchmark(4, [2], replacements=2),
-        finish_benchmark(4, [2], mode="Warn"),
-        replace(finish_benchmark(4, [2]), free_nodes={}),
-    ):
-        result = plan(current).status
-        assert result.ranks_started and not result.excluded_nodes and list_codes(result) == ["SlowNetwork"]
+@pytest.mark.parametrize(("replacements", "mode"), [(2, "Require"), (0, "Warn")])
+def test_pod_with_fewer_rdma_ports_stays_at_the_limit_and_in_warn_mode(replacements: int, mode: str) -> None:
+    ports = [Preflight(port_megabits_per_second=(400_000,) * count) for count in (8, 8, 4)]
+    result = plan(build_world(ports, PreflightStatus(replacements=replacements), preflight={"mode": mode})).status
+    assert result.ranks_started and not result.excluded_nodes and list_codes(result) == ["RdmaPortMismatch"]
 
 
 def test_image_without_torch_starts_with_a_warning() -> None:

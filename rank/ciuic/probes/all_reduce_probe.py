@@ -1,7 +1,7 @@
-"""Measures matrix multiplication and all-reduce on one rank, and writes `[GFLOPS, Mbit/s]` to a file.
+"""Measures all-reduce on one rank, and writes the bus bandwidth in Mbit/s to a file.
 
-Usage: `python -m ciuic.probes.node_benchmark ACCELERATOR FILE`, with the variables that torchrun sets. The fastest
-repetition counts, so that a short disturbance does not make a node look slow.
+Usage: `python -m ciuic.probes.all_reduce_probe ACCELERATOR FILE`, with the variables that torchrun sets. The fastest
+repetition counts, so that a short disturbance does not make the network look slow.
 """
 
 from __future__ import annotations
@@ -35,12 +35,6 @@ def measure_fastest_seconds(operation: Callable[[], object], device: torch.devic
     return min(durations)
 
 
-def measure_gigaflops(device: torch.device) -> float:
-    size, dtype = (256, torch.float32) if device.type == "cpu" else (8192, torch.float16)
-    matrix = torch.randn(size, size, dtype=dtype, device=device)
-    return 2 * size**3 / measure_fastest_seconds(lambda: matrix @ matrix, device, 100) / 1e9
-
-
 def measure_megabits_per_second(device: torch.device) -> float:
     """Return the bus bandwidth of all-reduce, which is comparable to the link speed for any number of ranks."""
     size_bytes = 2 * 1024**2 if device.type == "cpu" else 256 * 1024**2
@@ -59,7 +53,7 @@ def main(accelerator: str, file: str) -> None:
     else:
         getattr(torch, device.type).set_device(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group(vendor.backend, timeout=TIMEOUT)
-    result = [measure_gigaflops(device), measure_megabits_per_second(device)]
+    result = measure_megabits_per_second(device)
     dist.barrier()
     dist.destroy_process_group()
     Path(file).write_text(json.dumps(result))
