@@ -123,9 +123,9 @@ spec:
                 training.accumulation.prometheus
               rule: '!has(self.training) || self.training.accumulation.mode != ''Dynamic'' || !has(self.accelerator) || self.accelerator
                 == ''nvidia'' || has(self.training.accumulation.prometheus)'
-            - message: 'watchdog.replaceStragglers has no effect with hook.mode: Disabled, because the hook measures the ranks
-                of a command; remove one of them'
-              rule: has(self.training) || self.hook.mode != 'Disabled' || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)
+            - message: watchdog.replaceStragglers has no effect with command, because only the built-in trainer measures its
+                ranks; remove it
+              rule: has(self.training) || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)
             - message: 'hook.disabledAdapters has no effect with training or hook.mode: Disabled, which load no adapter; remove
                 it'
               rule: '!has(self.hook.disabledAdapters) || has(self.command) && self.hook.mode != ''Disabled'''
@@ -2111,7 +2111,8 @@ spec:
                   replaceStragglers:
                     type: object
                     description: Moves the pod of a persistent straggler to another node, regardless of `notifyOnly`. Training
-                      continues until the new pod is ready. Without this field, stragglers are only reported.
+                      continues until the new pod is ready. Without this field, stragglers are only reported. This needs the
+                      built-in trainer.
                     properties:
                       afterSeconds:
                         type: integer

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 # Reports keep only the last three components of a path, so the hook's subpackages appear without `ciuic/`.
 _OWN_FILE = re.compile(r"(^|/)(ciuic/(adapters|hook|ipc|system)/|ciuic_agent/)|^hook/(adapters|forks|saves|site)/")
-_WRAPPER_FILE = re.compile(r"ciuic/hook/step_timing\.py|(^|ciuic/)hook/forks/(fork_point|imports)\.py")
+_WRAPPER_FILE = re.compile(r"(^|ciuic/)hook/forks/(fork_point|imports)\.py")
 _MODULE_RUNNER_FILE = re.compile(r"^<frozen runpy>|(^|/)python3\.\d+/runpy\.py")
 
 
@@ -26,4 +26,4 @@ def hide_own_frames(frames: Sequence[str]) -> tuple[str, ...]:
 
 def is_wrapper(frame: str) -> bool:
     """Return whether a frame of the startup hook would hide the line that waits, or make equal stacks differ."""
-    return _WRAPPER_FILE.search(frame) is not None and not frame.endswith(" wait_for_peer")
+    return _WRAPPER_FILE.search(frame) is not None

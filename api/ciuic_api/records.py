@@ -119,9 +119,6 @@ class RankRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The compute time per micro-step, excluding waits for other ranks."""
     exit_code: int | None = None
     gpu: GpuUsage = GpuUsage()
-    data_seconds: float | None = None
-    """The part of a custom script's compute time that precedes forward passes. Both times are then per step."""
-    is_straggler: bool = False
 
 
 class PodRow(msgspec.Struct, frozen=True, array_like=True):

@@ -28,8 +28,6 @@ def test_every_file_of_the_hook_is_hidden_with_a_shortened_path() -> None:
 @pytest.mark.parametrize(
     ("innermost", "is_shown"),
     [
-        ("ciuic/hook/step_timing.py:80 timed", False),
-        ("ciuic/hook/step_timing.py:353 wait_for_peer", True),
         ("hook/forks/fork_point.py:240 call", False),
         ("/ciuic/packages/ciuic/hook/forks/imports.py:70 find_and_load", False),
         ("hook/saves/meetings.py:30 meet", True),

@@ -28,7 +28,6 @@ from ciuic_api.wire.messages import (
     NamedValue,
     PhaseTime,
     RankState,
-    StepTiming,
     encode_number,
 )
 from ciuic_store.redaction import redact
@@ -81,7 +80,6 @@ def _describe_rank(rank: RankProcess, progress: Progress | None, now: float) -> 
             step=progress.step,
             micro_step=progress.micro_step,
             compute_seconds=round(progress.compute_seconds, 6),
-            timing=_encode_timing(progress),
             total_steps=progress.total_steps,
             epoch_records=progress.epoch_records,
             epoch_steps=progress.epoch_steps,
@@ -89,12 +87,6 @@ def _describe_rank(rank: RankProcess, progress: Progress | None, now: float) -> 
     if progress is None or progress.phase is Phase.SCRIPT:
         return replace(state, no_output_seconds=max(0.0, now - rank.last_output_at))
     return replace(state, stalled_seconds=max(0.0, now - progress.updated_at_seconds))
-
-
-def _encode_timing(progress: Progress) -> StepTiming | None:
-    if progress.timing is None:
-        return None
-    return StepTiming(**{name: round(value, 6) for name, value in progress.timing._asdict().items()})
 
 
 def add_step_origin(state: RankState, progress: Progress | None) -> RankState:

@@ -201,10 +201,9 @@ class JobSpec(Schema):
             " training.accumulation.prometheus",
         ),
         cel(
-            "has(self.training) || self.hook.mode != 'Disabled' || !has(self.watchdog)"
-            " || !has(self.watchdog.replaceStragglers)",
-            "watchdog.replaceStragglers has no effect with hook.mode: Disabled, because the hook measures the"
-            " ranks of a command; remove one of them",
+            "has(self.training) || !has(self.watchdog) || !has(self.watchdog.replaceStragglers)",
+            "watchdog.replaceStragglers has no effect with command, because only the built-in trainer measures its"
+            " ranks; remove it",
         ),
         cel(
             "!has(self.hook.disabledAdapters) || has(self.command) && self.hook.mode != 'Disabled'",

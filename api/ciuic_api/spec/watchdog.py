@@ -65,7 +65,7 @@ class Timeouts(Schema):
 
 class ReplaceStragglers(Schema):
     """Moves the pod of a persistent straggler to another node, regardless of `notifyOnly`. Training continues until the
-    new pod is ready. Without this field, stragglers are only reported."""
+    new pod is ready. Without this field, stragglers are only reported. This needs the built-in trainer."""
 
     after_seconds: Annotated[int, bounded(60, 10**7)] = 600
     """How long a rank must be slow before its pod is replaced."""

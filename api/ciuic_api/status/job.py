@@ -246,18 +246,14 @@ class PhaseDuration(Schema):
 
 
 class SlowRank(Schema):
-    """A straggler: a rank that computes more slowly than the others and delays them."""
+    """A straggler: a rank of the built-in trainer that computes more slowly than the others and delays them."""
 
     rank: int
     """The global rank of the straggler."""
     since: str
     """When the rank was first detected as slow, in RFC 3339 format."""
     percent: int
-    """The rank's compute time, including data loading, as a percentage of that of equivalent ranks."""
-    waits_for_data: bool | None = None
-    """Whether a rank of a custom script loses most of this time before its forward passes."""
-    self_compared: bool | None = None
-    """Whether `percent` refers to the rank's own earlier steps, because no other rank is equivalent."""
+    """The rank's compute time, including data loading, as a percentage of the median of the other ranks."""
     sustained: bool = False
     """Whether the rank has been slow for at least a minute, which raises the SlowRank warning."""
     load_percent: int = 0

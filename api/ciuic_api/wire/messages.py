@@ -93,22 +93,6 @@ LOADING_PHASES = (Phase.INIT, Phase.DATA, Phase.RESTORE)
 """A rank in one of these phases may not have loaded its checkpoint shard yet."""
 
 
-class StepTiming(Message, frozen=True, kw_only=True):
-    """The medians of the steps that the startup hook has recently sampled in one rank."""
-
-    workload: Int64 = 0
-    """A hash of the rank's layers and of the order of its operations. Only ranks with the same one are equivalent."""
-    size: float = 0.0
-    """The number of tensor elements that the rank's modules receive and return in a step."""
-    data_seconds: Seconds = 0.0
-    """The part of the compute time that precedes forward passes."""
-    step_seconds: Seconds = 0.0
-    usual_compute_seconds: Seconds = 0.0
-    """The `usual` times are the first ones that were measured for this workload and size."""
-    usual_data_seconds: Seconds = 0.0
-    usual_step_seconds: Seconds = 0.0
-
-
 class RankState(Message, frozen=True, kw_only=True):
     rank: Int64
     phase: Phase = Phase.INIT
@@ -123,8 +107,6 @@ class RankState(Message, frozen=True, kw_only=True):
     """The exit code is None while the process runs, and the negated signal number if a signal killed it."""
     compute_seconds: Seconds = 0.0
     """The rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
-    timing: StepTiming | None = None
-    """Describes the compute time of a custom script, which is per step."""
     total_steps: Int64 = 0
     """The step at which the built-in trainer ends, or 0 if it is not known yet."""
     epoch_records: Int64 = 0

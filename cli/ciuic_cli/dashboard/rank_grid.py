@@ -61,7 +61,7 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
             return Health.OUTLIER if is_rare else Health.WAITING
         if row.phase in LOADING_PHASES and not row.step:
             return Health.STARTING
-        if _is_slow(row, slowdown):
+        if slowdown is not None and slowdown >= STRAGGLER_RATIO:
             return Health.SLOW
         return Health.HEALTHY
 
@@ -82,11 +82,6 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
         numbers = range(pod.slot * job.ranks_per_node, (pod.slot + 1) * job.ranks_per_node)
         pods.append(msgspec.structs.asdict(pod) | {"ranks": [build_cell(pod, n, by_rank.get(n)) for n in numbers]})
     return {"time": table.time, "pods": pods}
-
-
-def _is_slow(row: RankRow, slowdown: float | None) -> bool:
-    """Return whether a rank is a straggler. Only the operator knows which ranks of a custom script are equivalent."""
-    return row.is_straggler or (row.data_seconds is None and (slowdown or 0) >= STRAGGLER_RATIO)
 
 
 def _get_condition(row: RankRow) -> tuple[str, bool]:

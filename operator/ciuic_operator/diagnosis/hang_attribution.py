@@ -23,10 +23,7 @@ from ciuic_api.wire.messages import Collective, Stack
 INNERMOST_FRAMES = 4
 """This many innermost stack frames are searched for a wait on other ranks."""
 CALLER_FRAMES = 6
-COLLECTIVE_PATHS = (
-    *("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo"),
-    *("hook/step_timing.py", "saves/meetings.py"),
-)
+COLLECTIVE_PATHS = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo", "saves/meetings.py")
 MODULE_CALL_PATH = "nn/modules/module.py:"
 """These frames differ between ranks at the same location when the startup hook samples a forward pass."""
 FRAMEWORK_PATHS = ("torch/", "deepspeed/", "runtime/zero/", "zero/")
@@ -39,7 +36,7 @@ RENDEZVOUS_FRAME = "ciuic_trainer/rank_setup.py", "join_process_group"
 STANDARD_LIBRARY_FRAME = re.compile(r"(lib(64)?/)?python3\.\d+/(?!(site|dist)-packages/)")
 WAITING_FUNCTIONS = frozenset({"wait", "synchronize", "wait_all", "barrier", "monitored_barrier"})
 TRANSFER_FUNCTIONS = frozenset(
-    {"send", "recv", "send_object_list", "recv_object_list", "batch_isend_irecv", "_wait_batch_p2p", "wait_for_peer"}
+    {"send", "recv", "send_object_list", "recv_object_list", "batch_isend_irecv", "_wait_batch_p2p"}
 )
 
 

@@ -5,8 +5,7 @@ It runs in the user's interpreter, so it supports Python 3.9 and imports only th
 
 - What a process is, and how it ends: `registration`, `launcher_support`, `ray_support`, `shell_scripts` and `exits`.
 - Frameworks: `installer` attaches the `adapters`, which wrap functions with `patching`.
-- Progress: `heartbeats` receives the steps. `activity`, `step_timing` and `divergence` find hangs, stragglers and NaN
-  values.
+- Progress: `heartbeats` receives the steps. `activity` and `divergence` find hangs and NaN values.
 - Checkpoints: `checkpoints` receives the saves and loads, with the help of `training_stages`, `state_digest` and
   `pending_files`. The package `saves` makes a script save on request.
 - Warm restarts: the package `forks`.

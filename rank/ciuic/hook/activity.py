@@ -4,19 +4,30 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from ciuic.ipc.progress import Activity, ActivityWriter
 
 from .patching import after_fork, after_import, before_call, guarded
-from .step_timing import count_collectives, step_timer
 
 _HOOK_ID = -1
 """PyTorch numbers its own hooks from 0."""
 _COMPILED_CALL_PROLOGUE = "install_generation_tagging_init"
 """TorchDynamo calls this function before each call of compiled code, outside of tracing."""
+
+
+def count_collectives() -> int:
+    """Return the sum of the sequence numbers of all process groups."""
+    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    total = 0
+    for group in list(getattr(world, "pg_map", ())):
+        with suppress(RuntimeError, AttributeError):  # Not every backend has sequence numbers.
+            total += group._get_sequence_number_for_group()
+    return total
 
 
 class _ForwardProbe:
@@ -44,7 +55,6 @@ class _ForwardProbe:
     def attach_dynamo(self, eval_frame: Any) -> None:
         if not hasattr(eval_frame, _COMPILED_CALL_PROLOGUE):
             self._disable_hook()
-            step_timer.is_enabled = False
         before_call(eval_frame, _COMPILED_CALL_PROLOGUE, self._on_compiled_call)
         # A compiled module warns about global hooks before it reaches the prologue.
         before_call(eval_frame.OptimizedModule, "__init__", self._on_compiled_module)
@@ -63,17 +73,14 @@ class _ForwardProbe:
 
     def _on_replay(self, _graph: object) -> None:
         self._has_fired = True
-        step_timer.enter_opaque_code()
 
     def _on_compiled_call(self) -> None:
         self._has_fired = True
         if self._is_hook_allowed:
             self._disable_hook()
-        step_timer.enter_opaque_code()
 
     def _on_compiled_module(self, /, *_args: object, **_kwargs: object) -> None:
         self._disable_hook()
-        step_timer.forbid_module_hooks()
 
     def _disable_hook(self) -> None:
         with self._lock:

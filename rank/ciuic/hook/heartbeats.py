@@ -25,7 +25,6 @@ from . import registration
 from .checkpoints import checkpoints
 from .divergence import divergence
 from .patching import after_fork, guarded, wrap
-from .step_timing import step_timer
 
 _BOOKKEEPING = re.compile(r"grad_norm|train_loss|total_flos|.*_(runtime|samples_per_second|steps_per_second)")
 """These entries of a Trainer's log repeat other metrics or only time a loop."""
@@ -134,7 +133,6 @@ class Heartbeats:
             if writer.current.phase is not Phase.STEP:
                 writer.enter(Phase.STEP)
             loss, self._loss = self._loss, None
-            step_timer.complete_step()
             writer.step(step, loss=loss)
 
     @guarded

@@ -40,7 +40,6 @@ from .heartbeats import heartbeats
 from .installer import installer
 from .patching import after_import, before_call, guarded, wrap
 from .pending_files import pending_files
-from .step_timing import step_timer
 
 LAUNCHERS = {
     "torchrun": "torchrun",
@@ -126,7 +125,6 @@ def _watch_progress_api() -> None:
 
 
 def _report_step(original: Callable[..., Any], /, *args: Any, **metrics: Any) -> None:
-    step_timer.complete_step()
     original(*args, **metrics)
     if writer := progress.get_writer():
         record = writer.current
@@ -187,7 +185,6 @@ def _watch_libraries(*, is_in_ray: bool) -> None:
     after_import("torch.distributed.rendezvous", _watch_rendezvous)
     after_import("torch.multiprocessing.spawn", lambda module: wrap(module, "_wrap", exits.run_spawned_worker))
     _watch_progress_api()
-    step_timer.is_enabled = not is_in_ray  # An actor waits for its driver, which looks like loading data.
     activity.install()
     pending_files.install(heartbeats.refresh)
     ray_support.install()

@@ -52,8 +52,8 @@ _FLOATS = (
     "gradient_norm",
 )
 _get_integers, _get_floats = attrgetter(*_INTEGERS), attrgetter(*_FLOATS)
-_BODY = struct.Struct(f"<BB{len(_INTEGERS)}Q{len(_FLOATS)}dI6d")
-"""A progress record has the phase, the source, the fields of `Progress` that are named above, and the `StepTiming`."""
+_BODY = struct.Struct(f"<BB{len(_INTEGERS)}Q{len(_FLOATS)}d")
+"""A progress record has the phase, the source, and the fields of `Progress` that are named above."""
 _VALUE = struct.Struct(f"<dQ{4 * MAX_NAME_CHARACTERS}s")
 """A named value has the value, its step and its name in UTF-8."""
 _ACTIVITY = struct.Struct("<QQ")
@@ -127,21 +127,6 @@ class ActivityWriter:
         self._map[: _ACTIVITY.size] = _ACTIVITY.pack(activity.collectives, activity.forward_passes)
 
 
-class StepTiming(NamedTuple):
-    """The medians of the steps that the startup hook has sampled.
-
-    The wire message of the same name describes the fields.
-    """
-
-    workload: int = 0
-    size: float = 0.0
-    data_seconds: float = 0.0
-    step_seconds: float = 0.0
-    usual_compute_seconds: float = 0.0
-    usual_data_seconds: float = 0.0
-    usual_step_seconds: float = 0.0
-
-
 class Measurement(NamedTuple):
     """The latest value of a named metric, and the step at which it was reported."""
 
@@ -168,8 +153,7 @@ class Progress:
     skipped_steps: int = 0
     """The number of completed steps whose optimizer update was skipped by a numerical guard."""
     compute_seconds: float = 0.0
-    """This rank's compute time per micro-step, or per step with `timing`, excluding waits for other ranks, or 0 if
-    unknown."""
+    """This rank's compute time per micro-step, excluding waits for other ranks, or 0 if unknown."""
     source: Source = Source.EXPLICIT
     first_step: int = 0
     """The number of steps that were already completed when this process began to train."""
@@ -179,7 +163,6 @@ class Progress:
     epoch_steps: int = 0
     learning_rate: float | None = None
     gradient_norm: float | None = None
-    timing: StepTiming | None = None
 
 
 class ProgressWriter:
@@ -280,9 +263,9 @@ class ProgressWriter:
         _VALUES.write(self._map, self._values_sequence, b"".join(self._packed_values.values()))
         return dropped
 
-    def set_compute_seconds(self, seconds: float | None, timing: StepTiming | None = None) -> None:
+    def set_compute_seconds(self, seconds: float | None) -> None:
         """Set the rank's compute time. This is not progress, so it is only published with the next update."""
-        self._current = replace(self._current, compute_seconds=seconds or 0.0, timing=timing)
+        self._current = replace(self._current, compute_seconds=seconds or 0.0)
 
     def _record_duration(self, before: Progress, updated: Progress) -> None:
         """Record a duration sample when a phase or training step ends.
@@ -357,8 +340,8 @@ def _map(path: Path, *, writable: bool) -> mmap.mmap:
 
 
 def _pack_progress(progress: Progress) -> bytes:
-    floats, timing = map(_pack_optional, _get_floats(progress)), progress.timing or _NO_TIMING
-    return _BODY.pack(_PHASES.index(progress.phase), progress.source, *_get_integers(progress), *floats, *timing)
+    floats = map(_pack_optional, _get_floats(progress))
+    return _BODY.pack(_PHASES.index(progress.phase), progress.source, *_get_integers(progress), *floats)
 
 
 def _unpack_progress(body: bytes) -> Progress:
@@ -366,8 +349,6 @@ def _unpack_progress(body: bytes) -> Progress:
     fields: dict[str, Any] = {"phase": _PHASES[next(values)], "source": Source(next(values))}
     fields.update(zip(_INTEGERS, values))
     fields.update((name, value) for name, value in zip(_FLOATS, values) if struct.pack("<d", value) != _ABSENT_BYTES)
-    if (timing := StepTiming(*values)) != _NO_TIMING:
-        fields["timing"] = timing
     return Progress(**fields)
 
 
@@ -375,7 +356,6 @@ def _pack_optional(value: float | None) -> float:
     return _ABSENT if value is None else value
 
 
-_NO_TIMING = StepTiming()
 _ABSENT_BYTES = struct.pack("<Q", 0x7FF8_C1C1_C1C1_C1C1)
 """This reserved NaN bit pattern means None, so that a real NaN loss is still reported."""
 _ABSENT = struct.unpack("<d", _ABSENT_BYTES)[0]

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc import progress
-from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, Source, StepTiming, create
+from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, Source, create
 from ciuic_agent.ranks.reporting import StartupState, find_startup_state
 
 
@@ -42,7 +42,7 @@ def test_script_without_progress_reports_counts_as_training(tmp_path: Path) -> N
 
 def test_every_field_of_a_progress_record_is_stored(tmp_path: Path) -> None:
     numbers: dict[str, Any] = {field.name: index + 1 for index, field in enumerate(dataclasses.fields(Progress))}
-    others = {"phase": Phase.EVAL, "source": Source.COUNTED, "timing": StepTiming(1, 2.0), "eval_loss": None}
+    others = {"phase": Phase.EVAL, "source": Source.COUNTED, "eval_loss": None}
     create(tmp_path / "record")
     writer = ProgressWriter(tmp_path / "record", 1)
     writer._write(Progress(**numbers | others))

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.wire import messages
-from ciuic_api.wire.messages import Diagnostics, RankState, Report, StepTiming
+from ciuic_api.wire.messages import Diagnostics, RankState, Report
 from ciuic_api.wire.pacing import extract_triggers
 from ciuic_operator import planner
 from ciuic_operator.diagnosis.stragglers import detect_straggler
@@ -100,11 +100,8 @@ def test_memory_is_proportional_to_the_reports(situation: str, name: str) -> Non
     assert peak_bytes < MEMORY_PER_REPORT_BYTE * sum(map(len, encoded))
 
 
-def test_straggler_detection_handles_many_workloads() -> None:
-    ranks = tuple(
-        RankState(rank=n, compute_seconds=1.0, timing=StepTiming(workload=n, usual_compute_seconds=1.0))
-        for n in range(8192)
-    )
+def test_straggler_detection_handles_many_ranks() -> None:
+    ranks = tuple(RankState(rank=n, compute_seconds=1.0) for n in range(8192))
     started_at = time.thread_time()
     assert detect_straggler(None, [builders.training_report(0, ranks=ranks)], builders.NOW) is None
     assert time.thread_time() - started_at < 2.0

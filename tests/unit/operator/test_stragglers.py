@@ -1,16 +1,13 @@
 """Tests that sustained stragglers are reported, and replaced only on request."""
 
-from collections.abc import Sequence
-
 import pytest
 
-from ciuic.hook.step_timing import MIN_SAMPLES, WINDOW_SAMPLES, Measurement, TimingWindow
 from ciuic.protocol.phases import Phase
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import ReplaceStragglers
 from ciuic_api.status.job import ExclusionReason
-from ciuic_api.wire.messages import RankState, StepTiming
+from ciuic_api.wire.messages import RankState
 from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
 from ciuic_operator.model.plan import CreatePod, EmitEvent
 from ciuic_operator.planner.placement.node_exclusion import exclude_node
@@ -137,87 +134,3 @@ def test_replacement_starts_while_the_straggler_keeps_training() -> None:
     plans = [scenario.at(seconds, make_report(0, 1), make_report(1, 2)) for seconds in (0, 600)]
     (action,) = [action for action in plans[-1].actions if not isinstance(action, EmitEvent)]
     assert isinstance(action, CreatePod) and action.slot == SPARE
-
-
-# Custom scripts
-
-Rank = dict[str, float]
-
-
-def observe(ranks: Sequence[Rank], step: float = 2.0, policy: ReplaceStragglers | None = None) -> Scenario:
-    """Report the same times for an hour. By default, a rank has always computed for 1 s in steps of 2 s."""
-    states = [
-        RankState(
-            rank=number,
-            phase=Phase.STEP,
-            step=17,
-            compute_seconds=rank.get("compute", 1.0),
-            timing=StepTiming(
-                workload=int(rank.get("workload", 0)),
-                size=rank.get("size", 100),
-                data_seconds=rank.get("data", 0.0),
-                step_seconds=rank.get("step", step),
-                usual_compute_seconds=rank.get("usual", rank.get("compute", 1.0)),
-                usual_step_seconds=2.0,
-            ),
-        )
-        for number, rank in enumerate(ranks)
-    ]
-    half, scenario = len(states) // 2, Scenario(policy=policy)
-    for seconds in (0, 60, 3600):
-        scenario.at(
-            seconds, training_report(0, ranks=tuple(states[:half])), training_report(1, ranks=tuple(states[half:]))
-        )
-    return scenario
-
-
-@pytest.mark.parametrize(
-    ("ranks", "step", "text", "is_replaced"),
-    [
-        ([{}, {"compute": 1.5}], 2, "Rank 1 takes 1.5 times as long to compute as the other ranks", True),
-        ([{"size": 200}, {"compute": 1.5}], 2, "Rank 1 takes 1.5 times", True),
-        ([{}, {"compute": 1.8, "data": 0.8}], 2, "probably waits for data", False),
-        (
-            [{"compute": 1.9}, {"compute": 1.9}, {"workload": 1}, {"workload": 1, "compute": 1.5}],
-            2,
-            "Rank 3 takes 1.5 times",
-            True,
-        ),
-        ([{}, {"workload": 1, "compute": 2, "usual": 1}], 3, "2.0 times as long to compute as it did earlier", False),
-    ],
-    ids=["compute", "despite less input", "data", "within its stage", "stage without replicas"],
-)
-def test_slow_rank_is_named(ranks: list[Rank], step: float, text: str, is_replaced: bool) -> None:
-    scenario = observe(ranks, step, ReplaceStragglers())
-    assert text in scenario.warning
-    assert bool(scenario.status.excluded_nodes) == is_replaced
-
-
-@pytest.mark.parametrize(
-    ("ranks", "step"),
-    [
-        ([{}, {"compute": 1.9, "size": 190}], 2),
-        ([{}, {"compute": 1.9, "workload": 1}], 2),
-        ([{"compute": 2, "usual": 1}, {"compute": 2, "usual": 1, "workload": 1}], 4),
-        ([{}, {"compute": 0.9, "usual": 0.3, "workload": 1}], 2),
-        ([{}, {"compute": 2, "step": 3}], 2),
-        ([{"compute": 0.01}, {"compute": 0.05}], 2),
-        ([{"compute": 0.001}, {"compute": 0.005}], 0.006),
-    ],
-    ids=["larger batch", "heavier stage", "all slower", "step unchanged", "no rank waits", "small share", "noise"],
-)
-def test_uneven_ranks_are_not_stragglers(ranks: list[Rank], step: float) -> None:
-    assert observe(ranks, step).status.slow_rank is None
-
-
-def test_timing_needs_enough_samples_and_forgets_other_work() -> None:
-    window, normal = TimingWindow(), Measurement(1, 100, 1.0, 0.1, 2.0)
-    assert [window.add(normal) is None for _ in range(MIN_SAMPLES)] == [True] * (MIN_SAMPLES - 1) + [False]
-
-    def repeat(sample: Measurement | None) -> tuple[float, float] | None:
-        result = [window.add(sample) for _ in range(WINDOW_SAMPLES)][-1]
-        return result and (result[0], result[1].usual_compute_seconds)
-
-    assert repeat(normal._replace(compute_seconds=3.0)) == (3.0, 1.0)
-    assert repeat(normal._replace(compute_seconds=3.0, size=300)) == (3.0, 3.0)
-    assert repeat(None) is None

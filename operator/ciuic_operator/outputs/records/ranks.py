@@ -39,7 +39,6 @@ def _round_usage(gpu: GpuUsage) -> GpuUsage:
 
 
 def _build_rank_row(status: JobStatus, state: RankState, gpu: GpuUsage) -> RankRow:
-    straggler = status.slow_rank
     return RankRow(
         rank=state.rank,
         phase=str(state.phase),
@@ -48,6 +47,4 @@ def _build_rank_row(status: JobStatus, state: RankState, gpu: GpuUsage) -> RankR
         compute_seconds=float(f"{state.compute_seconds:.3g}") or None,
         exit_code=state.exit_code,
         gpu=_round_usage(gpu),
-        data_seconds=None if state.timing is None else float(f"{state.timing.data_seconds:.2g}"),
-        is_straggler=straggler is not None and straggler.sustained and straggler.rank == state.rank,
     )

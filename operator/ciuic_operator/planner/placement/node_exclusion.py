@@ -16,7 +16,6 @@ from ciuic_api.status.job import (
     ExcludedNode,
     ExclusionReason,
     JobStatus,
-    SlowRank,
 )
 from ciuic_operator.diagnosis.faults import (
     Fault,
@@ -212,7 +211,7 @@ def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
     if (policy is None and not replaced) or not _is_fully_measured(world):
         return status
     pending = replaced & {*world.job.excluded_nodes} & {pod.node for pod in world.current_pods.values()}
-    if policy is None or straggler is None or not _may_be_slow_node(straggler):
+    if policy is None or straggler is None:
         return update_status(
             status, excluded_nodes=tuple(entry for entry in status.excluded_nodes if entry.node not in pending)
         )
@@ -226,17 +225,9 @@ def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
     return exclude_node(world, status, pod.node, ExclusionReason.STRAGGLER, message)
 
 
-def _may_be_slow_node(straggler: SlowRank) -> bool:
-    """Return whether an equivalent rank computes faster. Otherwise, nothing shows that another node would help."""
-    return not (straggler.waits_for_data or straggler.self_compared)
-
-
-def describe_replacement(world: World, straggler: SlowRank) -> str:
+def describe_replacement(world: World) -> str:
     """Explain what happens to a straggler under the job's policy."""
     policy = world.job.watchdog_config.replace_stragglers
-    if not _may_be_slow_node(straggler):
-        subject = "data loading" if straggler.waits_for_data else "work"
-        return f"Check this rank's {subject}. Its pod is not replaced, because the node may not be the cause."
     if policy is None:
         return (
             "Stragglers are not replaced automatically unless watchdog.replaceStragglers is set."

@@ -350,7 +350,7 @@ def _check_straggler(world: World, status: JobStatus) -> Detection:
     if before is not None and before.rank == straggler.rank:
         return KEEP
     slot = world.job.find_slot(straggler.rank)
-    return Notice(f"Rank {straggler.rank} {description}.", slot, straggler.rank, describe_replacement(world, straggler))
+    return Notice(f"Rank {straggler.rank} {description}.", slot, straggler.rank, describe_replacement(world))
 
 
 def _check_heartbeats(world: World, status: JobStatus) -> Detection:

@@ -25,7 +25,6 @@ from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from ..pending_files import pending_files
 from ..saves.file_pool import pooled_writer
-from ..step_timing import find_backward_function, step_timer
 from . import remote_files
 from .adapter import BuiltInAdapter
 
@@ -60,6 +59,12 @@ def _read_loss(loss: Any, scale: float) -> None:
     heartbeats.note_loss(loss.item() * scale)
 
 
+def _find_backward_function(autograd: Any) -> str:
+    """Return the name of the function in `torch.autograd` that is wrapped to observe a backward pass."""
+    # torch.compile recognizes the public functions by identity. PyTorch 2.2 has no private one below them.
+    return "_engine_run_backward" if hasattr(autograd, "_engine_run_backward") else "backward"
+
+
 class _StepCounter:
     """Counts optimizer steps, except those that only create the optimizer's state so that a checkpoint can be
     loaded."""
@@ -70,7 +75,7 @@ class _StepCounter:
 
     def watch_first_backward(self, autograd: Any) -> None:
         """Wrap the entry to the autograd engine until its first call, so that later steps cost nothing."""
-        name = find_backward_function(autograd)
+        name = _find_backward_function(autograd)
         original = getattr(autograd, name)
 
         def run_backward(*args: Any, **kwargs: Any) -> Any:
@@ -85,7 +90,6 @@ class _StepCounter:
         """Verify a resume and check the weights. PyTorch calls this before the step of any optimizer."""
         if is_compiling():
             return
-        step_timer.begin_update(optimizer)
         # With a closure, as in Lightning, the first backward pass is part of the step.
         if self._has_backward or get_argument(args, kwargs, 1, "closure") is not None:
             checkpoints.begin_update(optimizer)
@@ -96,7 +100,6 @@ class _StepCounter:
         """Count a step. PyTorch calls this after the step of any optimizer."""
         if is_compiling():
             return
-        step_timer.end_update()
         if not self._is_training:
             self._dummy_steps[id(optimizer)] += 1
             self._is_training = self._dummy_steps[id(optimizer)] > MAX_DUMMY_STEPS

@@ -1,6 +1,6 @@
-"""DDP in which rank 1 loads its data slowly, followed by a receive that rank 1 answers late.
+"""A receive that rank 1 answers late.
 
-Usage: `slow_loader.py BACKEND`.
+Usage: `late_send.py BACKEND`.
 """
 
 import json
@@ -12,17 +12,8 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch.cuda import synchronize  # The simulator would attribute a call through the wrapper to the hook.
 
-from ciuic import progress
 from ciuic.ipc import flight_recorder
-
-
-def is_measured() -> bool:
-    writer = progress.get_writer()
-    flag = torch.tensor([float(writer is not None and writer.current.timing is not None)], device=device)
-    dist.all_reduce(flag)
-    return flag.item() == 2
 
 
 def dump_records(name: str, *, is_finished: bool) -> None:
@@ -44,25 +35,17 @@ rank = int(os.environ["RANK"])
 device = torch.device("cuda", rank)
 torch.cuda.set_device(device)
 dist.init_process_group(sys.argv[1], device_id=device)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1).to(device))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-for _ in range(60):
-    time.sleep(0.6 * rank)
-    model(torch.ones(4, 8, device=device)).sum().backward()
-    optimizer.step()
-    if is_measured():
-        break
 
 value = torch.ones(4, device=device)
 for work in dist.batch_isend_irecv([dist.P2POp(dist.isend if rank else dist.irecv, value, 1 - rank)]):
     work.wait()
-synchronize()
+torch.cuda.synchronize()
 if rank == 1:
     dump_records("waiting", is_finished=False)
     dist.send(value, 0)
 else:
     dist.recv(value, 1)
-synchronize()
+torch.cuda.synchronize()
 if rank == 1:
     dump_records("finished", is_finished=True)
 dist.barrier()
