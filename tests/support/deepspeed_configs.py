@@ -75,4 +75,4 @@ AUTO_SIZES: dict[str, Any] = {
     "compile": {"deepcompile": False},
     "tensor_parallel": {"autotp_size": 1},
 }
-"""A configuration in the style of OpenRLHF, which writes "auto" for sizes that transformers does not fill in."""
+"""A configuration of a framework that writes "auto" for sizes that transformers does not fill in."""
