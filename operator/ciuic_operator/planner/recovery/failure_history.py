@@ -47,8 +47,14 @@ def record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     status = update_status(status, failure_history=append_failure(status.failure_history, entry))
     if progress.is_made:
         status = update_status(status, failures_without_progress=0, repairs=(), recreate_below=0)
-    counted = status.failures_without_progress + fault.counts_toward_limit
-    return update_status(status, failures_without_progress=counted, saved_step=progress.saved_step)
+    if fault.counts_toward_limit:
+        status = count_failure(status)
+    return update_status(status, saved_step=progress.saved_step)
+
+
+def count_failure(status: JobStatus) -> JobStatus:
+    """Count one failure toward the restart limit. Nothing else raises that count."""
+    return update_status(status, failures_without_progress=status.failures_without_progress + 1)
 
 
 def count_restart(status: JobStatus, fault: Fault) -> JobStatus:

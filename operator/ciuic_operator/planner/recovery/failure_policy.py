@@ -42,7 +42,7 @@ from ciuic_operator.planner.checkpoints.saved_progress import has_stepped, list_
 from ciuic_operator.planner.placement.node_exclusion import RECENT_SECONDS, decide_exclusion, lift_trial_exclusion
 
 from . import load_fallback, repairs
-from .failure_history import count_restart, list_counted_failures, record_failure
+from .failure_history import count_failure, count_restart, list_counted_failures, record_failure
 
 SPACING_SECONDS = (0, 10, 60, 300, 600, 900)
 """The shortest time between two starts, for the first restart, the second and so on. The last value repeats. The sum is
@@ -345,12 +345,8 @@ def count_failed_start(world: World) -> Plan | None:
     pod = next((pod for pod in world.unreported_pods.values() if _has_uncounted_failure(world, pod)), None)
     if pod is None:
         return None
-    status = update_status(
-        status,
-        failures_without_progress=status.failures_without_progress + 1,
-        failed_starts=status.failed_starts + 1,
-        last_start_time=timestamp(world.now),
-    )
+    status = count_failure(status)
+    status = update_status(status, failed_starts=status.failed_starts + 1, last_start_time=timestamp(world.now))
     delay = explain_pending_pod(world, pod)
     fault = Fault(reason=Reason.POD_FAILED, slot=pod.slot, cause=delay.cause, remedy=delay.remedy)
     if (ending := enforce_restart_limit(world, status, fault)) is not None:

@@ -45,6 +45,7 @@ from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_evidence
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
 
+from .failure_history import count_failure
 from .failure_policy import enforce_restart_limit, fail_without_retry, restart_or_fail
 from .hang import attach_diagnostics, blame_hardware, collect_diagnostics, wait_for_diagnostics
 from .warm_restart import is_warm
@@ -190,7 +191,7 @@ def reclassify_eviction(world: World) -> Plan | None:
     problem = build_problem(world, fault.reason, notice).model_dump(include={"reason", "cause", "remedy"})
     status = update_last_failure(status, **problem, counts_toward_limit=True)
     counts = {"disruption": status.restarts.disruption - 1, "software": status.restarts.software + 1}
-    status = update_status(status, failures_without_progress=status.failures_without_progress + 1)
+    status = count_failure(status)
     plan = enforce_restart_limit(world, status, fault) or make_plan(
         world, status, status.state, fault.reason, notice, urgent=True
     )
