@@ -196,14 +196,16 @@ def follows_failure(status: JobStatus, failure: Failure) -> bool:
     return status.previous_attempt == failure.attempt and failure.at >= (status.start_time or "")
 
 
-def has_started_before(status: JobStatus) -> bool:
-    """Return whether the job's ranks have run, which shows that its spec can pass preflight."""
-    return has_ever_worked(status) or bool(status.failure_history)
+def have_ranks_run(status: JobStatus) -> bool:
+    """Return whether the job's ranks have run, even if they only crashed. Its spec can then pass preflight."""
+    return has_signs_of_training(status) or bool(status.failure_history)
 
 
-def has_ever_worked(status: JobStatus) -> bool:
-    """Return whether the job has completed a step, started with or written a checkpoint, or reached the minimum
-    uptime."""
+def has_signs_of_training(status: JobStatus) -> bool:
+    """Return whether the job has reported a step, started with or written a checkpoint, or reached the minimum uptime.
+
+    Unlike `status.has_trained`, this needs no proof, so it also holds for a script that shows neither steps nor saves.
+    """
     # A new job inherits the last checkpoint of its run before any of its own ranks have started.
     is_saved = status.last_committed is not None or status.last_checkpoint is not None
     has_checkpoint = is_saved and (status.ranks_started or bool(status.failure_history))

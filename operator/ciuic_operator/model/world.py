@@ -669,7 +669,7 @@ class World:
 
     @property
     def has_script_stepped(self) -> bool:
-        """Return whether a custom script has completed a step in the current attempt."""
+        """Return whether a custom script has completed any step in the current attempt, even by starting over."""
         return (self.reported_step or 0) > max((rank.first_step or 0 for rank in self.ranks), default=0)
 
     @property

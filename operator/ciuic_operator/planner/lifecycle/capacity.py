@@ -33,7 +33,7 @@ from ciuic_operator.model.plan import (
     starting_state,
 )
 from ciuic_operator.model.status import (
-    has_started_before,
+    have_ranks_run,
     join_sentences,
     parse_time,
     seconds_since,
@@ -85,7 +85,7 @@ def _lacks_capacity(world: World) -> bool:
 def _has_unhealthy_pod(world: World) -> bool:
     """Return whether an elastic job that has run before waits for a pod with a broken GPU or a failed preflight
     check."""
-    if world.job.spec.elastic is None or not has_started_before(world.job.status):
+    if world.job.spec.elastic is None or not have_ranks_run(world.job.status):
         return False
     return any(map(describe_unusable_pod, world.reports.values()))
 
@@ -151,7 +151,7 @@ def _is_release_due(world: World, wait: CapacityWait) -> bool:
     holds_capacity = any(wait.refused or pod.node is not None for pod in world.active_pods)
     if not timeout_seconds or not holds_capacity or not _lacks_capacity(world):
         return False
-    if wait.refused and not has_started_before(job.status):
+    if wait.refused and not have_ranks_run(job.status):
         timeout_seconds = min(timeout_seconds, QUOTA_TIMEOUT_SECONDS)
     return seconds_since(wait.since, world.now) >= timeout_seconds
 

@@ -27,7 +27,7 @@ from ciuic_operator.model.plan import (
 )
 from ciuic_operator.model.status import (
     format_all_ranks,
-    has_ever_worked,
+    has_signs_of_training,
     join_sentences,
     seconds_since,
     timestamp,
@@ -145,7 +145,12 @@ def enforce_deadlines(world: World) -> Plan | None:
     age_seconds = seconds_since(status.start_time, world.now)
     limit = policy.startup_deadline_seconds
     # A resumed job that has made progress may wait for nodes indefinitely, as it may after a failure.
-    if limit is not None and status.state is State.PENDING and age_seconds > limit and not has_ever_worked(status):
+    if (
+        limit is not None
+        and status.state is State.PENDING
+        and age_seconds > limit
+        and not has_signs_of_training(status)
+    ):
         summary = f"The pods were not ready after {int(age_seconds)} s, which exceeds runPolicy.startupDeadlineSeconds."
         cause = status.problem.cause if status.problem else status.message
         return fail_job(world, status, Reason.STARTUP_DEADLINE_EXCEEDED, join_sentences(cause, summary))
@@ -235,9 +240,9 @@ def _get_committed_step(world: World) -> int:
 
 def _mark_complete(world: World, message: str) -> Plan:
     status = update_status(clear_stall(world, world.job.status), completion_time=timestamp(world.now), success=None)
-    has_trained = bool(status.failure_history) or (status.goodput is not None and len(status.goodput.marks) > 1)
+    had_earlier_work = bool(status.failure_history) or (status.goodput is not None and len(status.goodput.marks) > 1)
     finished = describe_finished_run(world)
-    if has_trained and _has_exited_without_resuming(world, has_done_nothing=finished is not None):
+    if had_earlier_work and _has_exited_without_resuming(world, has_done_nothing=finished is not None):
         cause = (
             "After the restart, the script was not seen to load a checkpoint or complete a step, so it may not have"
             " finished."
@@ -246,7 +251,7 @@ def _mark_complete(world: World, message: str) -> Plan:
         status = set_warning(world, status, Reason.EXITED_WITHOUT_TRAINING, Notice(cause))
     elif finished is not None:
         message += f" {finished}"
-        if not has_trained:
+        if not had_earlier_work:
             status = set_warning(world, status, Reason.NOTHING_TO_TRAIN, Notice(finished))
     if (saved := find_saved_checkpoint(world.job, status)) is not None:
         position = f"number {saved.step}" if status.counts_saves else f"at step {saved.step}"

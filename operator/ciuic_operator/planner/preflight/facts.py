@@ -7,7 +7,7 @@ from typing import NamedTuple
 from ciuic_api.plurals import format_count
 from ciuic_api.status.preflight import ComparedFact
 from ciuic_api.wire.preflight import RDMA_PORTS, GpuFact, Preflight, PreflightProblem, Severity, make_warning
-from ciuic_operator.model.status import has_started_before
+from ciuic_operator.model.status import have_ranks_run
 from ciuic_operator.model.world import Pod, World
 
 MAX_FACTS, MAX_VALUES, MAX_NAMED_PODS = 20, 3, 3
@@ -63,7 +63,7 @@ def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Compa
         if name == "MTU" and world.job.spec.network.interface is None:
             # The collective library may use another interface, and TCP adapts to the smaller MTU.
             severity, remedy = Severity.WARNING, "set the same MTU on all nodes"
-        if name in ("image", "Python") and has_started_before(world.job.status):
+        if name in ("image", "Python") and have_ranks_run(world.job.status):
             # Rebuilding a tag must not stop a recovery, as long as the training libraries still match.
             severity, remedy = Severity.WARNING, _PIN
         differences = " and ".join(f"{value} in {describe_pods(pods)}" for value, pods in others)

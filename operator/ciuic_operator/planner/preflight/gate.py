@@ -39,7 +39,7 @@ from ciuic_operator.model.plan import (
     make_wait_plan,
     starting_state,
 )
-from ciuic_operator.model.status import has_started_before, join_sentences, update_status
+from ciuic_operator.model.status import have_ranks_run, join_sentences, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import is_store_stale, startup_wait_seconds
 from ciuic_operator.planner.placement.node_exclusion import (
@@ -207,7 +207,7 @@ def handle_failed_checks(world: World, failed: Mapping[int, PreflightProblem]) -
     """Move the first of the failed slots to another node, or wait for the user if the spec may be the cause."""
     slot, problem = next(iter(failed.items()))
     is_image_mismatch = problem.code == DRIVER_TOO_OLD.name
-    if is_image_mismatch or not has_started_before(world.job.status) or len(failed) > max(1, world.job.nodes // 2):
+    if is_image_mismatch or not have_ranks_run(world.job.status) or len(failed) > max(1, world.job.nodes // 2):
         notice = Notice(
             join_sentences(f"Preflight failed: {problem.message}"), slot, remedy=join_sentences(problem.remedy) or None
         )

@@ -18,7 +18,7 @@ from ciuic_api.status.job import JobStatus, Repair, RepairAction
 from ciuic_api.status.waits import WaitKind
 from ciuic_operator.diagnosis.faults import Fault, find_faults, find_gpu_faults
 from ciuic_operator.model.plan import Plan, make_wait_plan
-from ciuic_operator.model.status import has_ever_worked, seconds_since, timestamp, update_status
+from ciuic_operator.model.status import has_signs_of_training, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import Job, Pod, World
 from ciuic_operator.planner.placement.pods import replace_idle_pods
 
@@ -35,7 +35,7 @@ READ_ONLY_VOLUMES = frozenset({"configMap", "secret", "projected", "downwardAPI"
 
 def may_have_only_copies(job: Job, status: JobStatus) -> bool:
     """Return whether a script may have saved files that would end with its pods, even after the stop protocol."""
-    if job.capabilities.has_managed_loop or not (status.has_trained or has_ever_worked(status)):
+    if job.capabilities.has_managed_loop or not (status.has_trained or has_signs_of_training(status)):
         return False
     if job.pod_error:
         return True  # The volumes are unknown.
